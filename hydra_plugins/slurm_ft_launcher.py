@@ -65,7 +65,9 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skip
         self._settings = {name: value for name, value in settings.items() if value is not None}
 
     def setup(self, *, hydra_context: HydraContext, task_function: TaskFunction, config: DictConfig) -> None:
-        self._context, self._function, self._config = hydra_context, task_function, config
+        self._context = hydra_context
+        self._function = task_function
+        self._config = config
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
         """Submits one job per set of overrides, and waits for all of them."""
@@ -88,7 +90,8 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skip
         setup_globals()
         config = self._context.config_loader.load_sweep_config(self._config, overrides)
         with open_dict(config.hydra.job) as job:
-            job.id, job.num = os.environ["SLURM_JOB_ID"], number
+            job.id = os.environ["SLURM_JOB_ID"]
+            job.num = number
         return run_job(
             hydra_context=self._context,
             task_function=self._function,

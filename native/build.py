@@ -110,7 +110,8 @@ def libraries(environ: Mapping[str, str]) -> list[Library]:
     """Returns the build plans for the host and fabric libraries and for each selected GPU platform."""
     plan = []
     for platform in dict.fromkeys((*ALWAYS, *chosen_platforms(environ))):
-        include, missing = None, ""
+        include = None
+        missing = ""
         if platform == "cuda" and (include := cuda_include(environ)) is None:
             missing = "no cuda.h (CUDA_HOME, /usr/local/cuda, /usr/include)"
         elif platform == "rocm":

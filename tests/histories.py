@@ -150,7 +150,8 @@ def long_run(replicas: int, seconds: int, failures: int) -> list[Event]:
     for replica in range(replicas):
         h.launch(0.1, replica).ranks(1, replica).joins(5, replica).progressed(10, replica)
     every = seconds // (failures + 1)
-    attempts, step = [1] * replicas, 10
+    attempts = [1] * replicas
+    step = 10
 
     def trains(until: int, members: range | list[int]) -> None:
         nonlocal step

@@ -48,7 +48,9 @@ class KubernetesApi:
         """Method and path of each request."""
         self._refusals: dict[str, list[str]] = defaultdict(list)
         self._events: list[tuple[int, str, str, Object]] = []  # version, path, event type, object at that version
-        self._version, self._oldest, self._round = 1000, 0, 0
+        self._version = 1000
+        self._oldest = 0
+        self._round = 0
         self._changed = threading.Condition()
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
         self._server.daemon_threads = True
@@ -74,7 +76,8 @@ class KubernetesApi:
 
     def become(self, pod: str, name: str, namespace: str = "default") -> None:
         """Gives the pod the status and deletion timestamp of the recorded pod `name`."""
-        path, recording = f"/api/v1/namespaces/{namespace}/pods/{pod}", recorded(name)["body"]
+        path = f"/api/v1/namespaces/{namespace}/pods/{pod}"
+        recording = recorded(name)["body"]
         with self._changed:
             resource = self.objects[path]
             deletion = {key: value for key, value in recording["metadata"].items() if key.startswith("deletion")}
@@ -133,7 +136,8 @@ class KubernetesApi:
             if _collection(known) == path and _matches_selectors(item, query)
         ]
         metadata: Object = {"resourceVersion": str(self._version)}
-        first, limit = int(query.get("continue", 0)), int(query.get("limit", 0)) or len(items)
+        first = int(query.get("continue", 0))
+        limit = int(query.get("limit", 0)) or len(items)
         if len(items) > first + limit:
             metadata |= {"continue": str(first + limit), "remainingItemCount": len(items) - first - limit}
         return (
@@ -173,10 +177,12 @@ class KubernetesApi:
 
     def watched(self, path: str, query: dict[str, str]) -> Iterator[Object]:
         """Yields the events after the requested version until the watch ends."""
-        version, ends = int(query.get("resourceVersion") or 0), time.monotonic() + int(query.get("timeoutSeconds", 300))
+        version = int(query.get("resourceVersion") or 0)
+        ends = time.monotonic() + int(query.get("timeoutSeconds", 300))
         with self._changed:
             self.asked.append(("WATCH", path))
-            watch_round, gone = self._round, version < self._oldest
+            watch_round = self._round
+            gone = version < self._oldest
         if gone:
             yield from recorded("watch-gone")["events"]
             return

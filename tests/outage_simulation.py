@@ -37,7 +37,8 @@ class Copy:
     """The training state of one attempt. It is also the client that FencedClient wraps."""
 
     def __init__(self, replicas, step, result):
-        self.step, self.result = step, result
+        self.step = step
+        self.result = result
         self.fence = fencing.FencedClient(self, replicas // 2 + 1, ranks=1)
 
     def _quorum(self, step, quorum, init_sync):
@@ -59,12 +60,20 @@ class OutageSimulation(Simulation):
         self.replicas, self.hosts, self.spares, minimum = shape
         self.faults = list(faults or [*rng.choices(TRANSIENT, k=2), rng.choice(TRANSIENT + FATAL)])
         self.policy = Policy(min_replicas=minimum, **policy)
-        self.collective, self.silent = self.replicas > 1, "rare" in self.faults
-        self.interval, self.last_step, self.flaky = 5.0, math.inf, {}
+        self.collective = self.replicas > 1
+        self.silent = "rare" in self.faults
+        self.interval = 5.0
+        self.last_step = math.inf
+        self.flaky = {}
         self.alone = dict.fromkeys(range(self.replicas), 0)
         self.errors = {}  # what ranks raise, by node
-        self.copies, self.results, self.quorum_ids = {}, {0: 0}, itertools.count(1)
-        self.fault, self.fault_at, self.saved, self.saving = "", 0.0, False, set()
+        self.copies = {}
+        self.results = {0: 0}
+        self.quorum_ids = itertools.count(1)
+        self.fault = ""
+        self.fault_at = 0.0
+        self.saved = False
+        self.saving = set()
 
     def _new_controller(self):
         controller = super()._new_controller()
@@ -85,7 +94,8 @@ class OutageSimulation(Simulation):
         if not self.faults:
             self.last_step = max(self.committed, *self.alone.values()) + 8
             return
-        self.fault, self.fault_at = self.faults.pop(0), self.now
+        self.fault = self.faults.pop(0)
+        self.fault_at = self.now
         self.last_fault = dict.fromkeys(range(self.replicas), self.now)
         self.trace(f"fault: {self.fault}")
         seconds = self._inject(self.fault, [host for r in self.state.replicas for host in r.hosts])
@@ -96,7 +106,8 @@ class OutageSimulation(Simulation):
 
     def _inject(self, kind, nodes):
         """Injects a fault and returns its duration in seconds."""
-        rng, spares = self.rng, len(self.state.spares)
+        rng = self.rng
+        spares = len(self.state.spares)
         if "gpu" in kind and spares:
             self.errors[rng.choice(nodes)] = kind
         elif kind == "rack":
@@ -125,7 +136,8 @@ class OutageSimulation(Simulation):
 
     def _isolate_head(self):
         """Replica 0 stays with the old head and its Lighthouse; the others elect a new head."""
-        step, names = self._intact_step(0), set(self.controller.peers.names)
+        step = self._intact_step(0)
+        names = set(self.controller.peers.names)
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
@@ -194,12 +206,14 @@ class OutageSimulation(Simulation):
         quorum.replica_world_size = len(copies)
         for copy, version in zip(copies, versions, strict=True):
             if version < quorum.max_step:
-                copy.step, copy.result = donor.step, donor.result
+                copy.step = donor.step
+                copy.result = donor.result
         with mock.patch.object(fencing, "refusal", refusal):
             for copy in copies:
                 copy.fence._quorum(step=copy.step, quorum=quorum, init_sync=False)
                 if copy.fence.should_commit(0, copy.step, True, timedelta(seconds=1)):
-                    copy.step, copy.result = self.committed + 1, hash((copy.result, quorum.quorum_id))
+                    copy.step = self.committed + 1
+                    copy.result = hash((copy.result, quorum.quorum_id))
                     if self.results.setdefault(copy.step, copy.result) != copy.result:
                         self.broken(f"invariant 1: step {copy.step} has two results")
 
@@ -224,7 +238,8 @@ class OutageSimulation(Simulation):
         self._note(event)
         if not self.fault or self.controller is None:
             return
-        then, free = event.data.get("then"), event.data.get("free")
+        then = event.data.get("then")
+        free = event.data.get("free")
         if event.kind is Kind.STOP_REQUESTED or then == "FAILED" or (then == "STOPPED" and not self.state.first_done):
             self._check_giving_up(event.data["why"])
         if event.kind is Kind.STEP_ENDING and then != "DONE" and not self.state.first_done:

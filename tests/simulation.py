@@ -120,8 +120,11 @@ class Simulation:
         """`longest` limits the training time in seconds. `plan` replaces the random faults with a list of (time, fault,
         replica)."""
         self.rng = random.Random(seed)
-        self.seed, self.plan = seed, plan
-        self.now, self.events, self.history = START, 0, list[str]()
+        self.seed = seed
+        self.plan = plan
+        self.now = START
+        self.events = 0
+        self.history = list[str]()
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
         self.replicas = self.rng.randint(2, 4)
@@ -133,10 +136,13 @@ class Simulation:
         self.flaky = {self.rng.randrange(self.replicas): self.rng.choice([0, 3])}  # starts that fail at first
         self.arrivals = JoinTimeout(5.0, 480.0, between=True)
         self.policy = Policy(min_replicas=self.rng.randint(1, self.replicas - 1))
-        self.load, self.slurm_away, self.about_to_act = 1.0, False, False
+        self.load = 1.0
+        self.slurm_away = False
+        self.about_to_act = False
         self.log = MemoryLog()
         self.crash_after: Kind | None = None  # the controller dies once it has logged this event
-        self.crashing, self.expected_code = False, 0
+        self.crashing = False
+        self.expected_code = 0
         self.steps: dict[int, list[Step]] = {}
         self.agents: dict[bytes, Agent] = {}
         self.dead: set[str] = set()
@@ -324,7 +330,8 @@ class Simulation:
     def _kill(self, step: Step, what: str = "the step was ended") -> None:
         if not step.over:
             for agent in step.agents:
-                agent.alive, agent.rank = False, ""
+                agent.alive = False
+                agent.rank = ""
             self.after(self.duration(0.01, 0.5), lambda: self._exited(step, Ended(137, what)))
 
     def _exited(self, step: Step, ended: Ended) -> None:
@@ -395,7 +402,9 @@ class Simulation:
             self._hello(agent)
             agent.outbox.resend()
         elif kind == "start" and message["attempt"] > agent.attempt:
-            agent.attempt, agent.begun, agent.rank = message["attempt"], False, ""
+            agent.attempt = message["attempt"]
+            agent.begun = False
+            agent.rank = ""
             agent.meet = message["first_host"], message["port"]
             agent.aggregator = aggregator.ReportAggregator(agent.attempt, agent.outbox.send, agent.outbox.add_commits)
             self.after(self.duration(0.01, 0.2), lambda attempt=agent.attempt: self._begin_ranks(agent, attempt))
@@ -426,7 +435,9 @@ class Simulation:
         if agent.alive:
             agent.outbox.flush()
             self._send_to_controller(agent, {"type": "leaving", "code": 0})
-            agent.alive, agent.rank, agent.left = False, "", self.controller is not None
+            agent.alive = False
+            agent.rank = ""
+            agent.left = self.controller is not None
             step = self._step_of(agent)
             if not any(other.alive for other in step.agents):
                 self.after(
@@ -524,7 +535,8 @@ class Simulation:
         if self.quorum[0] != members:
             self.quorum = members, self.quorum[1] + 1
         for replica, step in present.items():
-            first, common = step.agents[0], {"step": self.committed, "quorum_id": self.quorum[1], "m": self.now}
+            first = step.agents[0]
+            common = {"step": self.committed, "quorum_id": self.quorum[1], "m": self.now}
             first.aggregator.handle_packet(0, {"type": "quorum", **common})
             first.aggregator.handle_packet(0, {"type": "progress", "step": 10 * self.committed})
             first.aggregator.handle_packet(0, {"type": "commit", "committed": True, **common})
@@ -550,9 +562,11 @@ class Simulation:
 
     def _schedule_burst(self) -> None:
         """Schedules a burst of faults, and the next burst after enough time to recover."""
-        within, victim = self.rng.choice([0.0, 3.0, 30.0]), self.rng.randrange(self.replicas)
+        within = self.rng.choice([0.0, 3.0, 30.0])
+        victim = self.rng.randrange(self.replicas)
         for _ in range(self.rng.randint(1, MAX_BURST)):
-            kind, replica = self.rng.choice(FAULTS), self.rng.choice([victim, self.rng.randrange(self.replicas)])
+            kind = self.rng.choice(FAULTS)
+            replica = self.rng.choice([victim, self.rng.randrange(self.replicas)])
             self.after(within * self.rng.random(), lambda kind=kind, replica=replica: self._fault(kind, replica))
         self.after(self.rng.uniform(700.0, 1500.0), self._schedule_burst)
 
@@ -595,13 +609,15 @@ class Simulation:
         elif kind == "agent":
             self._kill(step, f"srun exited with code 137: srun: error: {agent.host}: task {agent.index}: Killed")
         elif kind == "freeze":  # It sends nothing more, but its step does not exit.
-            agent.alive, agent.rank = False, ""
+            agent.alive = False
+            agent.rank = ""
         elif kind == "cut":
             self.cut[agent.host] = self.now
             self.after(self.rng.choice([3.0, 60.0]), lambda: self.cut.pop(agent.host, None))
         elif kind == "host" and len(self.dead) < self.spares:
             self.dead.add(agent.host)
-            agent.alive, agent.rank = False, ""
+            agent.alive = False
+            agent.rank = ""
             text = f"srun exited with code 0: srun: error: Node failure on {agent.host}"
             self.after(self.rng.uniform(20.0, 60.0), lambda: self._kill(step, text))
 
@@ -626,7 +642,9 @@ class Simulation:
     def _note(self, event: Event) -> None:
         self.arrivals.observe(event)
         if event.kind is self.crash_after:
-            self.crash_after, self.crashing = None, True  # and the commands that follow from it are lost
+            # and the commands that follow from it are lost
+            self.crash_after = None
+            self.crashing = True
         if event.kind not in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.QUORUM, Kind.PHASE, Kind.SAVE_ASKED):
             self.trace(f"{event.kind} {'' if event.replica is None else event.replica} {_short(event)}")
 
@@ -636,7 +654,8 @@ class Simulation:
         if not ends or event.replica is None or self.controller is None:
             return
         state = self.controller.supervisor.state
-        replica, step = state.replicas[event.replica], self._intact_step(event.replica)
+        replica = state.replicas[event.replica]
+        step = self._intact_step(event.replica)
         healthy = step is not None and all(a.rank in ("runs", "starts") for a in step.agents)
         left_alone = (
             self.now - self.last_fault.get(event.replica, 0.0) > 2 * DETECTION_LIMIT + self.policy.hang_after * 4

@@ -40,7 +40,8 @@ class World:
         self.effects: list[str] = []
         self.launcher_works = launcher_works
         self.held = ""
-        self.hosts, self.ranks = hosts, ranks
+        self.hosts = hosts
+        self.ranks = ranks
         self.steps: dict[int, int] = {}
         self.joined: dict[int, set[int]] = {}
         self.running: dict[int, set[int]] = {}  # the nodes with running ranks, by replica
@@ -204,7 +205,8 @@ class World:
         self._not_started(replica)
 
     def _not_started(self, replica: int, **data: Any) -> None:
-        step, what = self.steps.pop(replica), "srun exited with code 97"
+        step = self.steps.pop(replica)
+        what = "srun exited with code 97"
         self.take(Kind.STEP_EXITED, replica, step=step, code=97, what=what, **data)
 
     def up(self, replica: int) -> None:

@@ -20,7 +20,8 @@ from torchft.local_sgd import LocalSGD
 from slurm_ft.train.ft import Manager, own_address
 from slurm_ft.train.progress import report
 
-SYNCS, PAUSE = int(sys.argv[1]), float(sys.argv[2])
+SYNCS = int(sys.argv[1])
+PAUSE = float(sys.argv[2])
 SYNC_EVERY = 5
 
 torch.set_num_threads(1)
@@ -32,7 +33,8 @@ def network(seed: int) -> nn.Module:
     return nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 8))
 
 
-teacher, model = network(1), network(2)
+teacher = network(1)
+model = network(2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 
 

@@ -46,7 +46,8 @@ def unexplained(incidents: Sequence[Incident]) -> list[str]:
 
     The loss of the head counts as injected if a fault was injected on its node.
     """
-    problems, failed_again = [], set[int]()
+    problems = []
+    failed_again = set[int]()
     injected_hosts = {incident.host for incident in incidents if incident.injected}
     for incident in incidents:
         with_its_host = incident.replica == HEAD and incident.host in injected_hosts

@@ -22,7 +22,8 @@ class Needs(Exception):
 
     def __init__(self, details: str, what: str = "hardware") -> None:
         super().__init__(details, what)
-        self.details, self.what = details, what
+        self.details = details
+        self.what = what
 
 
 def part(function: Callable[[str, int], str]) -> Callable[[str, int], str]:

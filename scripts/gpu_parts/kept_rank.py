@@ -11,7 +11,8 @@ from torch import nn
 
 from slurm_ft.train import keep
 
-steps, device = int(sys.argv[1]), sys.argv[2]
+steps = int(sys.argv[1])
+device = sys.argv[2]
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 1)).to(device)
 optimizer = torch.optim.AdamW(model.parameters())

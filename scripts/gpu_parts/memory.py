@@ -75,7 +75,8 @@ def measure_free_memory(_: int, pipe: Connection, name: str, size: int) -> None:
     library = load(name)
 
     def free() -> int:
-        available, total = ctypes.c_uint64(), ctypes.c_uint64()
+        available = ctypes.c_uint64()
+        total = ctypes.c_uint64()
         library.call("sft_device_free", 0, ctypes.byref(available), ctypes.byref(total))
         return available.value
 

@@ -30,7 +30,8 @@ from gpu_parts.common import MIB, Children, Needs, ensure, part, rate
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 CPU = "torch sees no GPU; on the CPU"
-STEPS, KILLED_AT = 40, 20
+STEPS = 40
+KILLED_AT = 20
 
 
 @cache

@@ -83,7 +83,8 @@ PROGRESS_INTERVAL = 0.25
 FORK_POLL_INTERVAL = 0.05
 RECONNECT_AFTER = 3.0
 FENCE_CHECK_INTERVAL = 0.25
-FENCE_AFTER, FENCE_PROBE_TIMEOUT = 1.75, 0.8
+FENCE_AFTER = 1.75
+FENCE_PROBE_TIMEOUT = 0.8
 """Seconds of controller silence before the agent probes the Lighthouse, and the timeout of that probe. Together they
 must be short enough to fence a partitioned node before the controller declares it lost."""
 POSTMORTEM_TIMEOUT = 2.0
@@ -108,7 +109,9 @@ class Agent:
         self._standby_ranks = ranks
         self._paths = RunPaths(run_dir)
         self._spec = RunSpec.from_json(retry(read_json, self._paths.spec))
-        self._replica, self._hosts, self._host = replica, hosts, host
+        self._replica = replica
+        self._hosts = hosts
+        self._host = host
         self._index = hosts.index(host)
         self._identity: AgentIdentity = {"replica": replica, "step": step, "index": self._index, "host": host}
         self._client = AgentClient(self._paths, f"{replica}.{self._index}.{step}.{os.getpid()}".encode())
@@ -221,7 +224,8 @@ class Agent:
         """Selects the network for state and restores the compile caches, while the zygote imports the program."""
         spec = self._spec
         if spec.replicas > 1 and spec.cluster != "local":
-            environ, nodes = {**os.environ, **spec.replica.environment}, spec.hosts - spec.spares
+            environ = {**os.environ, **spec.replica.environment}
+            nodes = spec.hosts - spec.spares
             select = partial(select_network, self._paths, environ, self._host, "agent", self._address(), nodes)
             self._planner = replace(self._planner, network=await self._files.do(select))
         if cache := self._planner.compile_cache:
@@ -430,10 +434,8 @@ class Agent:
         """Returns whether the node passes the run's health check. If not, reports the node and shuts the agent down."""
         policy = self._spec.policy
         recovering = self._attempt > 0 or self._standby_ranks is not None  # a spare was checked in advance
-        seconds, extra_timeout = (
-            policy.agent_timeout * HEALTH_CHECK_FRACTION,
-            0.0 if recovering else policy.launch_timeout * FIRST_HEALTH_CHECK_FRACTION,
-        )
+        seconds = policy.agent_timeout * HEALTH_CHECK_FRACTION
+        extra_timeout = 0.0 if recovering else policy.launch_timeout * FIRST_HEALTH_CHECK_FRACTION
         command = self._spec.host.health_check
         environ = {
             **check_environment(os.environ),
@@ -604,10 +606,12 @@ class Agent:
         self._jit = self._new_jit_writes(bool(message.get("jit")))
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
-        use_keeper, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
+        use_keeper = bool(message.get("kept", True))
+        fencing = bool(message.get("fencing"))
         self._keeper.allowed = use_keeper
         settings = attempt, *self._rendezvous, use_keeper, fencing
-        plans, replan = self._planner.plans(*settings), partial(self._planner.launched_plans, *settings)
+        plans = self._planner.plans(*settings)
+        replan = partial(self._planner.launched_plans, *settings)
         self._launched = LaunchedRanks(
             attempt, self._index, self._ranks, plans, replan, self._files, self._on_launcher_started
         )

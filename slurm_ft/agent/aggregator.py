@@ -145,7 +145,9 @@ class ReportAggregator:
             self._warned.add(packet["key"])
             self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
         elif kind == "stepped":
-            world, loaded, saved = packet.get("world"), packet.get("loaded"), packet.get("saved")
+            world = packet.get("world")
+            loaded = packet.get("loaded")
+            saved = packet.get("saved")
             self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})
         elif kind == "transfer" and self.transfers:
             fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors", "address")
@@ -153,7 +155,8 @@ class ReportAggregator:
         elif kind == "nonfinite" and self.transfers:
             self._on_nonfinite(state, packet.get("step"), origin)
         elif kind == "data_mode" and self.transfers and not rank:
-            exact, skipped = bool(packet.get("exact")), packet.get("skipped_step")
+            exact = bool(packet.get("exact"))
+            skipped = packet.get("skipped_step")
             self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
         elif kind == "weights":
             self._on_weights(packet, origin)
@@ -190,7 +193,8 @@ class ReportAggregator:
 
     def _take_timings(self) -> Packet:
         """Merges and clears the ranks' timing samples, keeping the maximum of each metric and network link."""
-        samples, links = list(self.timings.values()), dict[str, float]()
+        samples = list(self.timings.values())
+        links = dict[str, float]()
         self.timings.clear()
         for link, share in (item for packet in samples for item in packet.get("links", {}).items()):
             links[link] = max(share, links.get(link, 0.0))
@@ -238,7 +242,8 @@ class ReportAggregator:
             if packet.get("donor"):
                 report["donor"] = packet["donor"]
             state.retrying = False  # the restored state has replaced the work to be retried
-            state.unhealed, state.stale_loss = False, source == "peer" and packet.get("source_step") != 0
+            state.unhealed = False
+            state.stale_loss = source == "peer" and packet.get("source_step") != 0
             self.send(report)
         elif phase:
             state.phase = phase
@@ -265,10 +270,12 @@ class ReportAggregator:
                     state.stride = step - state.step
                 state.steps_since_commit += 1
                 state.record_step(time.monotonic() - origin["age"])
-            state.step, state.at = step, time.monotonic() - origin["age"]
+            state.step = step
+            state.at = time.monotonic() - origin["age"]
             state.reported = False
         if packet.get("loss") is not None and (state.unhealed or state.stale_loss):
-            state.stale_loss, packet = False, {**packet, "loss": None}
+            state.stale_loss = False
+            packet = {**packet, "loss": None}
         for name in ("loss", "tokens"):
             if isinstance(packet.get(name), int | float):
                 setattr(state, name, packet[name])
@@ -281,14 +288,17 @@ class ReportAggregator:
         checkpoint is reported once per node and not once per rank.
         """
         stepless = (state.phase for state in self._ranks.values() if state.phase in STEPLESS_PHASES)
-        before, self._phase = self._phase, next(stepless, newest.phase)
+        before = self._phase
+        self._phase = next(stepless, newest.phase)
         return self._phase != before
 
     def _on_commit(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
         if not state.retrying:
             state.steps_voted_on = max(1, state.steps_since_commit)
-        retrying, lost = state.retrying, state.steps_voted_on
-        state.steps_since_commit, state.retrying = 0, False
+        retrying = state.retrying
+        lost = state.steps_voted_on
+        state.steps_since_commit = 0
+        state.retrying = False
         state.votes += 1
         state.unhealed = state.unhealed and packet.get("committed") is not True
         if state.step is None:
@@ -324,7 +334,8 @@ class ReportAggregator:
 
     def _single_commit(self, state: _RankState, packet: Packet, at: float, lost: int) -> Commits:
         """Returns a batch of one commit, which includes the rank's progress."""
-        committed, step = packet.get("committed") is True, packet["step"]
+        committed = packet.get("committed") is True
+        step = packet["step"]
         error = "" if committed or self._error is None else str(self._error["error"])
         self._error = None if error else self._error
         self._progress_in_commits = True
@@ -353,7 +364,8 @@ class ReportAggregator:
         Progress that a commit has already carried is skipped, unless `last` is set because a rank has exited.
         """
         if self._error is not None:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             self.send(error)
         pending = [(rank, state) for rank, state in self._ranks.items() if not state.reported]
         if pending and (last or self._total_is_unsent or not self._progress_in_commits):
@@ -364,7 +376,8 @@ class ReportAggregator:
             for _, state in pending:
                 state.reported = True
         self._progress_in_commits = False
-        checksums, self._checksums = self._checksums, {}
+        checksums = self._checksums
+        self._checksums = {}
         for (quorum_id, step), ranks in checksums.items():
             self.send(
                 {"type": "weights", "attempt": self.attempt, "quorum_id": quorum_id, "step": step, "ranks": ranks}

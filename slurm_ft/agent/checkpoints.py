@@ -29,7 +29,10 @@ class HostWrites:
     def __init__(
         self, attempt: int, ranks: Collection[int], savers: Collection[int], send: Callable[[CheckpointReport], None]
     ) -> None:
-        self._attempt, self._ranks, self._savers, self._send = attempt, ranks, savers, send
+        self._attempt = attempt
+        self._ranks = ranks
+        self._savers = savers
+        self._send = send
         self._writes: dict[str, _Write] = {}
 
     def handle_packet(self, rank: int, packet: Packet) -> None:

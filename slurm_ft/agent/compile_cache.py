@@ -32,7 +32,8 @@ INDUCTOR = "TORCHINDUCTOR_CACHE_DIR"
 PUBLISHERS = 2
 """The number of replicas that write archives. All replicas compile the same kernels."""
 MAX_BYTES = 4 << 30
-MIN_INTERVAL, MAX_INTERVAL = 1.0, 600.0
+MIN_INTERVAL = 1.0
+MAX_INTERVAL = 600.0
 """Seconds between checks for new entries. Most appear in the first training step."""
 EXPIRY = 3 * 86400.0
 """Seconds after which the node-local directory of another run counts as abandoned."""
@@ -59,7 +60,8 @@ class CompileCache:
     """A node's cache directory, and its archive in the run folder."""
 
     def __init__(self, folder: Path, archive: Path) -> None:
-        self.folder, self._archive = folder, archive
+        self.folder = folder
+        self._archive = archive
         self._previous: Listing = {}
         self._archived: dict[str, int] = {}  # the sizes of the files in the archive
 
@@ -122,7 +124,8 @@ class CompileCache:
 
     def pack(self) -> None:
         """Replaces the archive if there are new entries, and nothing has been written since the previous call."""
-        previous, self._previous = self._previous, self._list()
+        previous = self._previous
+        self._previous = self._list()
         sizes = {name: size for name, (size, _) in previous.items()}
         if previous != self._previous or sizes.items() <= self._archived.items() or sum(sizes.values()) > MAX_BYTES:
             return

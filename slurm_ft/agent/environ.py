@@ -161,7 +161,9 @@ def _srun(context: RankContext, environ: Mapping[str, str]) -> dict[str, str]:
 
     Slurm's real values describe one task per node, the agent. Without Slurm, the node lists are omitted.
     """
-    hosts, ranks, per_host = str(context.hosts), str(context.ranks), str(context.ranks_per_host)
+    hosts = str(context.hosts)
+    ranks = str(context.ranks)
+    per_host = str(context.ranks_per_host)
     tasks = f"{per_host}(x{hosts})" if context.hosts > 1 else per_host
     first = context.host_index * context.ranks_per_host
     variables = {
@@ -183,7 +185,8 @@ def _srun(context: RankContext, environ: Mapping[str, str]) -> dict[str, str]:
     if name := environ.get(env.JOB_NAME, ""):
         variables["SLURM_JOB_NAME"] = name
     names = ("SLURM_JOB_NODELIST", "SLURM_NODELIST", "SLURM_STEP_NODELIST")
-    path, job = environ.get("PATH", os.defpath), environ.get("SLURM_JOB_ID", "")
+    path = environ.get("PATH", os.defpath)
+    job = environ.get("SLURM_JOB_ID", "")
     result = {**variables, **dict.fromkeys(names, compress(context.nodes))}
     return result | {env.JOB: job, "PATH": f"{WRAPPER_DIR}:{path}"}
 

@@ -53,7 +53,9 @@ class Election:
     """Decides when an agent should claim the lease. `index` is its position among all agents of the run."""
 
     def __init__(self, index: int, host: str, head_timeout: float) -> None:
-        self._index, self._host, self._head_timeout = index, host, head_timeout
+        self._index = index
+        self._host = host
+        self._head_timeout = head_timeout
         self._watch = LeaseWatch()
         self.tries = 0
         self.headless = False
@@ -111,8 +113,11 @@ class HeadFailover:
         on_epoch: Callable[[int], None],
     ) -> None:
         self._address = address
-        self._paths, self._spec, self._host = paths, spec, host
-        self._silence, self._on_epoch = silence, on_epoch
+        self._paths = paths
+        self._spec = spec
+        self._host = host
+        self._silence = silence
+        self._on_epoch = on_epoch
         self._resigned = False
         self._election = Election(index, host, spec.policy.head_timeout)
         self._outage = SlurmOutage(paths)
@@ -278,7 +283,8 @@ class HeadFailover:
 
 def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     reason = f"no node could take over from the head on {claim.before or 'the head node'}"
-    log, clock = EventLog(paths.events), Clock()
+    log = EventLog(paths.events)
+    clock = Clock()
     clock.not_before(last_timestamp(paths.events))
     started = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence, "age": 0.0}
     log.append(Event(clock(), Kind.HEAD_STARTED, None, started, claim.epoch))

@@ -40,8 +40,12 @@ class JitWrites:
         report: Callable[[JitReport], None],
         on_change: Callable[[], None],
     ) -> None:
-        self._attempt, self._stall_timeout, self._socket = attempt, stall_timeout, socket
-        self._running, self._report, self._on_change = running, report, on_change
+        self._attempt = attempt
+        self._stall_timeout = stall_timeout
+        self._socket = socket
+        self._running = running
+        self._report = report
+        self._on_change = on_change
         self._armed: set[int] = set()
         self._writers: dict[int, tuple[float, float]] = {}  # when each rank was last heard, and its timeout
         self._result: JitResult | None = None
@@ -62,7 +66,8 @@ class JitWrites:
             return
         if state == "armed" and rank not in self._armed:
             if self._result is not None and not self._writers:  # the program has caught its exception and trains on
-                self._round, self._result = self._round + 1, None
+                self._round = self._round + 1
+                self._result = None
             self._armed.add(rank)
             self._on_change()
         elif state == "off":

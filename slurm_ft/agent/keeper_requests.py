@@ -23,7 +23,10 @@ class KeeperRequests:
     """Once `wanted` is set, every heartbeat asks for keepers, so the request outlasts a controller restart."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, host: str, send_heartbeat: Callable[[], None]) -> None:
-        self._paths, self._spec, self._host, self._send_heartbeat = paths, spec, host, send_heartbeat
+        self._paths = paths
+        self._spec = spec
+        self._host = host
+        self._send_heartbeat = send_heartbeat
         self._start_deadline = 0.0
         self.wanted = False
         self.allowed = True
@@ -34,7 +37,8 @@ class KeeperRequests:
         if not (self.allowed and self._spec.replica.on_demand_copies):
             return ""
         if not self.wanted:
-            self.wanted, self._start_deadline = True, time.monotonic() + START_TIMEOUT
+            self.wanted = True
+            self._start_deadline = time.monotonic() + START_TIMEOUT
             self._start()
         path = socket_path(self._paths.root, self._host)
         deadline = max(self._start_deadline, time.monotonic() + RESTART_TIMEOUT)

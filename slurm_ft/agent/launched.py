@@ -60,9 +60,13 @@ class LaunchedRanks:
         files: IOThread,
         report: Callable[[LauncherStarted], None],
     ) -> None:
-        self._attempt, self._index, self._ranks = attempt, index, ranks
+        self._attempt = attempt
+        self._index = index
+        self._ranks = ranks
         self._tasks = {task.rank: task for task in tasks}
-        self._plan, self._files, self._report = plan, files, report
+        self._plan = plan
+        self._files = files
+        self._report = report
         self._stages: dict[int, int] = {}  # how many launchers each task has run
         self._busy: set[int] = set()
 
@@ -84,7 +88,9 @@ class LaunchedRanks:
                 self._ranks.lose_launcher(task)
 
     def _problem(self, request: LaunchRequest) -> str:
-        name, processes, tasks = request["name"], request["processes"], len(self._tasks)
+        name = request["name"]
+        processes = request["processes"]
+        tasks = len(self._tasks)
         if request["task"] in self._busy:
             return f"the command starts {name} while another launcher is running: give each training its own run"
         if processes < 1:
@@ -146,7 +152,8 @@ class LaunchedRanks:
         with contextlib.closing(IOThread("launchers")) as proc:
             for _ in range(SCANS):
                 await asyncio.sleep(SCAN_INTERVAL)
-                before, seen = seen, await proc.do(partial(running_launchers, list(self._ranks.command_pids.values())))
+                before = seen
+                seen = await proc.do(partial(running_launchers, list(self._ranks.command_pids.values())))
                 if self._stages or not self._ranks.is_running(next(iter(self._tasks.values()))):
                     return
                 for pid in before.keys() & seen.keys():
@@ -174,7 +181,9 @@ def running_launchers(pids: Iterable[int]) -> dict[int, str]:
 
 
 def _warnings(request: LaunchRequest, task: RankPlan, count: int) -> list[str]:
-    name, (fewest, most), nodes = request["name"], request["nodes"], int(task.environment["GROUP_WORLD_SIZE"])
+    name = request["name"]
+    (fewest, most) = request["nodes"]
+    nodes = int(task.environment["GROUP_WORLD_SIZE"])
     warnings = [f"{name}: ignoring {', '.join(request['ignored'])}"] if request["ignored"] else []
     if not fewest <= nodes <= most:
         asked = str(most) if fewest == most else f"{fewest}:{most}"

@@ -179,8 +179,11 @@ class Cleaner:
     def __init__(
         self, run: Path, host: str, replica: int, pids: Callable[[], list[int]], has_gpus: Callable[[], bool]
     ) -> None:
-        self._run, self._host, self._replica = run, host, replica
-        self._pids, self._has_gpus = pids, has_gpus
+        self._run = run
+        self._host = host
+        self._replica = replica
+        self._pids = pids
+        self._has_gpus = has_gpus
         self._proc = IOThread("leftovers")  # reading the /proc entry of a hung process can block
         self._memory = SharedMemory()
 

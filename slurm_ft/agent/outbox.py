@@ -58,7 +58,8 @@ class Outbox:
     def flush(self) -> None:
         """Sends the current batch of commits, if any."""
         if self._batch:
-            (commits, attempt, votes), self._batch = self._batch, None
+            (commits, attempt, votes) = self._batch
+            self._batch = None
             self.send(
                 {
                     "type": "commits",

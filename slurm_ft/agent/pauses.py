@@ -12,7 +12,8 @@ class Pauses:
     """The pauses of one attempt. `ranks` are the node's ranks, and `broadcast` sends a command to all of them."""
 
     def __init__(self, ranks: Collection[int], broadcast: Callable[[RankCommand], None]) -> None:
-        self._ranks, self._broadcast = ranks, broadcast
+        self._ranks = ranks
+        self._broadcast = broadcast
         self._methods: set[str] = set()
         self._id = self._method = ""
         self._commands = 0
@@ -21,7 +22,9 @@ class Pauses:
     def request(self, id: str, method: str) -> None:
         """Asks the ranks to pause. An empty `id` lets them continue."""
         if id != self._id:
-            self._id, self._method, self._paused = id, method, {}
+            self._id = id
+            self._method = method
+            self._paused = {}
             self._commands += 1
             self._broadcast({"type": "pause", "id": id, "method": method, "number": self._commands})
 

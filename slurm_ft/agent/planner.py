@@ -128,7 +128,8 @@ class Planner:
         if not replica.image:  # in a container, the zygote does this
             environment = with_launcher_hook(environment)
         if re.search(r"\b(apptainer|singularity) ", " ".join(replica.command)):
-            package, names = Path(HOOK_DIR).parents[1], ("APPTAINER_MOUNT", "SINGULARITY_MOUNT")
+            package = Path(HOOK_DIR).parents[1]
+            names = ("APPTAINER_MOUNT", "SINGULARITY_MOUNT")
             mounts = [environment[name] for name in names if environment.get(name)][:1]
             environment |= dict.fromkeys(names, "\n".join([*mounts, f"type=bind,src={package},dst={package},ro"]))
         if self.index == 0 or replica.ranks_per_host > 1:
@@ -152,7 +153,8 @@ class Planner:
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
         if not gpu_cpus or numbers is None:
-            gpu_cpus, numbers = [topology.local_cpus(bus) for bus in self.bus_ids], list(range(len(self.bus_ids)))
+            gpu_cpus = [topology.local_cpus(bus) for bus in self.bus_ids]
+            numbers = list(range(len(self.bus_ids)))
         cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers, topology.core_of)
         if masks := parse_cpus(self.spec.host.rank_cpus):
             cpus = [masks[n % len(masks)] & os.sched_getaffinity(0) or split for n, split in enumerate(cpus)]
@@ -230,7 +232,8 @@ class Planner:
             layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
-        environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]
+        environ = apply_visibility(os.environ, visible)
+        no_proxy_hosts = [*self.hosts, first_host]
         if self.compile_cache:
             environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
         environ.pop(env.STATE_ADDRESS, None)  # that of an outer run

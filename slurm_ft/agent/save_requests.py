@@ -23,7 +23,10 @@ class SaveRequests:
         signal_rank: Callable[[int, int], bool],
         send: Callable[[Report], None],
     ) -> None:
-        self._index, self._send_to_rank, self._signal_rank, self._send = index, send_to_rank, signal_rank, send
+        self._index = index
+        self._send_to_rank = send_to_rank
+        self._signal_rank = signal_rank
+        self._send = send
         self._signum = signal.Signals[save_signal] if save_signal else 0
         self.savers: dict[int, SaverDefaults] = {}
         """The ranks that accept checkpoint requests, with the program's defaults for periodic checkpoints."""
@@ -36,7 +39,8 @@ class SaveRequests:
         """Forgets the previous attempt's ranks and request."""
         self.savers.clear()
         self._unmatched.clear()
-        self._id, self._replies = "", []
+        self._id = ""
+        self._replies = []
 
     def handle_packet(self, rank: int, packet: Packet, attempt: int) -> bool:
         """Processes a `can_save` or `saved` packet. Returns False for any other type."""
@@ -68,7 +72,8 @@ class SaveRequests:
             for message in self._replies:
                 self._send(message)
             return
-        self._id, self._replies = id, []
+        self._id = id
+        self._replies = []
         asked = [rank for rank in ranks if rank in self.savers and self._send_to_rank(rank, {"type": "save", "id": id})]
         others = [rank for rank in ranks if rank not in asked] if self._signum else []
         signaled = [rank for rank in others if self._signal_rank(self._signum, rank)]

@@ -43,7 +43,8 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
     planner = Planner(paths, spec, 0, [host], 0, socket="", lighthouse="", platform=platform, gpus=len(gpus))
     ranks = Ranks(lambda rank_exit: None, planner.preload())
     client = AgentClient(paths, f"standby.{host}.{os.getpid()}".encode())
-    last_received, last_sent = time.monotonic(), float("-inf")
+    last_received = time.monotonic()
+    last_sent = float("-inf")
     while time.monotonic() - last_received < spec.policy.orphan_timeout:
         if time.monotonic() - last_sent >= READY_INTERVAL:
             with contextlib.suppress(OSError):

@@ -68,7 +68,9 @@ class Cluster:
         if kind == "slurm" and not has_sbatch:
             raise UsageError("sbatch is not on the PATH", 'log in to a cluster, or use Cluster("local")')
         self.kind = ("slurm" if has_sbatch else "local") if kind == "auto" else kind
-        self._runs, self._setup, self._shared = Path(runs), setup, shared
+        self._runs = Path(runs)
+        self._setup = setup
+        self._shared = shared
         self._options = options
         self._submitted: list[Run] = []
 

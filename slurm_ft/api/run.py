@@ -46,7 +46,9 @@ class Run:
 
     def __init__(self, folder: str | Path, job_id: str = "", since: int = 0, cluster: str = "") -> None:
         self.paths = RunPaths(folder)
-        self._job_id, self._since, self._cluster = job_id, since, cluster
+        self._job_id = job_id
+        self._since = since
+        self._cluster = cluster
 
     @classmethod
     def attach(cls, run: str | Path = "last", runs_folder: str | Path = "runs") -> Run:
@@ -232,7 +234,8 @@ class Run:
 
     def _poll(self) -> Iterator[tuple[list[Event], int | None]]:
         """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""
-        gone, last = self._abandoned_check(), False
+        gone = self._abandoned_check()
+        last = False
         while (start := self._since and liveness.session_start(self.paths, self._since)) is None:
             if gone():
                 return
@@ -261,7 +264,8 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Renders the `slurm-ft status` table in a notebook."""
-        snapshot, now = self.status(), time.time()
+        snapshot = self.status()
+        now = time.time()
         headline = status.headline(snapshot, now, self._alive(snapshot))
         names = status.COLUMNS
         head = "".join(f"<th>{name}</th>" for name in names)

@@ -67,7 +67,8 @@ def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, 
 
 def _keep_world_size(options: dict[str, Any], environ: Mapping[str, str], job_nodes: int) -> None:
     """Keeps the script's WORLD_SIZE for a command that starts a node's processes itself, not counting the spares."""
-    total, gpus = environ.get("WORLD_SIZE", ""), environ.get("SLURM_GPUS_ON_NODE", "")
+    total = environ.get("WORLD_SIZE", "")
+    gpus = environ.get("SLURM_GPUS_ON_NODE", "")
     if total.isdecimal() and gpus.isdecimal() and options["ranks_per_node"] == 1:
         size = options["nodes_per_replica"] * int(gpus)
         if int(total) in (size, job_nodes * int(gpus)):

@@ -22,7 +22,8 @@ def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
     STATE includes the exit code of a finished run. DEAD means that the run's controller died without recording an end.
     WAITING means that its job has not started.
     """
-    folder, now = Path(runs_folder), time.time()
+    folder = Path(runs_folder)
+    now = time.time()
     if not folder.is_dir():
         raise RunFolderError(
             f"there is no directory `{folder}`", "pass the parent directory of the run folders with --runs"

@@ -112,15 +112,19 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     from slurm_ft.plan.advice import PlanInputs
     from slurm_ft.plan.simulate import Recovery
 
-    table, mtbf = options.pop("failures"), options.pop("mtbf_host")
+    table = options.pop("failures")
+    mtbf = options.pop("mtbf_host")
     times = {"start": options.pop("restart"), "connect": options.pop("reconnect")}
     given = {name: value for name, value in options.items() if value is not None}
     given["gpus"], given["memory"] = given.pop("gpus_per_node", None), given.pop("gpu_memory")
     _resolve_model(given)
-    recovery, measured_rates = Recovery(), None
+    recovery = Recovery()
+    measured_rates = None
     if run is not None:
         measured = rates.from_run(runs.find(run, runs_folder))
-        spec, recovery, measured_rates = measured.spec, measured.recovery, measured.rates
+        spec = measured.spec
+        recovery = measured.recovery
+        measured_rates = measured.rates
         given["policy"] = spec.policy
         from_run = {
             "hosts": spec.hosts,

@@ -97,7 +97,8 @@ def _write_page(paths: RunPaths, file: Path) -> None:
 
 
 def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
-    reports, now = [report.of_run(run_paths) for run_paths in paths], time.time()
+    reports = [report.of_run(run_paths) for run_paths in paths]
+    now = time.time()
     alive = [
         liveness.is_alive(run_paths, computed.snapshot, now) for run_paths, computed in zip(paths, reports, strict=True)
     ]

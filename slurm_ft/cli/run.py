@@ -181,7 +181,8 @@ def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
     rank = shlex.join(rank_argv(spec.replica.command, IMAGE_PYTHON if spec.replica.image else sys.executable))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
-    local, copy = spec.cluster == "local", staging_dir(paths.root, spec.stage, os.environ)
+    local = spec.cluster == "local"
+    copy = staging_dir(paths.root, spec.stage, os.environ)
     for replica, hosts in enumerate(layout.replicas):
         request = StepRequest(paths, replica, 1, tuple(hosts))
         agent = start_argv(copy, request.agent_argv())

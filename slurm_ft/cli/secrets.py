@@ -8,13 +8,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 OPTION = b"--env"
-ARG_START, ARG_END = 47, 48
+ARG_START = 47
+ARG_END = 48
 """Zero-based indexes of arg_start and arg_end in /proc/self/stat: the addresses of the command line."""
 
 
 def secret_spans(argv: Sequence[bytes]) -> list[tuple[int, int]]:
     """Returns the (start, end) offsets of the `--env` values in the NUL-separated command line."""
-    spans, offset, is_value = [], 0, False
+    spans = []
+    offset = 0
+    is_value = False
     for argument in argv:
         if argument == b"--":
             break

@@ -264,7 +264,9 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     if short:
         click.echo(f"warning: {short}", err=True)
     settings = config.settings(os.environ, Path.cwd())
-    runs, extra, setup = Path(options["runs"]), options["sbatch_args"], options["setup"]
+    runs = Path(options["runs"])
+    extra = options["sbatch_args"]
+    setup = options["setup"]
     request = replace(
         prepare(spec, runs, options["run_dir"], named, extra, setup, settings),
         tail=options["tail"],

@@ -52,7 +52,9 @@ def follow_run(
             click.echo(f"{DETACHED}; reattach with `slurm-ft status {paths.root} --follow`", err=True)
             return 128 + signal.SIGINT
         if next_job:
-            job_id, history, gone = next_job, 0, _watch(paths, next_job, slurm_cluster)
+            job_id = next_job
+            history = 0
+            gone = _watch(paths, next_job, slurm_cluster)
             continue
         if code is None:
             raise diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster) if cluster == "slurm" else None)

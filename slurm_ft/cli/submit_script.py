@@ -136,7 +136,9 @@ def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
     line = run_line.first_run_line(script.text)
     if line is None:
         return {}, ()
-    number, argv, program = line.command.line, line.options, line.program
+    number = line.command.line
+    argv = line.options
+    program = line.program
     names = {arg: item.name for item in run.run_command.params for arg in item.opts}
     known: list[str] = []
     unknown: dict[str, Any] = {}
@@ -169,7 +171,8 @@ def _run_dir(script: Script, options: dict[str, Any], effective: dict[str, Any])
 
 def _scaled_totals(script: Script, nodes: int) -> dict[str, str]:
     """Returns the script's --ntasks and --gpus for a job of `nodes` nodes, so that each node keeps its share."""
-    before, totals = script.options.get("nodes", ""), {}
+    before = script.options.get("nodes", "")
+    totals = {}
     for name in ("ntasks", "gpus") if before.isdecimal() and int(before) not in (0, nodes) else ():
         kind, colon, total = script.options.get(name, "").rpartition(":")
         if total.isdecimal() and int(total) % int(before) == 0:

@@ -84,7 +84,8 @@ def show(name: str) -> None:
 @common.dry_run_option
 def copy(name: str, target: Path | None, dry_run: bool) -> None:
     """Copy a template and its training script, if any, to FILE or the current directory. Never overwrites files."""
-    content, training = text(name), program(name)
+    content = text(name)
+    training = program(name)
     target = target or Path(file_of(name))
     target = target / file_of(name) if target.is_dir() else target
     script_path = target.with_name(f"{name}.py")

@@ -52,7 +52,8 @@ class Deadline:
     """The time limit of a polling loop."""
 
     def __init__(self, seconds: float, wait: Wait = time.sleep, clock: Now = time.monotonic) -> None:
-        self._wait, self._clock = wait, clock
+        self._wait = wait
+        self._clock = clock
         self._until = clock() + seconds
 
     def expired_or_wait(self) -> bool:

@@ -34,7 +34,9 @@ class Replacement:
     @staticmethod
     def of(paths: RunPaths, nodes: str) -> Replacement:
         """Checks that the nodes in a hostlist can be replaced. Raises UsageError or RunFailed."""
-        watch, name, now = RunWatch(paths), paths.root.name, time.time()
+        watch = RunWatch(paths)
+        name = paths.root.name
+        now = time.time()
         if not watch.started:
             raise RunFailed(f"run {name} has not started yet", NOT_RUNNING)
         if watch.ended is not None:
@@ -50,8 +52,10 @@ class Replacement:
     def request(self, force: bool) -> Iterator[Event]:
         """Sends the request, and yields the run's events from its acceptance until all nodes are replaced. Raises
         RunFailed if that fails."""
-        events, pending = self._send(force), set(self.hosts)
-        gone, last = liveness.AbandonedCheck(self.paths), False
+        events = self._send(force)
+        pending = set(self.hosts)
+        gone = liveness.AbandonedCheck(self.paths)
+        last = False
         while True:
             for event in events:
                 data = event.data
@@ -71,7 +75,8 @@ class Replacement:
             if last:
                 raise RunFailed(f"run {self.paths.root.name} ended before the move", "see `slurm-ft status`")
             time.sleep(control.POLL_SECONDS)
-            last, events = gone(), self.watch.poll()
+            last = gone()
+            events = self.watch.poll()
 
     def _send(self, force: bool) -> list[Event]:
         """Returns the events from the acceptance on. An unanswered request is deleted, so that no later job sees it."""

@@ -48,7 +48,8 @@ class Peers:
     """The agents of a run by connection name. Operations on one replica do not scan the others."""
 
     def __init__(self, server: AgentServer, heartbeat_interval: float = 1.0) -> None:
-        self._server, self._slack = server, heartbeat_interval - 1.0
+        self._server = server
+        self._slack = heartbeat_interval - 1.0
         self.heartbeat_interval = heartbeat_interval
         self._peers: dict[bytes, Peer] = {}
         self._names: dict[int, list[bytes]] = {}  # by replica

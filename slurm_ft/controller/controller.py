@@ -87,14 +87,19 @@ class Controller:
         copy: str = "",
     ) -> None:
         """`session` is the session's ID, and `copy` the node-local directory for `--stage`."""
-        policy, clock, agent_count = spec.policy, Clock(), spec.replicas * spec.replica.hosts
-        self.paths, self.server = paths, server
+        policy = spec.policy
+        clock = Clock()
+        agent_count = spec.replicas * spec.replica.hosts
+        self.paths = paths
+        self.server = server
         self.lease = lease = holder or LeaseHolder()
         self.tasks, self.files = tasks, files = Tasks(), IOThread("files")
         self.recorder = recorder = Recorder(EventWriter(EventLog(paths.events)), lease)
         self.supervisor = supervisor = Supervisor(policy, None, recorder.write, clock)
         self.peers = peers = Peers(server, heartbeat_interval(agent_count))
-        state, record, launcher.note = supervisor.get_state, supervisor.record, supervisor.note
+        state = supervisor.get_state
+        record = supervisor.record
+        launcher.note = supervisor.note
 
         # Monitoring
         hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported, policy.startup_timeout)

@@ -26,7 +26,8 @@ class Deliveries:
 
     def replay(self, event: Event) -> None:
         """Applies an event that an earlier controller wrote."""
-        replica, data = event.replica, event.data
+        replica = event.replica
+        data = event.data
         if replica is None:
             return
         if event.kind is Kind.STEP_LAUNCHED:

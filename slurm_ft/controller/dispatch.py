@@ -90,7 +90,8 @@ class Dispatcher:
 
     def send_acks(self) -> None:
         """Replies to all heartbeats received since the last call."""
-        acks, self._acks = self._acks, {}
+        acks = self._acks
+        self._acks = {}
         for name, ack in acks.items():
             self.peers.send(name, ack)
 
@@ -119,7 +120,8 @@ class Dispatcher:
                 self.peers.request_hello(name)
 
     def _on_report(self, peer: Peer, report: protocol.Report) -> None:
-        replica, training = peer.replica, self.training
+        replica = peer.replica
+        training = self.training
         if report["type"] in ("commit", "member", "stepped") and report.get("rank") != 0:
             return  # all ranks of a replica report the same
         if report["type"] == "commits":
@@ -186,7 +188,8 @@ class Dispatcher:
         if peer.replica >= len(self.supervisor.state.replicas):  # left from before a relaunch
             self.peers.send(name, {"type": "shutdown", "grace": 0.0, "jit": False})
             return
-        replica, highest_steps = self.supervisor.state.replicas[peer.replica], self.supervisor.highest_steps
+        replica = self.supervisor.state.replicas[peer.replica]
+        highest_steps = self.supervisor.highest_steps
         highest_steps[peer.replica] = max(peer.step, highest_steps.get(peer.replica, 0))
         if peer.step != replica.step or replica.state not in STEP_EXISTS:
             # The replica has moved on, so the state of these ranks is out of date.

@@ -40,7 +40,8 @@ class EventWriter:
     """The only writer of a run's events. It uses `log` only from its own thread."""
 
     def __init__(self, log: EventLog, clock: Callable[[], float] = time.monotonic) -> None:
-        self._log, self._clock = log, clock
+        self._log = log
+        self._clock = clock
         self._changed = threading.Condition()
         self._waiting: list[str] = []
         self._writing = 0
@@ -74,7 +75,8 @@ class EventWriter:
     def pop_cleared_backlog(self) -> Backlog | None:
         """Returns, once, the last backlog that has since been written."""
         with self._changed:
-            ended, self._ended = self._ended, None
+            ended = self._ended
+            self._ended = None
             return ended
 
     @property
@@ -120,21 +122,26 @@ class EventWriter:
                 if self._closed:
                     return False
                 self._changed.wait()
-            batch, self._waiting = self._waiting, []
+            batch = self._waiting
+            self._waiting = []
             self._writing += len(batch)
             self._began = self._clock()
         error = self._log.extend(batch)
         with self._changed:
-            since, stalled = self._since if self._since is not None else self._began, self.stalled
+            since = self._since if self._since is not None else self._began
+            stalled = self.stalled
             assert since is not None
             self._began = None
             if error is None:
                 if self._since is not None or stalled:
                     self._ended = Backlog(since, self._writing, self._error or NOT_RESPONDING)
-                self._writing, self._since, self._error = 0, None, ""
+                self._writing = 0
+                self._since = None
+                self._error = ""
                 self._changed.notify_all()
                 return True
-            self._since, self._error = since, f"the run folder cannot be written: {error.strerror}"
+            self._since = since
+            self._error = f"the run folder cannot be written: {error.strerror}"
             self._changed.notify_all()
             if self._closed:
                 return False

@@ -62,7 +62,10 @@ class History:
         if event.kind is Kind.RUN_STARTED:
             self.earlier_step = self.step_reached
             self.protection = None
-            self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
+            self.started = event
+            self.state = RunState()
+            self.training = RunProgress()
+            self.keepers = []
             self.deliveries = Deliveries(int(event.data["ranks_per_host"]))
         if self.started is None:
             return

@@ -71,13 +71,18 @@ class Injector:
         state: Callable[[], RunState],
         record: Record,
     ) -> None:
-        self._paths, self._spec, self._log, self._peers = paths, spec, events, peers
-        self._state, self._record = state, record
+        self._paths = paths
+        self._spec = spec
+        self._log = events
+        self._peers = peers
+        self._state = state
+        self._record = record
 
     def inject(self, request: InjectRequest) -> None:
         fault = FaultRequest(id=request.id, rank=request.rank, kind=request.kind, seconds=request.seconds)
         respond = partial(self._record, Kind.INJECTED, request.replica, **fault)
-        replica, replicas = request.replica, self._state().replicas
+        replica = request.replica
+        replicas = self._state().replicas
         if replica is None:
             if request.kind == "controller":
                 respond(error="")  # before this process is killed

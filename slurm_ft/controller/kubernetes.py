@@ -39,8 +39,13 @@ class KubernetesWatch:
         stopper: Stopper,
         epoch: int,
     ) -> None:
-        self._paths, self._spec, self._launcher, self._api = paths, spec, launcher, launcher.api
-        self._supervisor, self._stopper, self._epoch = supervisor, stopper, epoch
+        self._paths = paths
+        self._spec = spec
+        self._launcher = launcher
+        self._api = launcher.api
+        self._supervisor = supervisor
+        self._stopper = stopper
+        self._epoch = epoch
         self._saved_for: dict[str, float] = {}  # when a checkpoint was requested for each evicted pod
 
     async def run(self) -> None:
@@ -80,10 +85,14 @@ class KubernetesWatch:
 
     async def scan(self) -> None:
         """Records new placements, deletes obsolete pods, and releases evicted ones."""
-        pods, owners, avoided = dict(self._launcher.pods.current), self._owners(), self.avoided_nodes()
+        pods = dict(self._launcher.pods.current)
+        owners = self._owners()
+        avoided = self.avoided_nodes()
         obsolete = [name for name, pod in pods.items() if name not in owners and self._is_obsolete(pod, avoided)]
         for name, pod in pods.items():
-            host, node, state = pod["metadata"]["labels"].get(HOST), node_of(pod), self._supervisor.state
+            host = pod["metadata"]["labels"].get(HOST)
+            node = node_of(pod)
+            state = self._supervisor.state
             is_spare = _is_standby(pod) and host in state.spares and not _is_terminating(pod) and name not in obsolete
             if node and (name in owners or is_spare) and state.nodes.get(host) != node:
                 self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
@@ -120,7 +129,8 @@ class KubernetesWatch:
 
     def _prepare_evictions(self, evicted: Mapping[str, Manifest], owners: Mapping[str, Replica]) -> list[str]:
         """Requests a checkpoint if no peer could heal the evicted replicas. Returns the pods that may exit now."""
-        state, program = self._supervisor.state, self._spec.replica
+        state = self._supervisor.state
+        program = self._spec.replica
         waiting = [name for name, pod in evicted.items() if MAY_EXIT not in pod["metadata"]["labels"]]
         affected = {owners[name].id for name in evicted if name in owners}
         has_donor = state.collective and any(r.state is State.TRAINING and r.id not in affected for r in state.replicas)
@@ -136,7 +146,8 @@ class KubernetesWatch:
 
     def _is_saving(self, pod: str, replica: Replica) -> bool:
         """A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`."""
-        state, waited = self._supervisor.state, time.monotonic() - self._saved_for.get(pod, -math.inf)
+        state = self._supervisor.state
+        waited = time.monotonic() - self._saved_for.get(pod, -math.inf)
         unconfirmed = bool(self._spec.replica.save_signal) and waited < self._spec.policy.save_within
         return unconfirmed or state.save is not None or state.is_writing(replica)
 

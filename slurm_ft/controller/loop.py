@@ -72,7 +72,9 @@ class Supervisor:
         self.maybe_launched: set[int] = set()
         # The highest job step number that any agent of each replica has reported.
         self.highest_steps: dict[int, int] = {}
-        self._policy, self._write, self._clock = policy, write, clock
+        self._policy = policy
+        self._write = write
+        self._clock = clock
         if effects is not None:
             self.effects = effects
 
@@ -99,7 +101,8 @@ class Supervisor:
     def flush_phases(self) -> None:
         """Records the buffered phase changes."""
         if self.pending_phases:
-            pending_phases, self.pending_phases = self.pending_phases, {}
+            pending_phases = self.pending_phases
+            self.pending_phases = {}
             self.record(Kind.PHASES, **phases.to_record(pending_phases))
 
     def flush_commits(self) -> None:
@@ -185,7 +188,8 @@ class Supervisor:
     def _perform_move(self, action: move_decisions.Action) -> None:
         match action:
             case move_decisions.StartMove(replica, hosts, method):
-                id, attempt = secrets.token_hex(6), self.state.replicas[replica].attempt
+                id = secrets.token_hex(6)
+                attempt = self.state.replicas[replica].attempt
                 self.record(Kind.MOVE_STARTED, replica, id=id, attempt=attempt, hosts=hosts, method=method)
                 if method is Method.CHECKPOINT:  # of all replicas, because a stop would rely on this request
                     within = max(self._policy.save_timeout, self._policy.save_within)
@@ -207,7 +211,9 @@ class Supervisor:
         # Skip any number that an unrecorded job step may have, so that its agents are recognized and shut down.
         step = max(replica.step + 1 + (replica.id in self.maybe_launched), self.highest_steps.get(replica.id, 0) + 1)
         self.maybe_launched.discard(replica.id)
-        pid, name, failure = None, "", ""
+        pid = None
+        name = ""
+        failure = ""
         try:
             pid, name = self.effects.launch(replica, step)
         except LaunchError as error:

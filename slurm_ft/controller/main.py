@@ -76,7 +76,8 @@ def _kubernetes_controller(
     launcher = KubernetesLauncher(spec, session)
     controller = Controller(paths, spec, launcher, server, session.id, holder)
     watch = KubernetesWatch(paths, spec, launcher, controller.supervisor, controller.stopper, holder.epoch)
-    launcher.avoided_nodes, controller.standbys.is_usable = watch.avoided_nodes, watch.is_usable
+    launcher.avoided_nodes = watch.avoided_nodes
+    controller.standbys.is_usable = watch.is_usable
     controller.services.append(watch.run)
     return controller
 

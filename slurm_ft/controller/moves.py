@@ -32,12 +32,17 @@ from slurm_ft.wire import protocol
 
 class MoveCoordinator:
     def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: Catalog) -> None:
-        self._policy, self._supervisor, self._peers, self._catalog = policy, supervisor, peers, catalog
+        self._policy = policy
+        self._supervisor = supervisor
+        self._peers = peers
+        self._catalog = catalog
         self._paused: dict[int, str] = {}  # the move for which each node has paused last, by index
 
     def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
-        state, status = self._supervisor.state, message.get("pause")
-        replica, move = state.replicas[peer.replica], state.moves.current
+        state = self._supervisor.state
+        status = message.get("pause")
+        replica = state.replicas[peer.replica]
+        move = state.moves.current
         if replica.state not in RANKS_RUN or message.get("attempt") != replica.attempt:
             return
         if peer.index == 0:
@@ -48,7 +53,8 @@ class MoveCoordinator:
         elif status is None or status["id"] != move.id:
             self._send(peer, replica, move.id, move.method)
         elif "step" in status and move.paused_at is None and move.method is not Method.CHECKPOINT:
-            self._paused[peer.index], error = move.id, status.get("error", "")
+            self._paused[peer.index] = move.id
+            error = status.get("error", "")
             everywhere = all(self._paused.get(index) == move.id for index in range(len(replica.hosts)))
             if error or everywhere or move.method is Method.PEERS:
                 self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)

@@ -28,7 +28,8 @@ class Recorder:
     """Publishes events while the controller holds the lease, and drops them afterwards."""
 
     def __init__(self, writer: EventWriter, lease: LeaseHolder) -> None:
-        self.writer, self._lease = writer, lease
+        self.writer = writer
+        self._lease = lease
         self.observers: list[Callable[[Event], None]] = []
         """Called with each event before it is applied to the run's state."""
         self.wakeup = asyncio.Event()
@@ -58,7 +59,8 @@ class Recorder:
 
     def report_backlog(self, note: Callable[[str], None]) -> None:
         """Logs when events start to pile up in memory, and calls `note` once they have been written."""
-        previous, self._backlog = self._backlog, self.writer.backlog
+        previous = self._backlog
+        self._backlog = self.writer.backlog
         if self._backlog is not None and previous is None:
             log.error("training continues, and events are buffered in memory: %s", self._backlog.what)
         if cleared := self.writer.pop_cleared_backlog():

@@ -63,7 +63,10 @@ def consume_injections(paths: RunPaths, on_error: Callable[[str], None]) -> Iter
 
 
 def _parse(value: dict[str, object]) -> InjectRequest:
-    kind, replica, rank, seconds = value["kind"], value.get("replica"), value.get("rank", 0), value.get("seconds")
+    kind = value["kind"]
+    replica = value.get("replica")
+    rank = value.get("rank", 0)
+    seconds = value.get("seconds")
     fault, _ = parse_fault(str(kind))
     if fault.target is Target.RUN:
         replica = None

@@ -34,7 +34,8 @@ def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
     previous = previous_spec(paths)
     if previous is None or spec.force_resume:
         return
-    old, new = program_of(previous.replica.command), program_of(spec.replica.command)
+    old = program_of(previous.replica.command)
+    new = program_of(spec.replica.command)
     if old != new:
         raise RunFolderError(
             f"the run folder `{paths.root}` holds another run: it ran `{old}`, and this is `{new}`",
@@ -74,7 +75,8 @@ class Resume:
     """What a new job inherits from earlier ones. `notes` has the messages for the user, and is empty for a new run."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, history: History) -> None:
-        self._trained, self._reached = history.trained, history.step_reached
+        self._trained = history.trained
+        self._reached = history.step_reached
         self._recorded = recorded_checkpoints(paths)
         self._checkpoints = [_newest_for(replica, self._recorded) for replica in range(spec.replicas)]
         self._unchecked = set(range(spec.replicas))
@@ -95,7 +97,8 @@ class Resume:
             saved = history.jit.current.get(replica)
             if saved is None or (ordinary and ordinary[0] >= saved.data["step"]):
                 continue
-            step, directory = saved.data["step"], jit_directory(paths, spec)
+            step = saved.data["step"]
+            directory = jit_directory(paths, spec)
             if not self._jit_directory and not jit_checkpoints(directory):
                 return [f"warning: the just-in-time checkpoint of step {step} is not in {directory}: check --jit-dir"]
             self._jit_directory = str(directory)

@@ -9,12 +9,14 @@ from slurm_ft.controller.agents import Peers
 from slurm_ft.core.state import FINAL, RunState, State
 from slurm_ft.wire.protocol import Save
 
-RESEND_INTERVAL, MAX_RESEND_INTERVAL = 2.0, 60.0
+RESEND_INTERVAL = 2.0
+MAX_RESEND_INTERVAL = 60.0
 
 
 def save_request(state: RunState, why: str, within: float) -> dict[str, Any]:
     """Returns the data of a SAVE_REQUESTED event for the replicas that are running."""
-    running, finished = state.running, FINAL | {State.FINISHED}
+    running = state.running
+    finished = FINAL | {State.FINISHED}
     return {
         "id": secrets.token_hex(6),
         "why": why,
@@ -30,7 +32,8 @@ class SaveRequests:
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
-        self._sent_at, self._interval = float("-inf"), RESEND_INTERVAL
+        self._sent_at = float("-inf")
+        self._interval = RESEND_INTERVAL
 
     def remind(self, state: RunState, now: float) -> None:
         """Sends the pending request to replicas that have not replied: at once, then at intervals."""

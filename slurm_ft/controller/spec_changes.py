@@ -82,7 +82,8 @@ def changes(old: RunSpec, new: RunSpec) -> list[str]:
 
 def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
     for name in (field.name for field in dataclasses.fields(old)):
-        before, after = getattr(old, name), getattr(new, name)
+        before = getattr(old, name)
+        after = getattr(new, name)
         label = prefix + LABELS.get(name, name.replace("_", " "))
         if before == after:
             continue
@@ -103,7 +104,8 @@ def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
 
 
 def _argument_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[str]:
-    before, after = _arguments(old), _arguments(new)
+    before = _arguments(old)
+    after = _arguments(new)
     for tag, i, j, k, m in difflib.SequenceMatcher(None, before, after, autojunk=False).get_opcodes():
         removed, added = (" ".join(map(_redact, part)) for part in (before[i:j], after[k:m]))
         if tag == "replace":

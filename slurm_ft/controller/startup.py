@@ -101,7 +101,8 @@ class Startup:
             return False
         self.supervisor.state = history.state
         self.recorder.session_info = {**history.started.data, "started": history.started.t, "head_host": self._host}
-        self.training.progress, self.dispatcher.deliveries = history.training, history.deliveries
+        self.training.progress = history.training
+        self.dispatcher.deliveries = history.deliveries
         self.keepers.replay(history.keepers)
         self.supervisor.maybe_launched = {r.id for r in history.state.replicas if r.state is State.PENDING}
         if (version := history.started.data.get("version", __version__)) != __version__:
@@ -114,7 +115,8 @@ class Startup:
         return same_session and history.state.relaunch == self.spec.replicas
 
     def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
-        spec, previous = self.spec, history.state
+        spec = self.spec
+        previous = history.state
         previous_start = history.started.data if history.started else {}
         bad_hosts = previous.bad_nodes
         relaunched = self._is_relaunch(history)
@@ -182,7 +184,8 @@ class Startup:
             return
         claim = self.lease.claim
         head = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence}
-        age, up = max(0.0, time.time() - claim.at), max(0.0, claim.up - claim.at)
+        age = max(0.0, time.time() - claim.at)
+        up = max(0.0, claim.up - claim.at)
         self.supervisor.record(Kind.HEAD_STARTED, **head, age=age, up=up)
         self.recorder.writer.flush(FLUSH_TIMEOUT)
 

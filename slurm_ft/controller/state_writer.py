@@ -61,7 +61,8 @@ class StateWriter:
         self.files.post(partial(write_json, self.path, self.snapshot(), indent=None))
 
     def snapshot(self) -> dict[str, Any]:
-        now, state = self.clock(), self.supervisor.state
+        now = self.clock()
+        state = self.supervisor.state
         reasons = explain(now, state, self.supervisor.reasons)
         data = snapshot(now, state, self.recorder.session_info, self.training.progress, reasons)
         return {**data, "weights_equal_at": self.divergence.equal_at, "ends": self.comment.ends}

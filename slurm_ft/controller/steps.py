@@ -41,8 +41,12 @@ class Steps:
     def __init__(
         self, paths: RunPaths, launcher: Launcher, peers: Peers, standbys: Standbys, spawn: Spawn, exited: Exited
     ) -> None:
-        self._paths, self._launcher, self._peers, self._standbys = paths, launcher, peers, standbys
-        self._spawn, self._exited = spawn, exited
+        self._paths = paths
+        self._launcher = launcher
+        self._peers = peers
+        self._standbys = standbys
+        self._spawn = spawn
+        self._exited = exited
         self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}
         self._numbers: dict[int, int] = {}
         self.before_kill: Callable[[int, int, Ended], Awaitable[None]] | None = None
@@ -87,7 +91,8 @@ class Steps:
         if self.before_kill and isinstance(handle, CoupledStep):
             handle.before_kill = partial(self.before_kill, replica)
         done = asyncio.Event()
-        self._steps[replica], self._numbers[replica] = (handle, done), step
+        self._steps[replica] = (handle, done)
+        self._numbers[replica] = step
         self._spawn(self._wait_for_exit(replica, step, handle, done))
 
     async def _wait_for_exit(self, replica: int, step: int, handle: StepHandle, done: asyncio.Event) -> None:

@@ -35,12 +35,16 @@ def failed_members(state: RunState, members: Collection[int]) -> list[int]:
 
 class SurvivorNotifier:
     def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, spawn: Spawn) -> None:
-        self._supervisor, self._peers, self._training, self._spawn = supervisor, peers, training, spawn
+        self._supervisor = supervisor
+        self._peers = peers
+        self._training = training
+        self._spawn = spawn
         self._unreachable: set[int] = set()  # unreachable replicas that the survivors already know of
 
     def notify(self) -> None:
         """Announces the replicas that have failed or become unreachable since the last call."""
-        state, members = self._supervisor.state, self._training.progress.members
+        state = self._supervisor.state
+        members = self._training.progress.members
         for replica in failed_members(state, members):
             self._training.progress.of(replica).member = None
             move = state.moves.current
@@ -56,9 +60,11 @@ class SurvivorNotifier:
 
     async def _send_aborts(self, lost: int, member: str, survivors: list[int], **extra: bool) -> None:
         """Sends in batches, so that notifying a thousand replicas does not delay the restart of the failed one."""
-        command, notified = protocol.Abort(type="abort", member=member), list[int]()
+        command = protocol.Abort(type="abort", member=member)
+        notified = list[int]()
         for start in range(0, len(survivors), BATCH_SIZE):
             await asyncio.sleep(BATCH_PAUSE)
-            replicas, batch = self._supervisor.state.replicas, survivors[start : start + BATCH_SIZE]
+            replicas = self._supervisor.state.replicas
+            batch = survivors[start : start + BATCH_SIZE]
             notified += [survivor for survivor in batch if self._peers.send_to_replica(replicas[survivor], command)]
         self._supervisor.record(Kind.SURVIVORS_TOLD, lost, member=member, told=notified, **extra)

@@ -24,7 +24,10 @@ class TrainingTracker:
     """Keeps `progress` and the hang detector up to date. Arguments named `now` are from time.monotonic()."""
 
     def __init__(self, supervisor: Supervisor, recorder: Recorder, hangs: HangDetector, clock: Clock) -> None:
-        self._supervisor, self._recorder, self._hangs, self._clock = supervisor, recorder, hangs, clock
+        self._supervisor = supervisor
+        self._recorder = recorder
+        self._hangs = hangs
+        self._clock = clock
         self.progress = RunProgress()
         self.resume: Resume | None = None
         """Set if this job continues an earlier one, to verify that the program loads its checkpoint."""
@@ -66,7 +69,9 @@ class TrainingTracker:
             if warning not in self._launcher_warnings:
                 self._launcher_warnings.add(warning)
                 self._supervisor.note(warning)
-        state, count, stage = self._supervisor.state.replicas[replica], report["ranks_per_host"], report["stage"]
+        state = self._supervisor.state.replicas[replica]
+        count = report["ranks_per_host"]
+        stage = report["stage"]
         expected = state.rank_counts[stage] if stage < len(state.rank_counts) else count
         if self._is_current(replica, report["attempt"]) and count != expected:
             fewer, more = sorted((count, expected))
@@ -101,7 +106,8 @@ class TrainingTracker:
 
     def on_commit_batch(self, replica: int, report: protocol.CommitBatch, now: float) -> None:
         """Skips commits that are already logged. The log has no sequence numbers for them, so votes are counted."""
-        progress, attempt = self.progress.of(replica), report["attempt"]
+        progress = self.progress.of(replica)
+        attempt = report["attempt"]
         ended = self._clock() - report["age"]
         batch = Commits.of(report, ended - report["seconds"], ended)
         _, new = batch.cut(batch.last - (report["votes"] - progress.votes.get(attempt, 0)))

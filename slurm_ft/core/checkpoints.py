@@ -45,7 +45,8 @@ class Writes:
         return [e for e in self.open if e.replica is not None and running.get(e.replica) == e.data.get("attempt")]
 
     def observe(self, event: Event) -> Writes:
-        data, owner = event.data, owner_of(event)
+        data = event.data
+        owner = owner_of(event)
         started = event.kind is Kind.CHECKPOINT_STARTED
         others = tuple(e for e in self.open if e.replica != event.replica or not _replaces(data, e.data))
         after = replace(self, open=(*others, event) if started else others)
@@ -60,7 +61,8 @@ class Writes:
 
 
 def _replaces(new: Mapping[str, Any], old: Mapping[str, Any]) -> bool:
-    ours, theirs = new.get("attempt", 0), old.get("attempt", 0)
+    ours = new.get("attempt", 0)
+    theirs = old.get("attempt", 0)
     return bool(ours > theirs or (ours == theirs and new.get("id") == old.get("id")))
 
 

@@ -76,7 +76,8 @@ class Commits:
             return None
         if not math.isfinite(self.loss or 0.0) and math.isfinite(other.loss or 0.0):
             return None  # the mean would hide that the loss has recovered
-        usual, pause = self.step_seconds or other.step_seconds or usual, other.began - self.ended
+        usual = self.step_seconds or other.step_seconds or usual
+        pause = other.began - self.ended
         waited = max(0.0, pause - WAIT_FACTOR * usual) if usual else 0.0
         train = (self.train or other.train or (0, 0))[0], (other.train or self.train or (0, 0))[1]
         return fast_replace(
@@ -110,7 +111,8 @@ class Commits:
             return self, None
         if last < self.first:
             return None, self
-        (ended, train_end), (began, train_began) = self.at(last), self.at(last + 1)
+        (ended, train_end) = self.at(last)
+        (began, train_began) = self.at(last + 1)
         share = (last - self.first + 1) / len(self)
         before = fast_replace(self, last=last, ended=ended, tokens=None, waited=self.waited * share)
         after = fast_replace(self, first=last + 1, began=began, waited=self.waited * (1 - share))
@@ -151,7 +153,9 @@ PARSERS: Mapping[str, Callable[[Any], Any]] = {
 
 def from_event(event: Event) -> Commits:
     """Converts a `commit` event to a batch of one vote."""
-    data, t, step = event.data, occurred_at(event), get_int(event.data, "step") or 0
+    data = event.data
+    t = occurred_at(event)
+    step = get_int(event.data, "step") or 0
     train_step = get_int(data, "train_step")
     return Commits(
         first=step,
@@ -197,7 +201,8 @@ def to_groups(commits: Iterable[tuple[int, Commits]]) -> list[Group]:
 
 def _mean(items: Sequence[Commits]) -> Commits:
     count = len(items)
-    loss, tokens = mean((item.loss, 1) for item in items), mean((item.tokens, 1) for item in items)
+    loss = mean((item.loss, 1) for item in items)
+    tokens = mean((item.tokens, 1) for item in items)
     return replace(
         items[0],
         began=sum(item.began for item in items) / count,
@@ -242,7 +247,8 @@ class OpenCommits:
         reported: dict[int | None, int] = {}
         for *_, (_, newest) in self._open.values():
             reported[newest.quorum_id] = min(newest.last, reported.get(newest.quorum_id, newest.last))
-        taken, left = [], dict[int, list[tuple[int, Commits]]]()
+        taken = []
+        left = dict[int, list[tuple[int, Commits]]]()
         for replica, (*before, (n, newest)) in self._open.items():
             taken += [(replica, commits) for _, commits in before]
             common, rest = newest.cut(reported[newest.quorum_id])
@@ -283,7 +289,9 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
 
     Failed and retried commits, and the first commits of each attempt, pass through unchanged.
     """
-    pending, seen, began = OpenCommits(), Counter[int | None](), 0.0
+    pending = OpenCommits()
+    seen = Counter[int | None]()
+    began = 0.0
     last = Event(0.0, Kind.COMMITS)
     for event in events:
         ordinary = event.kind is Kind.COMMIT and event.data.get("committed") is True and not event.data.get("again")
@@ -296,7 +304,8 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
         if not joins:
             yield event
             continue
-        began, last = began if pending else event.t, event
+        began = began if pending else event.t
+        last = event
         assert event.replica is not None
         pending.add(event.replica, 0, from_event(event))
     if pending:

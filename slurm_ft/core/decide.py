@@ -183,7 +183,8 @@ def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> tup
     """Returns the actions that start, recover and stop the replicas, and their status messages."""
     reasons: dict[int, str] = {}
     if why_end and not state.stop and state.running and not (state.collective and state.first_done is not None):
-        end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
+        end = _failure_verdict(now, state, policy)
+        within = max(policy.save_within, LAST_SAVE_TIMEOUT)
         return [SaveAndStop(end.code, why_end, within)], {r.id: r.why or why_end for r in state.replicas}
     actions: list[Action] = [LowerQuorum()] if _quorum_blocks_save(state, policy) else []
     if state.save and not _save_is_open(now, state, state.save, policy):
@@ -283,9 +284,11 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, why_end: st
         return DropAgent(r.id, next(iter(r.unreachable))), f"{', '.join(r.unreachable)} is unreachable"
     # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
     finished = state.collective and state.first_done is not None
-    why, reason = state.stop if finished else why_end, state.stop_reason
+    why = state.stop if finished else why_end
+    reason = state.stop_reason
     if not why:
-        why, reason = _left_behind(now, r, state, policy), Reason.PEERS_FINISHED
+        why = _left_behind(now, r, state, policy)
+        reason = Reason.PEERS_FINISHED
     if state.stop and state.save and r.state in RANKS_RUN:
         return None, f"{why}; the ranks have {max(0.0, state.save.due - now):.0f} s left to save a checkpoint"
     if why:
@@ -373,7 +376,8 @@ def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str
     near = missed is not None and missed <= 1
     if near and (missed != 1 or not r.phases):
         return ""  # it has the final weights and may be writing a checkpoint
-    ago, message_delay = now - state.first_done, heartbeat_interval(len(state.replicas) * len(r.hosts))
+    ago = now - state.first_done
+    message_delay = heartbeat_interval(len(state.replicas) * len(r.hosts))
     if r.attempt > 1 and not near and (missed is None or ago > 1.0 + message_delay):
         return "other replicas finished the training"
     # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message
@@ -429,7 +433,8 @@ def _clearing_deadline(r: Replica, policy: Policy) -> float:
 def _recover(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     """Returns the next action of the remedy for the replica's failure."""
     remedy, bad = blame.remedy(now, r, state, policy)
-    what, at = r.failure.what if r.failure else "its job step exited", due(r, policy)
+    what = r.failure.what if r.failure else "its job step exited"
+    at = due(r, policy)
     if remedy.level == IN_PLACE:
         if at > now:
             return _delay(r, at, what), f"{what}; restarting in place in {at - now:.1f} s ({remedy.cost})"

@@ -57,7 +57,8 @@ def same_weights(a: Fingerprint, b: Fingerprint) -> bool:
 def compare(step: int, fingerprints: Mapping[RankId, Fingerprint]) -> Divergence | None:
     """Returns which ranks have diverged at a sync step, or None if none has."""
     outliers: set[RankId] = set()
-    clear, within = True, False
+    clear = True
+    within = False
     for rank_ids in _comparable(fingerprints):
         groups = _groups(rank_ids, fingerprints)
         if len(groups) == 1:
@@ -264,8 +265,10 @@ class DivergenceDetector:
         state: Callable[[], RunState],
         record: Callable[..., object],
     ) -> None:
-        self._rank_log, self._on_divergence = rank_log, spec.policy.on_divergence
-        self._state, self._record = state, record
+        self._rank_log = rank_log
+        self._on_divergence = spec.policy.on_divergence
+        self._state = state
+        self._record = record
         self._comparison = Comparison(WAIT + every)
 
     @property

@@ -11,7 +11,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import FINAL, RANKS_RUN, RunState, State
 from slurm_ft.core.vote_errors import remedy, specificity
 
-MIN_FAILURES, MIN_SECONDS = 3, 10.0
+MIN_FAILURES = 3
+MIN_SECONDS = 10.0
 """A replica's votes must fail this often and for this long. The death of a peer fails a few in quick succession."""
 RECOVERY_COMMITS = 3
 """Consecutive commits that end a series of failures."""
@@ -42,7 +43,10 @@ class FailedVotes:
         elif event.kind is Kind.TORCHFT_ERROR:
             self._on_error(str(event.data.get("error") or ""))
         elif event.kind in (Kind.RANKS_STARTED, Kind.STEP_ENDING, Kind.AGENT_RECONNECTED):
-            self._series, self._commits, self._error = {}, {}, ""  # another incident explains the failures so far
+            # another incident explains the failures so far
+            self._series = {}
+            self._commits = {}
+            self._error = ""
 
     def _on_error(self, error: str) -> None:
         if error and specificity(error) >= specificity(self._error):
@@ -54,7 +58,8 @@ class FailedVotes:
             self._commits[replica] = self._commits.get(replica, 0) + len(commits) if commits.committed else 0
             if not commits.committed:
                 series = self._series.setdefault(replica, _Series(commits.began, commits.ended))
-                series.last, series.failures = commits.ended, series.failures + 1
+                series.last = commits.ended
+                series.failures = series.failures + 1
             elif self._commits[replica] >= RECOVERY_COMMITS and replica in self._series:
                 del self._series[replica]
                 self._error = self._error if self._series else ""

@@ -120,7 +120,8 @@ class HangDetector:
         self._restarts_unreported = restarts_unreported
         self._reporting: set[int] = set()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
-        self._hang_after, self._min_replicas = hang_after, min_replicas
+        self._hang_after = hang_after
+        self._min_replicas = min_replicas
         self._step_times: dict[int, StepTimes] = {}
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
         self._waits: dict[int, dict[int, int]] = {}  # ranks waiting for a quorum, by replica and node

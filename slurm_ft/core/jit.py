@@ -68,7 +68,8 @@ class JitIndex:
     current: dict[int | None, Event] = field(default_factory=dict)
 
     def observe(self, event: Event) -> None:
-        kind, data = event.kind, event.data
+        kind = event.kind
+        data = event.data
         if kind is Kind.JIT_ENDED:
             self.all.append(event)
             if data.get("complete") and type(data.get("step")) is int:

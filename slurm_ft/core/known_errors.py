@@ -7,7 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-GPU, STORAGE, NETWORK = "gpu", "storage", "network"
+GPU = "gpu"
+STORAGE = "storage"
+NETWORK = "network"
 TRANSIENT = frozenset({STORAGE, NETWORK})
 
 # Errors that the infrastructure causes, as case-insensitive regular expressions. The first list with a match wins.

@@ -18,7 +18,8 @@ class LossCurve:
     MAX_BINS = 4000
 
     def __init__(self) -> None:
-        self.width, self.start = 0.05, 0.0
+        self.width = 0.05
+        self.start = 0.0
         self.bins: Bins = {}
 
     def observe(self, event: Event) -> Event:

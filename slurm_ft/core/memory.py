@@ -68,7 +68,8 @@ class Workload:
     @property
     def host(self) -> MemoryEstimate:
         """The peak on each node."""
-        diloco, snapshots = self.mode == "diloco", self.keeper in ("snapshot", "both")
+        diloco = self.mode == "diloco"
+        snapshots = self.keeper in ("snapshot", "both")
         state = STATE_COPIES + 2 * diloco  # with the outer momentum and the shared weights
         copies = {
             "shared weights": diloco * (2 if self.keeper in ("live", "both") else 1),

@@ -126,7 +126,8 @@ def last_resort_spares(state: RunState) -> tuple[str, ...]:
     A replica that does not start on its new nodes may return to the old ones. And a drain of the whole job, as before
     maintenance, says nothing against its spare nodes.
     """
-    moves, hosts = state.moves, list[str]()
+    moves = state.moves
+    hosts = list[str]()
     if (move := moves.current) and (r := state.replicas[move.replica]).failure and r.state not in RANKS_RUN:
         hosts = [host for host in move.spares if host in state.lost or host in moves.withheld]
         hosts = [host for host in hosts if move.spares[host] in r.hosts]
@@ -137,7 +138,9 @@ def last_resort_spares(state: RunState) -> tuple[str, ...]:
 
 def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple[Action | None, dict[int, str]]:
     """Returns the next action, if any, and status messages for the running replicas that should move."""
-    hosts, move, requested = unwanted(state, policy), state.moves.current, state.moves.requested
+    hosts = unwanted(state, policy)
+    move = state.moves.current
+    requested = state.moves.requested
     if not hosts and move is None:
         return None, {}
     ending = stopping or (state.collective and state.first_done is not None)
@@ -219,7 +222,8 @@ def _peer_is_recovering(r: Replica, state: RunState) -> bool:
 
 
 def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bool) -> Action | None:
-    r, end = state.replicas[move.replica], EndMove(tuple(move.hosts), move)
+    r = state.replicas[move.replica]
+    end = EndMove(tuple(move.hosts), move)
     if move.stopped:
         return _relaunch(now, move, state, ending)
     if ending or _is_exiting(r):
@@ -271,7 +275,8 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
 
 def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action | None:
     """Swaps the nodes once the old job step has exited, and ends the move when the replica trains again."""
-    r, end = state.replicas[move.replica], EndMove(tuple(move.hosts), move)
+    r = state.replicas[move.replica]
+    end = EndMove(tuple(move.hosts), move)
     remaining = [host for host in move.hosts if host in r.hosts]
     if r.state is State.PENDING and r.failure is None and not ending:
         if r.suspects and state.spares:

@@ -11,7 +11,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_state import FailedMoves, Method, Move
 from slurm_ft.core.state import LostHost, RunState
 
-RETRY_DELAY, MAX_RETRY_DELAY = 600.0, 6 * 3600.0
+RETRY_DELAY = 600.0
+MAX_RETRY_DELAY = 6 * 3600.0
 """Seconds until a failed move off a drained or slow node is tried again. The delay doubles with each failure."""
 
 
@@ -51,7 +52,8 @@ def _paused(state: RunState, event: Event) -> RunState:
 
 def save_ended(state: RunState, event: Event) -> RunState:
     """Notes the result of the move's checkpoint. Only that of the moving replica matters."""
-    move, save = state.moves.current, state.save
+    move = state.moves.current
+    save = state.save
     if move is None or save is None or save.id != move.id:
         return state
     own = replace(save, replicas=frozenset({move.replica}), attempts={move.replica: move.attempt})
@@ -62,7 +64,8 @@ def save_ended(state: RunState, event: Event) -> RunState:
 
 
 def jit_ended(state: RunState, event: Event) -> RunState:
-    move, data = state.moves.current, event.data
+    move = state.moves.current
+    data = event.data
     if move and (move.method, move.replica, move.attempt) == (Method.JIT, event.replica, data.get("attempt")):
         return update_current(state, step=data.get("step"), error=str(data.get("error") or ""))
     return state
@@ -70,7 +73,8 @@ def jit_ended(state: RunState, event: Event) -> RunState:
 
 def spare_taken(state: RunState, event: Event) -> RunState:
     """Sets aside the node that a move has vacated. One that was only drained becomes a spare when Slurm resumes it."""
-    moves, host = state.moves, str(event.data["bad"])
+    moves = state.moves
+    host = str(event.data["bad"])
     if moves.current is None:
         return state
     state = update_current(state, spares={**moves.current.spares, host: str(event.data["spare"])})
@@ -86,9 +90,13 @@ def reclaim(state: RunState, host: str) -> RunState:
 
 
 def _ended(state: RunState, event: Event) -> RunState:
-    data, moves = event.data, state.moves
-    hosts, error, retry = data.get("hosts", ()), str(data.get("error", "")), data.get("retry")
-    failed, lost = dict(moves.failed), dict(state.lost)
+    data = event.data
+    moves = state.moves
+    hosts = data.get("hosts", ())
+    error = str(data.get("error", ""))
+    retry = data.get("retry")
+    failed = dict(moves.failed)
+    lost = dict(state.lost)
     for host in hosts:
         if data.get("failed"):
             count = failed[host].count if host in failed else 0

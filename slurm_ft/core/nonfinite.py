@@ -14,7 +14,8 @@ from typing import Any
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState, State
 
-REPEATS, WINDOW = 3, 24 * 3600.0
+REPEATS = 3
+WINDOW = 24 * 3600.0
 """A node is blamed after this many non-finite gradients within this many seconds, if other replicas have none."""
 REPORT_DELAY = 2.0
 """Seconds to wait for other nodes to report the same step."""

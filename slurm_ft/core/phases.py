@@ -37,7 +37,9 @@ def from_record(event: Event) -> Iterator[tuple[int, int, str]]:
     """Yields (replica, rank, phase) for each entry of a `phases` event, skipping malformed groups."""
     for group in event.data.get("groups", ()):
         try:
-            replicas, rank, phase = from_ranges(group["replicas"]), int(group["rank"]), str(group["phase"])
+            replicas = from_ranges(group["replicas"])
+            rank = int(group["rank"])
+            phase = str(group["phase"])
         except (KeyError, ValueError, TypeError, AttributeError):
             continue
         yield from ((replica, rank, phase) for replica in replicas)

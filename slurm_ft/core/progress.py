@@ -42,14 +42,16 @@ class CommittedSteps:
 
     def add(self, first: int, last: int | None = None) -> None:
         """Adds sync step `first`, or the steps from `first` through `last`."""
-        start, stop = first, (first if last is None else last) + 1
+        start = first
+        stop = (first if last is None else last) + 1
         if len(self._ranges) == 1 and self._ranges[0].start <= start <= self._ranges[0].stop:  # fast path
             self._ranges = [range(self._ranges[0].start, max(stop, self._ranges[0].stop))]
             return
         disjoint = []
         for steps in self._ranges:
             if steps.start <= stop and start <= steps.stop:
-                start, stop = min(start, steps.start), max(stop, steps.stop)
+                start = min(start, steps.start)
+                stop = max(stop, steps.stop)
             else:
                 disjoint.append(steps)
         self._ranges = [*disjoint, range(start, stop)]
@@ -124,7 +126,8 @@ class RunProgress:
                     self.commits(replica, item)
         if event.replica is None:
             return
-        entry, data = self.of(event.replica), event.data
+        entry = self.of(event.replica)
+        data = event.data
         match event.kind:
             case Kind.RANKS_STARTED:
                 self.started(event.replica, get_int(data, "attempt") or 0)
@@ -184,7 +187,9 @@ class RunProgress:
 
     def started(self, replica: int, attempt: int) -> None:
         entry = self.of(replica)
-        entry.attempt, entry.unrecorded, entry.member = attempt, False, None
+        entry.attempt = attempt
+        entry.unrecorded = False
+        entry.member = None
         entry.optimizer_steps.clear()
         entry.step_facts.clear()
 
@@ -195,7 +200,8 @@ class RunProgress:
 
     def joined(self, replica: int, message: Mapping[str, Any]) -> None:
         """Records the ID and the timeouts of the replica's new torchft Manager."""
-        entry, values = self.of(replica), message.get("timeouts")
+        entry = self.of(replica)
+        values = message.get("timeouts")
         entry.member = message.get("id")
         entry.timeouts = (
             {n: v for n in values if (v := get_number(values, n)) is not None} if isinstance(values, dict) else {}
@@ -230,7 +236,8 @@ class RunProgress:
         entry.step = batch.train[1] if batch.train else entry.step
         entry.loss = entry.loss if batch.loss is None else batch.loss
         entry.tokens = entry.tokens if batch.tokens is None else batch.tokens
-        entry.quorum_id, entry.unrecorded = batch.quorum_id, False
+        entry.quorum_id = batch.quorum_id
+        entry.unrecorded = False
         if batch.committed:
             entry.committed.add(batch.first, batch.last)
 
@@ -239,7 +246,8 @@ class RunProgress:
         entry = self.of(replica)
         if not entry.unrecorded or now - entry.recorded_at < every:
             return None
-        entry.unrecorded, entry.recorded_at = False, now
+        entry.unrecorded = False
+        entry.recorded_at = now
         age = now - entry.made_at if entry.made_at else 0.0
         sample = {"attempt": entry.attempt, "step": entry.step, "loss": entry.loss, "tokens": entry.tokens}
         return sample | entry.step_facts | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})

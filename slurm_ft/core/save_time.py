@@ -18,7 +18,8 @@ STEPS = 4
 """Step times until a write begins: the current step, two for the ranks to agree, and a margin."""
 WRITES = 3
 """Write times until it ends: a periodic checkpoint in progress, the requested one, and a margin."""
-RECENT_WRITES, MIN_SAMPLES = 3, 5
+RECENT_WRITES = 3
+MIN_SAMPLES = 5
 
 
 class _Changes:
@@ -50,8 +51,11 @@ class SaveTime:
     """`syncs_early` means that the program saves without waiting for its next sync step. Times are Unix times."""
 
     def __init__(self, policy: Policy, index: Index, syncs_early: bool) -> None:
-        self._policy, self._index, self._syncs_early = policy, index, syncs_early
-        self._steps, self._syncs = _Changes(), _Changes()
+        self._policy = policy
+        self._index = index
+        self._syncs_early = syncs_early
+        self._steps = _Changes()
+        self._syncs = _Changes()
 
     def sample(self, replicas: Iterable[tuple[int, ReplicaProgress]], now: float) -> None:
         """Measures step times. Call it about once per heartbeat interval."""
@@ -74,7 +78,8 @@ class SaveTime:
 
     def deadline(self, state: RunState, now: float) -> float:
         """Returns until when the progress so far justifies waiting for the open request."""
-        save, policy = state.save, self._policy
+        save = state.save
+        policy = self._policy
         assert save is not None
         longest_write = max(policy.save_timeout, WRITES * self._write_seconds)
         deadlines = [save.began + self.seconds]
@@ -88,7 +93,8 @@ class SaveTime:
         peer_saves = state.collective and any(replica.state is State.TRAINING for replica in state.replicas)
         awaited = {State.TRAINING} if peer_saves else RANKS_RUN
         for number in responders | {number for number, _ in save.signalled}:
-            replica, times = state.replicas[number], self._steps.times.get(number)
+            replica = state.replicas[number]
+            times = self._steps.times.get(number)
             if replica.state not in awaited or not save.asked(number, replica.attempt):
                 continue
             if replica.state is State.RUNNING:

@@ -92,7 +92,8 @@ def requested(event: Event) -> Save:
 
 def observe(save: Save, event: Event) -> Save:
     """Applies a response from an agent or a rank, or an extension. Ignores those of other requests."""
-    data, replica = event.data, event.replica
+    data = event.data
+    replica = event.replica
     if event.kind is Kind.SAVE_EXTENDED and data.get("id") == save.id:
         return replace(save, due=event.t + float(data["within"]))
     if replica is None or data.get("id") != save.id or not save.asked(replica, int(data.get("attempt", -1))):
@@ -106,7 +107,8 @@ def observe(save: Save, event: Event) -> Save:
     responder = (replica, int(data["rank"]))
     if any(responder == known for known, _ in save.answers):
         return save
-    path, error = str(data.get("path") or ""), str(data.get("error") or "")
+    path = str(data.get("path") or "")
+    error = str(data.get("error") or "")
     answer = SaveAnswer(int(data.get("step") or 0), data.get("wrote") is not False, path, error)
     return replace(save, ranks=save.ranks - {responder}, answers=(*save.answers, (responder, answer)))
 

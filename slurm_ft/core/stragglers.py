@@ -108,7 +108,8 @@ class SampleWindow(Generic[K]):
                 continue
             slow = [sample for sample in samples if sample.slow]
             if len(slow) >= (1 - MAX_FAST_FRACTION) * len(samples):
-                share, peers = median(sample.share for sample in samples), median(sample.peers for sample in samples)
+                share = median(sample.share for sample in samples)
+                peers = median(sample.peers for sample in samples)
                 yield key, Slowdown(share / max(peers, MIN_SHARE), share - peers, slow[0].t)
             elif 2 * len(slow) < len(samples):
                 yield key, None
@@ -271,8 +272,10 @@ class StragglerDetector:
 
     def __init__(self, slow_after: float, state: Callable[[], RunState], record: Callable[..., object]) -> None:
         self._utilization = Utilization(slow_after) if slow_after > 0 else None
-        self._every, self._checked_at = slow_after / CHECKS_PER_WINDOW, float("-inf")
-        self._state, self._record = state, record
+        self._every = slow_after / CHECKS_PER_WINDOW
+        self._checked_at = float("-inf")
+        self._state = state
+        self._record = record
 
     def started(self, replica: Replica) -> None:
         if self._utilization:

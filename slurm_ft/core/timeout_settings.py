@@ -49,7 +49,8 @@ class Setting(NamedTuple):
     json_name: str = ""
 
 
-AUTOMATIC, OFF = "automatic", "off"
+AUTOMATIC = "automatic"
+OFF = "off"
 
 SETTINGS = {
     "heartbeat": Setting(

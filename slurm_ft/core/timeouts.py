@@ -30,7 +30,8 @@ QUORUM_RETRIES = 600
 tries, at least 0.1 s, and always gives up after quorum_timeout."""
 
 
-HEARTBEATS_PER_SECOND, MAX_HEARTBEAT_INTERVAL = 100, 10.0
+HEARTBEATS_PER_SECOND = 100
+MAX_HEARTBEAT_INTERVAL = 10.0
 HEARTBEAT_SLOT = 0.5
 """Heartbeats are aligned to multiples of this many seconds."""
 EARLY_TOLERANCE = 0.1

@@ -174,7 +174,8 @@ def _agent_lost(r: Replica, e: Event) -> Replica:
     lost = r.to(State.LOST, e.t) if r.state in (State.BROKEN, State.CLEARING) else _failed(State.LOST)(r, e)
     named = [str(e.data["host"])] if "host" in e.data else []
     if e.data.get("exited"):
-        lost, named = replace(lost, deaths=(*lost.deaths, *((e.t, host) for host in named))), []
+        lost = replace(lost, deaths=(*lost.deaths, *((e.t, host) for host in named)))
+        named = []
     return replace(lost, suspects=tuple(dict.fromkeys((*lost.suspects, *named, *r.unreachable))))
 
 
@@ -215,7 +216,8 @@ def _agent_cleared(r: Replica, e: Event) -> Replica:
 
 
 def _step_ending(r: Replica, e: Event) -> Replica:
-    then, why = State(e.data["then"]), str(e.data.get("why", ""))
+    then = State(e.data["then"])
+    why = str(e.data.get("why", ""))
     if get_reason(e.data) is Reason.MOVE:  # without a failure, the next launch is no restart
         r = replace(r, failure=None, outage=None, phases={})
     elif r.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
@@ -373,9 +375,11 @@ def observe(state: RunState, event: Event) -> RunState:
 
 
 def _run_started(_: RunState, event: Event) -> RunState:
-    data, ranks = event.data, int(event.data["ranks_per_host"])
+    data = event.data
+    ranks = int(event.data["ranks_per_host"])
     # A requeued run continues its numbering, so that no attempt's files are overwritten.
-    attempts, steps = data.get("attempts", {}), data.get("steps", {})
+    attempts = data.get("attempts", {})
+    steps = data.get("steps", {})
     replicas = [
         Replica(
             i, tuple(hosts), ranks, since=event.t, attempt=int(attempts.get(str(i), 0)), step=int(steps.get(str(i), 0))
@@ -394,7 +398,9 @@ def _run_started(_: RunState, event: Event) -> RunState:
 def _stop_requested(state: RunState, event: Event) -> RunState:
     """Applies a stop request. The first one wins, except that a user's stop overrides one that would requeue the
     job."""
-    why, code, reason = str(event.data["why"]), int(event.data["code"]), get_reason(event.data)
+    why = str(event.data["why"])
+    code = int(event.data["code"])
+    reason = get_reason(event.data)
     if state.giving_up and state.save and "within" in event.data:  # a time limit shortens the wait for a checkpoint
         due = min(state.save.due, event.t + float(event.data["within"]))
         state = replace(state, save=replace(state.save, due=due), giving_up=False)
@@ -440,7 +446,8 @@ def _host_removed(state: RunState, event: Event) -> RunState:
 
 def _host_placed(state: RunState, event: Event) -> RunState:
     """Moves a logical node to another Kubernetes node. What was found wrong with it stays with the previous one."""
-    host, node = str(event.data["host"]), str(event.data["node"])
+    host = str(event.data["host"])
+    node = str(event.data["node"])
     previous = state.nodes.get(host, node)
     state = replace(state, nodes={**state.nodes, host: node})
     if previous == node:
@@ -462,7 +469,8 @@ def _weights(state: RunState, event: Event) -> RunState:
     outliers = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
     if not outliers:
         return replace(state, divergence=None)
-    clear, within = bool(data["clear"]), bool(data["within"])
+    clear = bool(data["clear"])
+    within = bool(data["within"])
     return replace(
         state, divergence=Divergence(int(data["step"]), outliers, clear, within, data["equal_at"], data["what"])
     )
@@ -598,7 +606,8 @@ def _ranks_leaving_phase(replica: Replica, rank: int) -> set[int]:
 
 def _set_phases(state: RunState, updates: Iterable[tuple[int, int, str]]) -> RunState:
     """Applies (replica, rank, phase) updates. The phase is '' for a rank that exited with code 0."""
-    replicas, written = list(state.replicas), False
+    replicas = list(state.replicas)
+    written = False
     for number, rank, phase in updates:
         if number < len(replicas) and replicas[number].state in RANKS_RUN | {State.ENDING}:
             before = replicas[number]
@@ -671,7 +680,8 @@ def _clear_suspicion(state: RunState, record: repeated_failures.PastFailure) -> 
 
 
 def _failure_record(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
-    step, host = event.data.get("train_step"), str(event.data.get("host", ""))
+    step = event.data.get("train_step")
+    host = str(event.data.get("host", ""))
     ran_long = step is None and _ran_long(before, event)
     counts = event.kind is Kind.RANK_FAILED and not _is_failed_jit_resume(before, event)
     sign = repeated_failures.signature(event.data, ran_long) if counts else ""
@@ -697,7 +707,8 @@ def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: E
 
 
 def _spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
-    bad, spare = str(event.data["bad"]), event.data["spare"]
+    bad = str(event.data["bad"])
+    spare = event.data["spare"]
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
     state = move_transitions.reclaim(state, spare)
     if event.data.get("planned"):

@@ -28,7 +28,9 @@ class Fault:
     lasts: float | None = None
 
 
-_RANK, _HOST, _RUN = Target.RANK, Target.HOST, Target.RUN
+_RANK = Target.RANK
+_HOST = Target.HOST
+_RUN = Target.RUN
 
 FAULTS = {
     fault.name: fault

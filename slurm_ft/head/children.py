@@ -34,7 +34,8 @@ class Child:
     """A process that the head restarts. `argv` is called at each start."""
 
     def __init__(self, argv: Callable[[], Sequence[str]], log: Path) -> None:
-        self._argv, self._log = argv, log
+        self._argv = argv
+        self._log = log
         self._crashes: list[float] = []
         self._pass_fds: tuple[int, ...] = ()
         self.started = 0.0

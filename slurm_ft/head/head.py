@@ -75,8 +75,12 @@ class Head:
         warning_signal: int = 0,
         slack: float = 0.0,
     ) -> None:
-        self._policy, self._save_window = spec.policy, spec.policy.save_within + slack
-        self._paths, self._lease, self._warn_in, self._warning_signal = paths, lease, warn_in, warning_signal
+        self._policy = spec.policy
+        self._save_window = spec.policy.save_within + slack
+        self._paths = paths
+        self._lease = lease
+        self._warn_in = warn_in
+        self._warning_signal = warning_signal
         self._warned_at = float("inf")
         self._controller = ControllerChild(
             lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log
@@ -198,7 +202,8 @@ class Head:
         self._handed_over = self._handed_over or self._controller_renews()
         if not self._handed_over and not self._controller_is_late():
             self._lease.renew()
-        address, file = self._lighthouse_address, self._paths.lighthouse
+        address = self._lighthouse_address
+        file = self._paths.lighthouse
         if address and (not file.exists() or file.read_text() not in ("", address)):
             write_atomic(file, address, 0o600)
         return False

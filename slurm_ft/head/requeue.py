@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from slurm_ft.launch.base import Session
 
 
-REQUEUE_TRIES, REQUEUE_PAUSE = 5, 4.0
+REQUEUE_TRIES = 5
+REQUEUE_PAUSE = 4.0
 """Attempts to requeue or cancel while Slurm is unreachable, and the seconds between them."""
 FINISHED = frozenset({EXIT_DONE, EXIT_PERMANENT})
 """Exit codes after which a later job of the chain, or a requeued job, must not restart the run."""
@@ -111,14 +112,16 @@ class _Session:
 def ending(events: Iterable[Event], code: int) -> SessionEnding:
     """Returns how the last session in `events` ended."""
     sessions: list[_Session] = []
-    reason, silent = Reason.OTHER, True
+    reason = Reason.OTHER
+    silent = True
     ran_since: dict[int | None, float] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:
             if sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
                 sessions.pop()
             sessions.append(_Session())
-            reason, silent = Reason.OTHER, True
+            reason = Reason.OTHER
+            silent = True
             ran_since.clear()
             continue
         if not sessions:
@@ -209,7 +212,8 @@ def requeue_or_end(
     `idle` allows a requeue after sessions without progress, for programs that report none.
     """
     client = client or SlurmClient()
-    job_id, name = session.job_id, session.allocation.slurm_id
+    job_id = session.job_id
+    name = session.allocation.slurm_id
     left = links_after(paths, job_id)
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()
@@ -346,16 +350,20 @@ class _ResumeWatch:
     """Call it to check whether a session has started after one that exited with code 75. `job_id` is the latest job."""
 
     def __init__(self, paths: RunPaths) -> None:
-        self._events, self._resumable, self._resumed = Follower(paths.events), False, False
+        self._events = Follower(paths.events)
+        self._resumable = False
+        self._resumed = False
         self.job_id = ""
 
     def __call__(self) -> bool:
         for event in self._events.poll():
             if event.kind is Kind.RUN_STARTED:
-                self._resumed, self.job_id = self._resumable, str(event.data.get("job_id", ""))
+                self._resumed = self._resumable
+                self.job_id = str(event.data.get("job_id", ""))
             elif event.kind is Kind.RUN_ENDED:
                 continues = event.data["code"] == EXIT_TRY_AGAIN
-                self._resumable, self._resumed = continues, self._resumed and not continues
+                self._resumable = continues
+                self._resumed = self._resumed and not continues
         return self._resumed
 
 

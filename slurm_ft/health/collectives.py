@@ -158,9 +158,11 @@ def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size:
 
 
 def _measure(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:
-    gpus, half = frozenset(gpus), memory.bytes // 2
+    gpus = frozenset(gpus)
+    half = memory.bytes // 2
     memory.write(_test_pattern(rank + 1, half))
-    source, target = memory.region("int32", 0, half // 4), memory.region("int32", half, half // 4)
+    source = memory.region("int32", 0, half // 4)
+    target = memory.region("int32", half, half // 4)
     fastest = float("inf")
     for _ in range(REPEATS):
         started = time.perf_counter()

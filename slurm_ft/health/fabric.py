@@ -47,7 +47,8 @@ def measure(response: str, node: str) -> str:
             peer = port.connect(bytes.fromhex(info["address"]))
             segments = [WriteSegment(region.address, BYTES, *info["place"])]
             port.write(peer, segments, WRITE_TIMEOUT)  # untimed: the first write sets up the connection
-            started, count = time.monotonic(), 0
+            started = time.monotonic()
+            count = 0
             while (elapsed := time.monotonic() - started) < SECONDS:
                 port.write(peer, segments, WRITE_TIMEOUT)
                 count += 1

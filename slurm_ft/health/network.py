@@ -26,7 +26,8 @@ def interfaces(root: Path = Path("/")) -> dict[str, bool]:
     for path in sorted((root / "sys/class/net").glob("*")):
         if not (path / "operstate").exists():
             continue  # a file such as bonding_masters
-        state, carrier = gpus.read_kernel_file(path / "operstate"), gpus.read_kernel_file(path / "carrier")
+        state = gpus.read_kernel_file(path / "operstate")
+        carrier = gpus.read_kernel_file(path / "carrier")
         is_up[path.name] = state == "up" or (state == "unknown" and carrier != "0")
     return is_up
 

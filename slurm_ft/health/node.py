@@ -62,7 +62,8 @@ def gpu_faults(requirements: NodeRequirements) -> list[str]:
     A keeper in live mode holds GPU memory that the driver attributes to no process once the rank has died. That is not
     a fault.
     """
-    devices, holders = gpus.all_gpus(requirements.root), gpus.holders(requirements.root)
+    devices = gpus.all_gpus(requirements.root)
+    holders = gpus.holders(requirements.root)
     faults = []
     if requirements.gpus is not None and len(devices) < requirements.gpus:
         faults.append(f"{len(devices)} of {requirements.gpus} GPUs were found")

@@ -32,7 +32,9 @@ class ProbeServer:
     """Replies to `secret` with the current time. With `transport`, also exposes a buffer for a libfabric test."""
 
     def __init__(self, address: str, secret: str, transport: bool = False) -> None:
-        self._secret, self._address, self._transport = secret.encode(), address, transport
+        self._secret = secret.encode()
+        self._address = address
+        self._transport = transport
         self._socket = socket.create_server((address, 0))
         self._probed = threading.Event()
         self.port: int = self._socket.getsockname()[1]

@@ -70,7 +70,8 @@ def probe(python: str, timeout: float) -> SoftwareReport:
         cause = result.stderr.strip().rpartition("\n")[2] or f"exit code {result.returncode}, no result"
         return SoftwareReport(faults=[f"{python} cannot run slurm-ft's hooks: {cause}"])
     report = SoftwareReport(**json.loads(text))
-    ranks, lighthouse = report.versions["torchft"], find_version("torchft")
+    ranks = report.versions["torchft"]
+    lighthouse = find_version("torchft")
     if ranks not in (None, lighthouse):
         report.warnings.append(
             f"the Lighthouse uses the torchft beside slurm-ft ({lighthouse or 'not installed'}), and the ranks use "

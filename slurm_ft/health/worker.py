@@ -50,8 +50,10 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
         copies=request.get("copies", 1),
         workload=Workload(**request["workload"]) if request.get("workload") else None,
     )
-    server, faults = None, []
-    folder, hosts = Path(request["folder"]), list(request["hosts"])
+    server = None
+    faults = []
+    folder = Path(request["folder"])
+    hosts = list(request["hosts"])
     # Publish the endpoint before running the checks, because other nodes wait for it. The server's single thread does
     # not affect the forks.
     if request["folder"]:

@@ -98,7 +98,8 @@ class RemoteCopy(NamedTuple):
 class _Listener(socketserver.ThreadingTCPServer):
     """Accepts connections from other keepers on an ephemeral port, on all interfaces."""
 
-    daemon_threads, block_on_close = True, False
+    daemon_threads = True
+    block_on_close = False
 
     def __init__(self, replicator: Replicator) -> None:
         dual = socket.has_dualstack_ipv6()
@@ -130,8 +131,12 @@ class Replicator:
         multi_node: bool = False,
     ) -> None:
         """Binds the listening socket. `multi_node` says whether a replica has several nodes. Raises OSError."""
-        self._store, self._registry, self._host, self._key = store, registry, host, key
-        self._stall, self._multi_node = stall, multi_node
+        self._store = store
+        self._registry = registry
+        self._host = host
+        self._key = key
+        self._stall = stall
+        self._multi_node = multi_node
         self._listener = _Listener(self)
         self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
         self.unauthenticated = 0
@@ -211,7 +216,8 @@ class Replicator:
         return self._snapshot_cache[name][1]
 
     def _copy(self, name: str, entry: Entry, snapshot: SnapshotInfo) -> None:
-        source, started = SnapshotFile(entry.descriptors[0]), time.monotonic()
+        source = SnapshotFile(entry.descriptors[0])
+        started = time.monotonic()
         for host, peer in self._neighbors():
             try:
                 self._send(name, entry, source, snapshot, host, peer)
@@ -229,7 +235,8 @@ class Replicator:
                 continue
             source.set_copy_seconds(time.monotonic() - started)
             self._unthrottled.discard(name)
-            self._neighbor, self._copied[name] = host, snapshot
+            self._neighbor = host
+            self._copied[name] = snapshot
             return
 
     def _neighbors(self) -> list[Neighbor]:
@@ -255,7 +262,8 @@ class Replicator:
                 "head": layout_digest(source),
             }
             reply = _request(connection, request)
-            memory, number = str(reply["memory"]), int(reply["number"])
+            memory = str(reply["memory"])
+            number = int(reply["number"])
             last = self._remote_copies.pop(name, None)
             digests = last.digests if last is not None and (last.memory, last.number) == (memory, number) else {}
             duty_cycle = 1.0 if name in self._unthrottled or source.copy_wanted else DUTY_CYCLE
@@ -361,7 +369,9 @@ class Replicator:
 
     def _receive_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
         """Receives a snapshot. If the layout changed, a new buffer replaces the old one after the transfer."""
-        size, meta, digest = int(request["bytes"]), dict(request["meta"]), str(request["head"])
+        size = int(request["bytes"])
+        meta = dict(request["meta"])
+        digest = str(request["head"])
         if len(repr(meta)) > META_BYTES:
             raise KeeperRefused(f"meta has more than {META_BYTES} bytes")
         with self._exclusive_writer(name, connection):
@@ -410,7 +420,8 @@ class Replicator:
     def _exclusive_writer(self, name: str, connection: Connection) -> Iterator[None]:
         """Makes `connection` the only writer of a copy. The newest connection wins, since the replica moved there."""
         with self._lock:
-            previous, self._writers[name] = self._writers.get(name), connection
+            previous = self._writers.get(name)
+            self._writers[name] = connection
             write_lock = self._write_locks.setdefault(name, threading.Lock())
         if previous is not None:
             with contextlib.suppress(OSError):

@@ -20,12 +20,20 @@ from typing import NamedTuple
 PAGE = 4096
 MAGIC = b"SFTKEPT1"
 FORMAT = 2
-TENSORS, COPIES, MORE, ON_DEVICE = 1, 2, 3, 4
+TENSORS = 1
+COPIES = 2
+MORE = 3
+ON_DEVICE = 4
 """Kinds of buffer: live tensors, snapshots, live tensors that were added later, and the layout of GPU memory."""
 HEADER = struct.Struct("<8sII6Q")
-COMMIT_AT, COPY_SECONDS_AT, COPY_STATUS_AT = 64, 72, 80
-COPY_WANTED, COPY_DONE, COPY_FAILED = 1, 2, 3
-WORD, COPY_SECONDS = struct.Struct("<Q"), struct.Struct("<d")
+COMMIT_AT = 64
+COPY_SECONDS_AT = 72
+COPY_STATUS_AT = 80
+COPY_WANTED = 1
+COPY_DONE = 2
+COPY_FAILED = 3
+WORD = struct.Struct("<Q")
+COPY_SECONDS = struct.Struct("<d")
 RECORD = struct.Struct("<QQII")
 """A record's header: state number, payload size, payload checksum, padding."""
 SLOTS = 2
@@ -49,7 +57,8 @@ class Parts(NamedTuple):
 
     @classmethod
     def of(cls, layout: bytes, capacity: int, ring: int) -> Parts:
-        layout_at, record_bytes = PAGE + round_up(capacity, PAGE) * ring, round_up(capacity, PAGE) if ring else capacity
+        layout_at = PAGE + round_up(capacity, PAGE) * ring
+        record_bytes = round_up(capacity, PAGE) if ring else capacity
         return cls(PAGE, record_bytes, ring, layout_at, len(layout), layout_at + round_up(len(layout), PAGE))
 
     def record_at(self, number: int) -> int:
@@ -73,7 +82,9 @@ class SnapshotFile:
     def __init__(self, descriptor: int) -> None:
         """Raises ValueError if `descriptor` is not a snapshot buffer in the current format."""
         info = os.fstat(descriptor)
-        self.descriptor, self.size, self.inode = descriptor, info.st_size, info.st_ino
+        self.descriptor = descriptor
+        self.size = info.st_size
+        self.inode = info.st_ino
         header = os.pread(descriptor, HEADER.size, 0)
         if len(header) < HEADER.size:
             raise ValueError("the buffer is smaller than its header")

@@ -59,7 +59,8 @@ def send_snapshot(
     Chunks that match `digests` are skipped. `duty_cycle` is the fraction of time spent sending. Raises
     SnapshotOverwritten or a connection error, after which `digests` is invalid.
     """
-    record, parts = source.record(snapshot.number), source.parts
+    record = source.record(snapshot.number)
+    parts = source.parts
     if not record:
         raise SnapshotOverwritten
     record_at = parts.record_at(number)
@@ -107,7 +108,8 @@ def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None
             chunk = buffer[:length]
             connection.receive_into([chunk])
             os.pwrite(descriptor, chunk, at)
-            at, length = at + len(chunk), length - len(chunk)
+            at = at + len(chunk)
+            length = length - len(chunk)
 
 
 def send_ready(connection: Connection) -> None:

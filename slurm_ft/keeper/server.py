@@ -132,7 +132,10 @@ class KeeperServer:
     """Fetches a newer copy from a neighbor when a rank claims its state."""
 
     def __init__(self, path: Path, store: MemoryStore, state: Path, orphan_timeout: float) -> None:
-        self._path, self._store, self._state, self._orphan_timeout = path, store, state, orphan_timeout
+        self._path = path
+        self._store = store
+        self._state = state
+        self._orphan_timeout = orphan_timeout
         self._connections = 0
         self._lock = threading.Lock()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
@@ -158,8 +161,10 @@ class KeeperServer:
             self._store.stopped.set()
 
     def _run(self) -> str:
-        last_mtime, last_activity = self._state_mtime(), time.monotonic()
-        next_check, interval = last_activity, min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
+        last_mtime = self._state_mtime()
+        last_activity = time.monotonic()
+        next_check = last_activity
+        interval = min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
         while True:
             with contextlib.suppress(TimeoutError):
                 self._accept(self._socket.accept()[0])
@@ -169,9 +174,11 @@ class KeeperServer:
                 continue
             if now < next_check:
                 continue
-            next_check, mtime = now + interval, self._state_mtime()
+            next_check = now + interval
+            mtime = self._state_mtime()
             if mtime != last_mtime:
-                last_mtime, last_activity = mtime, now
+                last_mtime = mtime
+                last_activity = now
             if now - last_activity > self._orphan_timeout:
                 return f"the run has had no controller for {self._orphan_timeout:g} s"
 

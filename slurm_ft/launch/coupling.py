@@ -58,7 +58,9 @@ class CoupledStep:
 
 async def _first_match(log: Path, pattern: re.Pattern[str]) -> re.Match[str]:
     """Waits for a matching line. If the log is unavailable, the missing heartbeats reveal the failure later."""
-    loop, matches, stop = asyncio.get_running_loop(), asyncio.Queue[re.Match[str]](), threading.Event()
+    loop = asyncio.get_running_loop()
+    matches = asyncio.Queue[re.Match[str]]()
+    stop = threading.Event()
 
     def follow() -> None:  # in a thread, because the run folder's file system may hang
         rest = b""

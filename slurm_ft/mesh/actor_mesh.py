@@ -21,7 +21,8 @@ class Endpoint(Caller):
     def __init__(self, actors: ActorMesh, name: str, options: Options) -> None:
         header = {"a": actors._record.number, "m": name, "async": actors._endpoints[name]}
         super().__init__(actors, f"{actors.name}.{name}", header, options)
-        self._actors, self._name = actors, name
+        self._actors = actors
+        self._name = name
 
     def options(self, **changes: Unpack[OptionChanges]) -> Endpoint:
         """Returns a handle for the same endpoint with different call options.
@@ -50,7 +51,11 @@ class ActorMesh(MeshBase):
     def __init__(
         self, runtime: Runtime, region: Region, record: ActorRecord, name: str, endpoints: dict[str, bool]
     ) -> None:
-        self._runtime, self._region, self._record, self.name, self._endpoints = runtime, region, record, name, endpoints
+        self._runtime = runtime
+        self._region = region
+        self._record = record
+        self.name = name
+        self._endpoints = endpoints
 
     def _with_region(self, region: Region) -> Self:
         return type(self)(self._runtime, region, self._record, self.name, self._endpoints)

@@ -68,7 +68,9 @@ class Call:
         description: str,
         on_response: Callable[[int, Response], None] | None = None,
     ) -> None:
-        self.number, self.region, self.description = number, region, description
+        self.number = number
+        self.region = region
+        self.description = description
         self.indices = list(region)
         self.ranks = {index: rank for rank, index in enumerate(self.indices)}
         self.waiting = set(self.indices)

@@ -201,13 +201,11 @@ class Caller:
         options: Options,
         function: Callable[..., Any] | None = None,
     ) -> None:
-        self._mesh, self._description, self._header, self._options, self._function = (
-            mesh,
-            description,
-            header,
-            options,
-            function,
-        )
+        self._mesh = mesh
+        self._description = description
+        self._header = header
+        self._options = options
+        self._function = function
 
     def _payload(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         limit = self._options.limit
@@ -270,7 +268,8 @@ class Caller:
     def broadcast(self, *args: Any, **kwargs: Any) -> None:
         """Runs the call in every process and discards the results. The worker and the client both log exceptions."""
         self._mesh._check_usable()
-        runtime, payload = self._mesh._runtime, self._payload(args, kwargs)
+        runtime = self._mesh._runtime
+        payload = self._payload(args, kwargs)
         header = {**self._header, **self._mesh._call_header(next_id(), self._description, self._options), "quiet": True}
         runtime.loop.schedule(runtime.router.broadcast, self._mesh._region, header, payload)
 

@@ -109,7 +109,8 @@ def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Po
         trial_since=replacement.t if replacement and replacement.trial else None,
         outage=None if since is None else now - since,
     )
-    remedy, delay = restart_policy.choose(now, situation, policy), _backoff(now, loss, past, policy)
+    remedy = restart_policy.choose(now, situation, policy)
+    delay = _backoff(now, loss, past, policy)
     if remedy.level == IN_PLACE:
         return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
     if remedy.level == BY_STEP:

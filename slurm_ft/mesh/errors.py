@@ -40,7 +40,10 @@ class ActorError(MeshError):
 
     def __init__(self, what: str, point: Point, host: str, exception: BaseException | None, traceback: str) -> None:
         super().__init__(f"{what} at {point} on {host}\n{traceback}".rstrip())
-        self.point, self.host, self.exception, self.traceback = point, host, exception, traceback
+        self.point = point
+        self.host = host
+        self.exception = exception
+        self.traceback = traceback
 
 
 class ResultError(ActorError):
@@ -79,8 +82,15 @@ class MeshFailure(MeshError):
         incarnation: int = 0,
         log: str = "",
     ) -> None:
-        self.mesh_name, self.points, self.host, self.cause, self.kind = mesh_name, points, host, cause, kind
-        self.code, self.signal, self.incarnation, self.log = code, signal, incarnation, log
+        self.mesh_name = mesh_name
+        self.points = points
+        self.host = host
+        self.cause = cause
+        self.kind = kind
+        self.code = code
+        self.signal = signal
+        self.incarnation = incarnation
+        self.log = log
         self.why = ""
         super().__init__(cause, "")
         self.point = points[0]
@@ -103,7 +113,8 @@ class SupervisionError(MeshError):
 
     def __init__(self, point: Point, failure: MeshFailure) -> None:
         super().__init__(f"no response from {point}: {failure.report()}", "slices without this process keep working")
-        self.point, self.failure = point, failure
+        self.point = point
+        self.failure = failure
 
 
 class CallTimeout(MeshError, TimeoutError):
@@ -118,7 +129,8 @@ class CallTimeout(MeshError, TimeoutError):
             f"{what} timed out: no response from {point} within {seconds:g} s",
             "the worker was asked to cancel the call; if it is stuck, call `restart()` on that slice",
         )
-        self.point, self.seconds = point, seconds
+        self.point = point
+        self.seconds = seconds
 
 
 class NotPicklable(UsageError):

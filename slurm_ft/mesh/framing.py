@@ -40,7 +40,8 @@ class FramedConnection(asyncio.Protocol):
         on_message: Callable[[FramedConnection, Header, bytes], None],
         on_close: Callable[[FramedConnection], None],
     ) -> None:
-        self._on_message, self._on_close = on_message, on_close
+        self._on_message = on_message
+        self._on_close = on_close
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
 
@@ -54,7 +55,8 @@ class FramedConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        start, buffer = 0, self._buffer
+        start = 0
+        buffer = self._buffer
         while len(buffer) - start >= _LENGTHS.size:
             header_size, payload_size = _LENGTHS.unpack_from(buffer, start)
             begin = start + _LENGTHS.size
@@ -120,7 +122,8 @@ class WorkerConnection:
 
     def _read_exactly(self, count: int) -> bytearray | None:
         data = bytearray(count)
-        view, filled = memoryview(data), 0
+        view = memoryview(data)
+        filled = 0
         while filled < count:
             received = 0
             with contextlib.suppress(ConnectionError):

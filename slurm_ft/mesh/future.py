@@ -24,7 +24,9 @@ class Future(Generic[R]):
         convert: Callable[[Any], R],
         cancel: Callable[[], None] = lambda: None,
     ) -> None:
-        self._raw, self._convert, self._cancel = raw, convert, cancel
+        self._raw = raw
+        self._convert = convert
+        self._cancel = cancel
         self._lock = threading.Lock()
         self._converted: tuple[R | None, BaseException | None] | None = None
 

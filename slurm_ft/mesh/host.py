@@ -77,7 +77,9 @@ class Host:
     def __init__(self, folder: str, slot: int, incarnation: int, host: str) -> None:
         self._paths = RunPaths(folder)
         self._config = read_json(mesh_file(self._paths))
-        self._slot, self._incarnation, self._host = slot, incarnation, host
+        self._slot = slot
+        self._incarnation = incarnation
+        self._host = host
         self._per_host: int = self._config["per_host"]
         self._workers: dict[int, _Worker] = {}
         self._results: list[tuple[Header, bytes]] = []
@@ -151,7 +153,8 @@ class Host:
             self._forked.append(worker)
             index = self._slot * self._per_host + worker.local
             log = worker_log(self._paths.root, index, worker.incarnation)
-            environment, cpus = self._worker_environment(worker, index), sorted(self._cpus[worker.local])
+            environment = self._worker_environment(worker, index)
+            cpus = sorted(self._cpus[worker.local])
             try:
                 self._forker.fork(number, environment, str(log), cpus)
             except BlockingIOError:  # large requests filled the zygote's socket: retry after the next fork
@@ -211,7 +214,8 @@ class Host:
         if header["role"] == "control":
             worker.control = connection
         else:
-            worker.data, connection.owner = connection, header["local"]
+            worker.data = connection
+            connection.owner = header["local"]
         self._report_up(worker)
 
     def _report_up(self, worker: _Worker) -> None:
@@ -219,7 +223,8 @@ class Host:
             self._client.send({"k": "up", "local": worker.local, "incarnation": worker.incarnation, "pid": worker.pid})
 
     def _flush(self) -> None:
-        results, self._results = self._results, []
+        results = self._results
+        self._results = []
         if results:
             self._client.send({"k": "rs", "rs": [header for header, _ in results]}, [payload for _, payload in results])
 

@@ -35,7 +35,9 @@ class ProcessMesh(MeshBase):
     """
 
     def __init__(self, runtime: Runtime, region: Region, started: Call, options: Options | None = None) -> None:
-        self._runtime, self._region, self._started = runtime, region, started
+        self._runtime = runtime
+        self._region = region
+        self._started = started
         self._options = options or Options()
 
     def _with_region(self, region: Region) -> Self:
@@ -254,7 +256,8 @@ class ProcessMesh(MeshBase):
         return f"<ProcessMesh {self.name} {self.extent} on {len(self.hosts())} nodes: {stopped}>"
 
     def _repr_html_(self) -> str:
-        mesh_state, rows = self._runtime.mesh_state, []
+        mesh_state = self._runtime.mesh_state
+        rows = []
         for rank, index in itertools.islice(enumerate(self._region), MAX_TABLE_ROWS):
             process = mesh_state.processes[index]
             details = (mesh_state.slot_of(process).host, process.pid or "", process.state.value, process.incarnation)

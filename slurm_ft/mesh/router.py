@@ -97,7 +97,8 @@ class CallRouter:
             self._state.send(record.spawn_call.indices, {"k": "drop", "i": 0, "a": number}, [b""])
             for process in [self._state.processes[index] for index in record.spawn_call.indices]:
                 if process.state is not ProcessState.UP:  # the actor will never be created in this process
-                    waiting, process.queue = process.queue, []
+                    waiting = process.queue
+                    process.queue = []
                     for item in [(record.spawn_call, record.header, b""), *waiting]:
                         call, header, _ = item
                         if header.get("a") != number:
@@ -140,7 +141,8 @@ class CallRouter:
                 awaited = process.index in record.spawn_call.waiting
                 header = record.header if awaited else {**record.header, "quiet": True}
                 self._distribute(record.spawn_call if awaited else None, [process.index], header, record.payload, True)
-        queue, process.queue = process.queue, []
+        queue = process.queue
+        process.queue = []
         for call, header, payload in queue:
             if call is None or process.index in call.waiting:
                 self._distribute(call, [process.index], header, payload, True)
@@ -150,14 +152,17 @@ class CallRouter:
 
     def on_lost(self, process: MeshProcess, failure: MeshFailure) -> None:
         """Fails the calls in flight to a failed process. Queued calls wait for its replacement."""
-        sent, process.sent = process.sent, {}
+        sent = process.sent
+        process.sent = {}
         for call in sent.values():
             call.fail(process.index, SupervisionError(call.point(process.index), failure))
             self._fail_rendezvous(call, process.index, failure)
 
     def abandon(self, process: MeshProcess) -> None:
         """Resolves every call that still waits for a process that will not be restarted."""
-        sent, process.sent, process.queue = process.sent, {}, []
+        sent = process.sent
+        process.sent = {}
+        process.queue = []
         for call in [*sent.values(), *self._calls.values()]:
             if process.index in call.waiting:
                 self._give_up_call(call, process.index)
@@ -244,7 +249,9 @@ class CallRouter:
 
     def _join_rendezvous(self, index: int, header: Header) -> None:
         """Adds a process to a rendezvous. Once all have joined, sends the value to each of them."""
-        call, key, members = self._calls.get(header["i"]), header["key"], set(header["of"])
+        call = self._calls.get(header["i"])
+        key = header["key"]
+        members = set(header["of"])
         lost = (
             next((call.lost[member] for member in members if member in call.lost), None) if call is not None else None
         )

@@ -79,7 +79,8 @@ class Runtime:
         fault_hook: Handler,
         temporary: bool,
     ) -> None:
-        self.mesh_state, self._temporary = mesh_state, temporary
+        self.mesh_state = mesh_state
+        self._temporary = temporary
         self.router = CallRouter(mesh_state)
         self.supervisor = Supervisor(mesh_state, self.router, mesh_id, launcher, owner, fault_hook)
         self.loop = _get_loop()

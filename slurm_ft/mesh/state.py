@@ -82,7 +82,10 @@ class MeshState:
     """
 
     def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
-        self.name, self.paths, self.extent, self.policy = name, paths, extent, policy
+        self.name = name
+        self.paths = paths
+        self.extent = extent
+        self.policy = policy
         self.slots = [MeshSlot(number, host) for number, host in enumerate(itertools.chain(*layout.replicas))]
         self.spares = list(layout.spares)
         self.replicas = len(layout.replicas)

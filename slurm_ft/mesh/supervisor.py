@@ -54,8 +54,12 @@ class Supervisor:
         owner: object,
         fault_hook: Handler,
     ) -> None:
-        self._state, self._router = mesh_state, router
-        self._id, self._launcher, self._owner, self._fault_hook = mesh_id, launcher, owner, fault_hook
+        self._state = mesh_state
+        self._router = router
+        self._id = mesh_id
+        self._launcher = launcher
+        self._owner = owner
+        self._fault_hook = fault_hook
         self.handlers: list[Handler] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._kill_tasks: set[asyncio.Task[None]] = set()
@@ -94,7 +98,9 @@ class Supervisor:
         if self._state.stopping or header["incarnation"] != slot.incarnation or slot.state in TERMINAL_STATES:
             self._state.socket.send(peer, {"k": "stop", "grace": 0.0})
             return
-        slot.peer, slot.state, slot.last_seen = peer, ProcessState.UP, time.monotonic()
+        slot.peer = peer
+        slot.state = ProcessState.UP
+        slot.last_seen = time.monotonic()
 
     def on_up(self, slot: MeshSlot, header: Header) -> None:
         process = self._state.process_at(slot, header["local"])
@@ -102,7 +108,9 @@ class Supervisor:
             self._state.send_command(process, "kill")
         elif process.incarnation == header["incarnation"] and process.state is not ProcessState.UP:
             self._state.failed.pop(process.index, None)  # first: a thread that sees UP may call at once
-            process.state, process.pid, process.failure = ProcessState.UP, header["pid"], None
+            process.state = ProcessState.UP
+            process.pid = header["pid"]
+            process.failure = None
             self._router.on_up(process)
 
     def on_died(self, slot: MeshSlot, header: Header) -> None:
@@ -123,17 +131,18 @@ class Supervisor:
 
     def _mark_lost(self, lost: list[MeshProcess], cause: str, kind: str, **exit_status: int) -> MeshFailure:
         """Fails the calls in flight to these processes. Later calls wait for the recovery."""
-        mesh_state, first = self._state, lost[0]
+        mesh_state = self._state
+        first = lost[0]
         points = tuple(mesh_state.extent.point(process.index) for process in lost)
-        host, log_file = (
-            mesh_state.slot_of(first).host,
-            str(worker_log(mesh_state.paths.root, first.index, first.incarnation)),
-        )
+        host = mesh_state.slot_of(first).host
+        log_file = str(worker_log(mesh_state.paths.root, first.index, first.incarnation))
         failure = MeshFailure(
             mesh_state.name, points, host, cause, kind=kind, incarnation=first.incarnation, log=log_file, **exit_status
         )
         for process in lost:
-            process.state, process.failure, process.pid = ProcessState.RECOVERING, failure, 0
+            process.state = ProcessState.RECOVERING
+            process.failure = failure
+            process.pid = 0
             process.restart_requested = False
             self._router.on_lost(process, failure)
         return failure
@@ -142,7 +151,8 @@ class Supervisor:
         if self._state.stopping or slot.state in (*TERMINAL_STATES, ProcessState.RECOVERING):
             return
         loss = Loss(slot.number, None, silent, launch=slot.state is ProcessState.STARTING)
-        slot.state, slot.peer = ProcessState.RECOVERING, b""
+        slot.state = ProcessState.RECOVERING
+        slot.peer = b""
         if alive := self._affected(loss):
             self._start_recovery(loss, self._supervise(loss, self._mark_lost(alive, cause, "host")))
         else:
@@ -220,7 +230,8 @@ class Supervisor:
         if action is Action.REPLACE:
             slot.host = self._state.spares.pop(0)
             self._kill_in_background(slot)  # do not wait: the old node may be unreachable
-        old, slot.step = slot.step, None
+        old = slot.step
+        slot.step = None
         self._start_recovery(Loss(slot.number), self._relaunch(slot, old))
 
     def _give_up(self, loss: Loss, action: Action) -> None:
@@ -249,7 +260,8 @@ class Supervisor:
             self._release_host(self._state.slots[loss.slot], state)
 
     def _release_host(self, slot: MeshSlot, state: ProcessState) -> None:
-        slot.state, slot.peer = state, b""
+        slot.state = state
+        slot.peer = b""
         self._kill_in_background(slot)
 
     def _shrink_scope(self, loss: Loss) -> list[MeshProcess]:
@@ -293,7 +305,8 @@ class Supervisor:
 
     def _begin_incarnation(self, slot: MeshSlot) -> None:
         """Begins a new incarnation of a node, so that messages from its old processes are ignored."""
-        slot.peer, slot.state = b"", ProcessState.RECOVERING
+        slot.peer = b""
+        slot.state = ProcessState.RECOVERING
         alive = self._affected(Loss(slot.number))
         others = [process for process in alive if process.state is not ProcessState.RECOVERING]
         if others:
@@ -316,12 +329,15 @@ class Supervisor:
             slot.step = None
 
     def _launch(self, slot: MeshSlot) -> None:
-        paths, number, incarnation = self._state.paths, slot.number, slot.incarnation
+        paths = self._state.paths
+        number = slot.number
+        incarnation = slot.incarnation
         name = f"sft-m{self._id}-h{number}-i{incarnation}"
         log_file = paths.root / "hosts" / f"{number}-{incarnation}.log"
         options = [f"--folder={paths.root}", f"--slot={number}", f"--incarnation={incarnation}"]
         argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options]
-        slot.last_seen, slot.state = time.monotonic(), ProcessState.STARTING
+        slot.last_seen = time.monotonic()
+        slot.state = ProcessState.STARTING
         try:
             slot.step = self._launcher.launch(HostStep(paths, name, (slot.host,), log_file, argv))
         except LaunchError as error:
@@ -349,7 +365,8 @@ class Supervisor:
 
     async def _monitor_heartbeats(self) -> None:
         """Detects heartbeat timeouts. A late check means that the client itself was paused, and resets the timers."""
-        last, timeout = time.monotonic(), self._state.policy.agent_timeout
+        last = time.monotonic()
+        timeout = self._state.policy.agent_timeout
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
             now = time.monotonic()

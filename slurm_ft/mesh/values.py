@@ -34,7 +34,9 @@ class ValueMesh(Generic[R]):
         self, extent: Extent, values: Mapping[int, R], errors: Mapping[int, MeshError], what: str = ""
     ) -> None:
         self.extent = extent
-        self._values, self._errors, self._what = dict(values), dict(errors), what
+        self._values = dict(values)
+        self._errors = dict(errors)
+        self._what = what
         self._inspected = not errors
 
     def items(self) -> Iterator[tuple[Point, R]]:

@@ -40,7 +40,8 @@ class _SocketReader:
     """Passes each message that arrives on a ZeroMQ socket to `receive`."""
 
     def __init__(self, raw: zmq.Socket[bytes], receive: Callable[[list[bytes]], None]) -> None:
-        self._socket, self._receive = raw, receive
+        self._socket = raw
+        self._receive = receive
         self._loop = asyncio.get_running_loop()
         self._fd = int(raw.getsockopt(zmq.FD))
         self._scheduled = False
@@ -151,7 +152,8 @@ class HostSocket:
 
     def __init__(self, paths: RunPaths, identity: bytes, receive: Receive, on_disconnect: Callable[[], None]) -> None:
         keys = Keys.load(paths)
-        self._receive, self._on_disconnect = receive, on_disconnect
+        self._receive = receive
+        self._on_disconnect = on_disconnect
         self.endpoint = paths.endpoint.read_text()
         self.connected = False
         self._context = zmq.Context()

@@ -40,7 +40,8 @@ class _ConstructorFailed(Exception):
     """Stored instead of an actor whose constructor raised. Every call to that actor raises it."""
 
     def __init__(self, header: Header, payload: bytes) -> None:
-        self.header, self.payload = header, payload
+        self.header = header
+        self.payload = payload
 
 
 class Worker:
@@ -229,7 +230,8 @@ class Worker:
 
     def _send_error(self, header: Header, error: BaseException, unsendable: bool = False) -> None:
         if isinstance(error, _ConstructorFailed):
-            remote_error, payload = error.header, error.payload
+            remote_error = error.header
+            payload = error.payload
         else:
             remote_error, payload = _encode_error(header, error, "")
         remote_error = {**remote_error, "i": header["i"], "unsendable": unsendable, "quiet": bool(header.get("quiet"))}
@@ -248,7 +250,9 @@ class Worker:
             raise UsageError("a rendezvous is only possible in a sync function", "use `def` instead of `async def`")
         event, response = self._pending_rendezvous.setdefault(key, (threading.Event(), []))
         try:
-            call, self._running = self._running, None  # defer cancellation until the message is sent
+            # defer cancellation until the message is sent
+            call = self._running
+            self._running = None
             try:
                 self._send({"k": "meet", "key": key, "i": call, "of": ranks, "v": value})
             finally:

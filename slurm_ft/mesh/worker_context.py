@@ -91,7 +91,9 @@ class MeshView:
         import torch.distributed as dist
         from torch.distributed.device_mesh import init_device_mesh
 
-        current, rank, store_timeout = context(), self.point.rank, datetime.timedelta(seconds=timeout)
+        current = context()
+        rank = self.point.rank
+        store_timeout = datetime.timedelta(seconds=timeout)
         assert current.rendezvous is not None
         has_gpus = torch.cuda.is_available()
         if has_gpus:

@@ -56,11 +56,13 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
         if slurm:
             allocation = allocation_placement(os.environ)
-            self._hosts, self._address = list(allocation.hosts), allocation.address
+            self._hosts = list(allocation.hosts)
+            self._address = allocation.address
             self._launcher: Callable[[], Launcher] = partial(SrunLauncher, site_allocation(os.environ))
             folder = folder or Path("runs", f"monarch-{allocation.job_id}")
         else:
-            self._hosts, self._address = local.hosts(self._count + spares), LOOPBACK
+            self._hosts = local.hosts(self._count + spares)
+            self._address = LOOPBACK
             self._launcher = LocalLauncher
             folder = folder or tempfile.mkdtemp(prefix="slurm-ft-monarch-")
         if len(self._hosts) < self._count + spares:
@@ -98,7 +100,9 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
     def _state(self) -> JobState:
         """Attaches new meshes to the current worker loops. Raises LaunchError if a loop does not start."""
-        slots, meshes, first = self.slots, {}, 0
+        slots = self.slots
+        meshes = {}
+        first = 0
         for name, size in self._meshes.items():
             addresses = [slot.address for slot in slots[first : first + size]]
             first += size

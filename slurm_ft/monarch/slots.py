@@ -134,8 +134,11 @@ class Slots:
 
         The background thread calls `notify` with a message whenever a slot starts or fails.
         """
-        self._paths, self._heartbeat_timeout, self._notify = paths, heartbeat_timeout, notify
-        self._hosts, self._spares = hosts[:count], list(hosts[count:])
+        self._paths = paths
+        self._heartbeat_timeout = heartbeat_timeout
+        self._notify = notify
+        self._hosts = hosts[:count]
+        self._spares = list(hosts[count:])
         self._slots: dict[int, Slot] = {}
         self._restarts: list[RestartRecord] = []
         self._given_up: set[int] = set()
@@ -199,7 +202,8 @@ class Slots:
     def _start(self, slot: Slot) -> None:
         slot.last_seen = time.monotonic()
         self._slots[slot.number] = slot
-        name, paths = f"{slot.number}-{slot.incarnation}", self._paths
+        name = f"{slot.number}-{slot.incarnation}"
+        paths = self._paths
         options = [f"--run-dir={paths.root}", f"--slot={slot.number}", f"--incarnation={slot.incarnation}"]
         argv = [sys.executable, "-m", "slurm_ft.monarch.worker", *options]
         step = HostStep(paths, f"sft-monarch-{name}", (slot.host,), paths.root / "workers" / f"{name}.log", argv)
@@ -232,7 +236,8 @@ class Slots:
             return
         slot.last_seen = time.monotonic()
         if message["type"] == "hello" and not slot.up.done():
-            slot.address, slot.pid = str(message["address"]), int(message["pid"])
+            slot.address = str(message["address"])
+            slot.pid = int(message["pid"])
             slot.up.set_result(None)
             self._notify(f"slot {number} is up on {slot.host}")
         self._server.send(name, {"type": "alive"})
@@ -242,7 +247,9 @@ class Slots:
         last = time.monotonic()
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            now, before, last = time.monotonic(), last, time.monotonic()
+            now = time.monotonic()
+            before = last
+            last = time.monotonic()
             for slot in self._slots.values():
                 if now - before > PAUSE_THRESHOLD:
                     slot.last_seen = now

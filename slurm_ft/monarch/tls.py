@@ -56,7 +56,8 @@ def use_certificate(folder: Path, addresses: Sequence[str], name: str) -> None:
     """Issues a certificate for `addresses` and points Monarch to it. Must run before Monarch is imported."""
     authority = trustme.CA.from_pem((folder / "authority.pem").read_bytes(), (folder / "authority.key").read_bytes())
     issued = authority.issue_cert(*addresses)
-    certificate, key = folder / f"{name}.pem", folder / f"{name}.key"
+    certificate = folder / f"{name}.pem"
+    key = folder / f"{name}.key"
     certificate.write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
     write_atomic(key, issued.private_key_pem.bytes().decode(), 0o600)
     os.environ.update(zip(VARIABLES, map(str, (certificate, key, folder / "authority.pem")), strict=True))

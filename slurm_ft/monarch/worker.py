@@ -33,7 +33,8 @@ def free_port(address: str) -> int:
 
 
 async def _exchange_heartbeats(paths: RunPaths, name: str, loop_address: str) -> None:
-    client, last_seen = Client[WorkerCommand, WorkerHello](paths, name.encode()), time.monotonic()
+    client = Client[WorkerCommand, WorkerHello](paths, name.encode())
+    last_seen = time.monotonic()
 
     async def send_heartbeats() -> None:
         while time.monotonic() - last_seen < CLIENT_TIMEOUT:

@@ -32,8 +32,12 @@ if TYPE_CHECKING:
 
 KINDS = {"cpu": 0, "cuda": 1, "rocm": 2}
 
-_int, _u64, _text, _size = ctypes.c_int, ctypes.c_uint64, ctypes.c_char_p, ctypes.c_size_t
-_pu64, _psize = ctypes.POINTER(_u64), ctypes.POINTER(_size)
+_int = ctypes.c_int
+_u64 = ctypes.c_uint64
+_text = ctypes.c_char_p
+_size = ctypes.c_size_t
+_pu64 = ctypes.POINTER(_u64)
+_psize = ctypes.POINTER(_size)
 
 
 class RemoteAddress(ctypes.Structure):
@@ -92,7 +96,8 @@ class Port:
         text = ctypes.create_string_buffer(256)
         self._library.call("sft_fabric_provider", self._handle, text, len(text))
         self.provider = text.value.decode(errors="replace")
-        address, size = ctypes.create_string_buffer(512), _size(512)
+        address = ctypes.create_string_buffer(512)
+        size = _size(512)
         self._library.call("sft_fabric_address", self._handle, address, ctypes.byref(size))
         self.address = address.raw[: size.value]
 

@@ -22,8 +22,14 @@ PLATFORMS = ("rocm", "cuda", "host")
 DIRECTORY_VARIABLE = "SLURM_FT_NATIVE_LIB"
 PLATFORM_VARIABLE = "GPU_PLATFORM"
 
-_int, _u32, _u64, _void, _size = ctypes.c_int, ctypes.c_uint32, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_size_t
-_text, _pint, _pu64 = ctypes.c_char_p, ctypes.POINTER(ctypes.c_int), ctypes.POINTER(ctypes.c_uint64)
+_int = ctypes.c_int
+_u32 = ctypes.c_uint32
+_u64 = ctypes.c_uint64
+_void = ctypes.c_void_p
+_size = ctypes.c_size_t
+_text = ctypes.c_char_p
+_pint = ctypes.POINTER(ctypes.c_int)
+_pu64 = ctypes.POINTER(ctypes.c_uint64)
 
 
 class Feature(IntFlag):
@@ -133,7 +139,8 @@ class Library:
             )
         for name, arguments in signatures.items():
             function = getattr(self._dll, name)
-            function.argtypes, function.restype = arguments, ctypes.c_int
+            function.argtypes = arguments
+            function.restype = ctypes.c_int
         self._dll.sft_platform.restype = ctypes.c_char_p
         self._dll.sft_last_error.argtypes = (_text, _size)
         self.platform = str(self._dll.sft_platform().decode())
@@ -184,7 +191,8 @@ class Library:
     @property
     def versions(self) -> Versions:
         """The versions of the driver and of NCCL or RCCL."""
-        driver, collectives = ctypes.c_int(), ctypes.c_int()
+        driver = ctypes.c_int()
+        collectives = ctypes.c_int()
         self.call("sft_versions", ctypes.byref(driver), ctypes.byref(collectives))
         return Versions(driver.value, collectives.value)
 
@@ -245,7 +253,8 @@ def load(platform: str | None = None, environ: Mapping[str, str] = os.environ) -
     """
     if platform is not None:
         return _open(platform, built(environ))
-    reasons, paths = [], built(environ)
+    reasons = []
+    paths = built(environ)
     for name in allowed(environ):
         try:
             library = _open(name, paths)

@@ -60,8 +60,11 @@ class Memory:
         self._finalizer = weakref.finalize(self, _close, library, handle, os.getpid())
         self._finalizer.atexit = False
         info = self._info()
-        self.address, self.bytes, self.reserved = int(info.address), int(info.bytes), int(info.reserved)
-        self.device, self.imported = int(info.device), bool(info.imported)
+        self.address = int(info.address)
+        self.bytes = int(info.bytes)
+        self.reserved = int(info.reserved)
+        self.device = int(info.device)
+        self.imported = bool(info.imported)
 
     @classmethod
     def create(cls, library: Library, size: int, device: int = 0, populate: bool = False) -> Self:
@@ -215,7 +218,9 @@ def dma_buf(library: Library, address: int, size: int, device: int = 0) -> DmaBu
         Unsupported: The platform cannot export dma-bufs.
         InvalidUse: The range extends beyond the allocation.
     """
-    fd, offset, total = ctypes.c_int(), ctypes.c_uint64(), ctypes.c_uint64()
+    fd = ctypes.c_int()
+    offset = ctypes.c_uint64()
+    total = ctypes.c_uint64()
     library.call("sft_dmabuf", device, address, size, ctypes.byref(fd), ctypes.byref(offset), ctypes.byref(total))
     return DmaBuf(fd.value, offset.value, total.value)
 

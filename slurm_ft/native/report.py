@@ -119,7 +119,8 @@ def report(environ: Mapping[str, str] = os.environ) -> Report:
         permitted = ()
     usable = (item.name for item in platforms if not item.missing and item.devices and item.name in permitted)
     plugins = network_plugins(environ)
-    gpus, gpu_holders = tuple(all_gpus()), tuple(holders())
+    gpus = tuple(all_gpus())
+    gpu_holders = tuple(holders())
     return Report(next(usable, ""), platforms, gpus, gpu_holders, tuple(plugins) if gpus else ())
 
 

@@ -67,7 +67,8 @@ def split_cpus(cpus: Sequence[int], parts: int, core_of: Callable[[int], int] = 
     if len(ordered) < parts:
         return [frozenset(ordered)] * parts
     share, rest = divmod(len(ordered), parts)
-    result, start = [], 0
+    result = []
+    start = 0
     for part in range(parts):
         end = start + share + (part < rest)
         result.append(frozenset(ordered[start:end]))

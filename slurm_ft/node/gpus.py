@@ -60,7 +60,8 @@ def amd_holders(root: Path = Path("/")) -> list[Holder]:
     buses = {gpu_id: gpu.bus_id for gpu_id, gpu in _amd_nodes(root)}
     result = []
     for path in sorted((root / "sys/class/kfd/kfd/proc").glob("*/vram_*")):
-        gpu_id, pid = path.name.removeprefix("vram_"), path.parent.name
+        gpu_id = path.name.removeprefix("vram_")
+        pid = path.parent.name
         used = _read_int(path)
         if pid.isdigit() and gpu_id in buses and used:
             result.append(Holder(int(pid), buses[gpu_id], used))
@@ -78,7 +79,8 @@ def _amd_nodes(root: Path) -> list[tuple[str, Gpu]]:
         )
         if gpu_id in ("", "0") or not properties.get("location_id", "").isdigit():
             continue
-        location, domain = int(properties["location_id"]), int(properties.get("domain", "0"))
+        location = int(properties["location_id"])
+        domain = int(properties.get("domain", "0"))
         bus = f"{domain:04x}:{location >> 8 & 0xFF:02x}:{location >> 3 & 0x1F:02x}.{location & 7}"
         device = root / "sys/bus/pci/devices" / bus
         sizes = _read_int(device / "mem_info_vram_total"), _read_int(device / "mem_info_vram_used")

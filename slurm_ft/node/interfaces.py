@@ -14,9 +14,12 @@ from slurm_ft.util.files import read_number
 
 SOCKET = "NCCL_SOCKET_IFNAME"
 GLOO = "GLOO_SOCKET_IFNAME"
-SIOCGIFFLAGS, SIOCGIFADDR = 0x8913, 0x8915  # from <linux/sockios.h>
+# from <linux/sockios.h>
+SIOCGIFFLAGS = 0x8913
+SIOCGIFADDR = 0x8915
 IFF_RUNNING = 0x40
-FABRICS, FABRIC_SPEED = ("ib", "hsn"), 100_000.0
+FABRICS = ("ib", "hsn")
+FABRIC_SPEED = 100_000.0
 """The prefixes of InfiniBand and Slingshot interfaces, and the speed to assume if their driver reports none."""
 
 
@@ -32,7 +35,8 @@ def usable_interfaces() -> list[Interface]:
     """Returns the interfaces that have a link and an IPv4 address other than loopback or link-local."""
     usable = []
     for name in sorted(name for _, name in socket.if_nameindex()):
-        address, flags = ipv4_address(name), _query(name, SIOCGIFFLAGS)
+        address = ipv4_address(name)
+        flags = _query(name, SIOCGIFFLAGS)
         running = flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING
         if running and address and not address.startswith(("127.", "169.254.")):
             speed = max(read_number(Path("/sys/class/net", name, "speed")) or 0.0, 0.0)
@@ -60,8 +64,10 @@ def match_names(pattern: str, names: Sequence[str]) -> dict[str, list[str]]:
     Items are prefixes, or exact names if the list starts with `=`. A list that starts with `^` is an exclusion and
     counts as one item. Names may have the form DEVICE:PORT.
     """
-    exclude, pattern = pattern.startswith("^"), pattern.removeprefix("^")
-    exact, pattern = pattern.startswith("="), pattern.removeprefix("=")
+    exclude = pattern.startswith("^")
+    pattern = pattern.removeprefix("^")
+    exact = pattern.startswith("=")
+    pattern = pattern.removeprefix("=")
     items = [item.strip() for item in pattern.split(",") if item.strip()]
 
     def matches(item: str, name: str) -> bool:

@@ -17,7 +17,8 @@ class OomWatch:
     """
 
     def __init__(self, root: Path = Path("/")) -> None:
-        self._vmstat, self._groups = root / "proc/vmstat", _memory_cgroups(root)
+        self._vmstat = root / "proc/vmstat"
+        self._groups = _memory_cgroups(root)
         self.reset()
 
     def reset(self) -> None:

@@ -155,7 +155,8 @@ def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
 
 def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
     """Adds the hook to the path in `env PYTHONPATH=...`, which would otherwise hide it from a launcher."""
-    result, in_env = list(command), False
+    result = list(command)
+    in_env = False
     for index, arg in enumerate(command):
         name, equals, value = arg.partition("=")
         if not in_env:

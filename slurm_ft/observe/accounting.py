@@ -110,7 +110,8 @@ def reconcile(
 
 
 def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Step]:
-    job, started = "", []
+    job = ""
+    started = []
     ends: dict[tuple[str, int, int], str] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:

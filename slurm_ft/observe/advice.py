@@ -61,7 +61,8 @@ def _slow_imports(incidents: tuple[Incident, ...]) -> str:
     shares = []
     for incident in incidents:
         end = incident.recovery_seconds
-        imported, launched = incident.stages.get("imported"), incident.stages.get("relaunched")
+        imported = incident.stages.get("imported")
+        launched = incident.stages.get("relaunched")
         if end and imported is not None and launched is not None:
             shares.append((imported - launched) / end)
     if not shares or max(shares) < 0.5:

@@ -26,7 +26,9 @@ def _name(report: Report) -> str:
 
 def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> dict[str, str]:
     """Returns a run's values by row name, with "" for those that were not measured."""
-    snapshot, goodput, steps = report.snapshot, report.goodput, report.steps
+    snapshot = report.snapshot
+    goodput = report.goodput
+    steps = report.steps
     elapsed = snapshot.elapsed(snapshot.t or 0.0)
     recoveries = [seconds for incident in report.incidents if (seconds := incident.recovery_seconds) is not None]
     causes = Counter(incident.cause_description for incident in report.incidents)

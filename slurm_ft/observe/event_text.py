@@ -116,7 +116,8 @@ class EventFormatter:
 
     def _is_new_heal(self, event: Event) -> bool:
         """Returns whether this is the first of a replica's ranks to report this attempt, source and step."""
-        attempt, source = event.data.get("attempt"), describe_source(event.data)
+        attempt = event.data.get("attempt")
+        source = describe_source(event.data)
         last_attempt, sources = self._heals.get(event.replica, (attempt, set()))
         shown = sources if attempt == last_attempt else set()
         self._heals[event.replica] = attempt, shown | {source}
@@ -130,7 +131,8 @@ class EventFormatter:
         return True
 
     def _message(self, event: Event) -> str | None:
-        kind, data = event.kind, event.data
+        kind = event.kind
+        data = event.data
         if kind is Kind.COMMIT:
             return self._commit(event)
         if kind is Kind.COMMITS:
@@ -149,7 +151,8 @@ class EventFormatter:
 
     def _commit(self, event: Event) -> str | None:
         data = event.data
-        step, again = data.get("step", "?"), data.get("again") is True
+        step = data.get("step", "?")
+        again = data.get("again") is True
         if not data.get("committed"):
             # The work is not lost yet, because it may be retried. Failed retries are not shown.
             pending = plural(_count(data, "lost"), "training step")

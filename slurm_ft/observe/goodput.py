@@ -93,7 +93,9 @@ class Goodput:
 def measure(ledger: Ledger) -> Goodput:
     """Computes the goodput of a run so far."""
     basis = _basis(ledger)
-    possible, finished, segments = 0.0, 0.0, Counter[Segment]()
+    possible = 0.0
+    finished = 0.0
+    segments = Counter[Segment]()
     high_waters: dict[int, HighWater] = {}
     for session, window in _windows(ledger):
         possible += session.replicas * (window[1] - window[0])
@@ -131,7 +133,8 @@ def _basis(ledger: Ledger) -> str:
 
 def _windows(ledger: Ledger) -> Iterator[tuple[SessionLedger, tuple[float, float]]]:
     """Yields each session from the first that trained, with the start and end of its measured window."""
-    started, basis = False, _basis(ledger)
+    started = False
+    basis = _basis(ledger)
     for session in ledger.sessions:
         firsts = [_first(attempt, basis) for attempt in session.attempts.values()]
         start = session.started if started else min((t for t in firsts if t is not None), default=None)
@@ -200,7 +203,8 @@ def _session_segments(
 
 def _clip(segment: Segment, start: float, end: float) -> Segment | None:
     """Returns the part of a segment between `start` and `end`, or None if it is empty."""
-    start, end = max(segment.start, start), min(segment.end, end)
+    start = max(segment.start, start)
+    end = min(segment.end, end)
     if end <= start:
         return None
     return segment if (start, end) == segment[:2] else segment._replace(start=start, end=end)
@@ -212,7 +216,8 @@ def _from_commits(
     """Yields an attempt's segments from its votes. `since` is when the replica's previous attempt ended."""
     if attempt.first is None:
         return
-    votes, at = sorted(attempt.votes, key=attrgetter("commits.ended")), attempt.first
+    votes = sorted(attempt.votes, key=attrgetter("commits.ended"))
+    at = attempt.first
     if any(vote.again for vote in votes):  # for retried work, only the last vote counts
         votes = [vote for vote, later in zip_longest(votes, votes[1:]) if later is None or not later.again]
     in_order = (
@@ -276,7 +281,8 @@ def _follows(before: Vote, vote: Vote) -> bool:
 def _from_progress(attempt: Attempt, session: SessionLedger, high_water: HighWater) -> Iterator[Segment]:
     if attempt.first is None:
         return
-    at, step = attempt.first, None
+    at = attempt.first
+    step = None
     for t, reached in sorted(attempt.samples):
         if step is not None and reached < step:  # the script has begun another training, which repeats nothing
             step = high_water.step = 0
@@ -284,7 +290,8 @@ def _from_progress(attempt: Attempt, session: SessionLedger, high_water: HighWat
         gained = reached - before
         fresh = max(0, reached - max(before, high_water.step)) / gained if gained > 0 else 0.0
         yield Segment(at, t, fresh, 0.0 if step is None else float(max(0, gained)))
-        at, step = max(at, t), reached
+        at = max(at, t)
+        step = reached
         high_water.step = max(high_water.step, reached)
     yield Segment(at, _end(attempt, session), 0.0)
 

@@ -228,10 +228,12 @@ class IncidentTracker:
         if event.kind is Kind.INJECTED and not event.data.get("error"):
             self._injected_at[event.replica] = t
             if event.data.get("kind") == COMM_ABORT and after.collective and incident is None:
-                attempt, what = after.replicas[event.replica].attempt, "communication with its peers was aborted"
+                attempt = after.replicas[event.replica].attempt
+                what = "communication with its peers was aborted"
                 rank = event.data.get("rank")
                 self._open_incident(Incident(event.replica, attempt, t, what, COMM_ABORT, rank=rank, injected=True))
-        previous, current = before.replicas[event.replica], after.replicas[event.replica]
+        previous = before.replicas[event.replica]
+        current = after.replicas[event.replica]
         if current.failure is not None and current.failure is not previous.failure:
             self._begin(event, current, after)
         elif current.state in FINAL and previous.state not in FINAL:
@@ -258,7 +260,8 @@ class IncidentTracker:
 
     def _track_failover(self, event: Event, t: float, commit: Commits | None) -> None:
         """Tracks a head failover. The incident opens when the new controller records HEAD_STARTED."""
-        data, silence = event.data, get_number(event.data, "silence")
+        data = event.data
+        silence = get_number(event.data, "silence")
         if event.kind is Kind.HEAD_STARTED and silence:
             self._close(HEAD, "failed again", "")
             host = str(data.get("before", ""))
@@ -345,7 +348,9 @@ class IncidentTracker:
         """Closes a replica's open incident. Votes after `t` do not count toward it."""
         incident = self._open.pop(replica, None)
         if incident is not None:
-            incident.outcome, incident.why, incident.closed = outcome, why, t
+            incident.outcome = outcome
+            incident.why = why
+            incident.closed = t
             if t < math.inf or outcome == "given up":
                 self._closed.append(incident)
 
@@ -358,7 +363,8 @@ class IncidentTracker:
             self._close(replica, "interrupted", str(event.data.get("why", "")))
 
     def _advance(self, incident: Incident, event: Event, t: float, commit: Commits | None) -> None:
-        kind, data = event.kind, event.data
+        kind = event.kind
+        data = event.data
         if kind is Kind.HOST_REPLACED:
             incident.rung = SPARE if data.get("bad") != data.get("spare") else ""  # equal if its own node returned
         elif kind is Kind.STEP_LAUNCHED:
@@ -372,7 +378,8 @@ class IncidentTracker:
         if kind is Kind.PHASE and data.get("phase") in ("imported", "joined", "healed"):
             incident.record_stage(str(data["phase"]), t)
             if data.get("source"):  # the last source wins: outdated state from the keeper is replaced by a peer's
-                incident.source, incident.source_step = str(data["source"]), data.get("source_step")
+                incident.source = str(data["source"])
+                incident.source_step = data.get("source_step")
         elif kind is Kind.QUORUM:
             incident.record_stage("joined", t)
         elif commit is not None and commit.committed:
@@ -401,14 +408,22 @@ def _correct_cause(incident: Incident, event: Event, state: RunState) -> None:
     if incident.rank is None or incident.relaunched_attempt is not None:
         return
     if event.data.get("evicted"):
-        incident.rank, incident.cause = None, "evicted"
-        incident.host, incident.what = str(event.data.get("node", "")), str(event.data.get("what", ""))
+        incident.rank = None
+        incident.cause = "evicted"
+        incident.host = str(event.data.get("node", ""))
+        incident.what = str(event.data.get("what", ""))
     elif event.kind is Kind.AGENT_LOST and event.data.get("exited"):
-        incident.rank, incident.cause, host = None, "agent lost", str(event.data.get("host", ""))
-        incident.host, incident.what = state.nodes.get(host, host), str(event.data.get("what", ""))
+        incident.rank = None
+        incident.cause = "agent lost"
+        host = str(event.data.get("host", ""))
+        incident.host = state.nodes.get(host, host)
+        incident.what = str(event.data.get("what", ""))
     elif lost := _lost_host(event):
         node = state.nodes.get(lost, lost)
-        incident.rank, incident.host, incident.cause, incident.what = None, node, "host lost", f"{node} was lost"
+        incident.rank = None
+        incident.host = node
+        incident.cause = "host lost"
+        incident.what = f"{node} was lost"
 
 
 def _lost_host(event: Event) -> str:

@@ -16,9 +16,11 @@ def diagnose(paths: RunPaths, job_id: str, since: int, slurm: SlurmClient | None
     """Returns the error to show. The job's events begin at byte `since`; `slurm` is None for a local run."""
     started = liveness.session_start(paths, since) is not None
     if slurm is None:
-        cause, logs = "its head process was killed or has crashed", [paths.head_log, paths.controller_log]
+        cause = "its head process was killed or has crashed"
+        logs = [paths.head_log, paths.controller_log]
     else:
-        cause, logs = _cause(slurm, job_id), slurm.log_files(job_id)
+        cause = _cause(slurm, job_id)
+        logs = slurm.log_files(job_id)
     what = "ended before its run finished" if started else "ended before its run started"
     lines = [f"job {job_id} {what}: {cause}"]
     lines += [line for log in logs for line in _excerpt(log)]

@@ -67,9 +67,15 @@ class JobWatch:
         cluster: str = "",
     ) -> None:
         self._slurm = SlurmClient(cluster=cluster)
-        self._paths, self._job_id, self._notify, self._clock = paths, job_id, notify, clock
-        self._interval, self._state, self._ended = self.MIN_INTERVAL, "", False
-        self._restarts, self._nodes = 0, ""
+        self._paths = paths
+        self._job_id = job_id
+        self._notify = notify
+        self._clock = clock
+        self._interval = self.MIN_INTERVAL
+        self._state = ""
+        self._ended = False
+        self._restarts = 0
+        self._nodes = ""
         self._next_query = clock() + self.MIN_INTERVAL
         self._last_reason = ""
 
@@ -99,7 +105,8 @@ class JobWatch:
                 f"job {self._job_id} was requeued before its run started{where}, "
                 f"probably after a node failure or a preemption{log}"
             )
-        self._restarts, self._nodes = view.restarts, view.nodelist
+        self._restarts = view.restarts
+        self._nodes = view.nodelist
 
     def _query(self) -> bool:
         self._interval = min(1.25 * self._interval, self.MAX_INTERVAL)
@@ -107,7 +114,8 @@ class JobWatch:
             case JobView(state=field, reason=reason) as view:
                 self._report_requeue(view)
                 if field.state.name != self._state:
-                    self._state, self._interval = field.state.name, self.MIN_INTERVAL
+                    self._state = field.state.name
+                    self._interval = self.MIN_INTERVAL
                 if field.state.pending and reason != self._last_reason:
                     self._last_reason = reason
                     self._notify(f"job {self._job_id} is pending: {explain_pending(reason, self._job_id)}")

@@ -160,7 +160,8 @@ class Ledger:
         self.incidents.session_ended(event.t)
         self.began = event.t if self.began is None else self.began
         self.run_info = dict(event.data)
-        self.end_reason, self.last_save = "", None
+        self.end_reason = ""
+        self.last_save = None
         job_id = str(event.data.get("job_id", ""))
         session = SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id)
         if self.sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
@@ -191,7 +192,9 @@ class Ledger:
         self.training.replay(event)
         votes = [Vote(replicas, commits) for replicas, commits in from_record(event)]
         for vote in votes:
-            began, ended, tokens = vote.commits.began, vote.commits.ended, vote.commits.tokens or 0
+            began = vote.commits.began
+            ended = vote.commits.ended
+            tokens = vote.commits.tokens or 0
             for replica in vote.replicas:
                 if tokens > self.tokens.get(replica, 0):
                     self.tokens[replica] = tokens
@@ -202,7 +205,8 @@ class Ledger:
 
     def _record_replica(self, session: SessionLedger, before: RunState, event: Event) -> Sequence[Vote]:
         assert event.replica is not None
-        data, kind = event.data, event.kind
+        data = event.data
+        kind = event.kind
         self.training.replay(event)
         self.tokens[event.replica] = max(get_int(data, "tokens") or 0, self.tokens.get(event.replica, 0))
         attempt = self._attempt(session, event)
@@ -256,7 +260,8 @@ class Ledger:
     def _end_attempt(self, session: SessionLedger, before: RunState, event: Event) -> None:
         """Ends the replica's attempt if its ranks stopped running with this event, for any reason."""
         assert event.replica is not None
-        old, new = before.replicas[event.replica], self.state.replicas[event.replica]
+        old = before.replicas[event.replica]
+        new = self.state.replicas[event.replica]
         if old.state in RANKS_RUN and new.state not in RANKS_RUN:
             attempt = session.attempts.get((old.id, old.attempt))
             if attempt is not None and attempt.end is None:

@@ -78,11 +78,17 @@ class View:
         policy: Policy | None,
         verbose: bool,
     ) -> None:
-        self._paths, self._out, self._is_tty = paths, out, is_tty
+        self._paths = paths
+        self._out = out
+        self._is_tty = is_tty
         self._use_color = is_tty and not os.environ.get("NO_COLOR")
-        self._now, self._size, self._policy = now, size, policy
-        self._ledger, self._formatter = Ledger(), EventFormatter(verbose)
-        self._drawn, self._drawn_at = 0, float("-inf")
+        self._now = now
+        self._size = size
+        self._policy = policy
+        self._ledger = Ledger()
+        self._formatter = EventFormatter(verbose)
+        self._drawn = 0
+        self._drawn_at = float("-inf")
         self.ended: int | None = None
 
     def catch_up(self, history: int) -> Follower:

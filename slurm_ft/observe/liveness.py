@@ -80,7 +80,8 @@ class AbandonedCheck:
     """
 
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
-        self._paths, self._now = paths, now
+        self._paths = paths
+        self._now = now
 
     def __call__(self) -> bool:
         try:
@@ -126,7 +127,8 @@ class EndedCheck:
     themselves."""
 
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
-        self._exit_watch, self._abandoned = ExitWatch(paths), AbandonedCheck(paths, now)
+        self._exit_watch = ExitWatch(paths)
+        self._abandoned = AbandonedCheck(paths, now)
 
     def __call__(self) -> bool:
         self._exit_watch.poll()

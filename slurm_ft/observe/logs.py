@@ -71,7 +71,9 @@ def available(paths: RunPaths, target: LogTarget | None = None) -> list[Log]:
     patterns = (f"{replica}/attempt_*/{'*' if target.rank is None else target.rank}.log" for replica in replicas)
     logs = []
     for path in (path for pattern in patterns for path in (paths.root / "replicas").glob(pattern)):
-        replica, attempt, rank = path.parent.parent.name, path.parent.name.removeprefix("attempt_"), path.stem
+        replica = path.parent.parent.name
+        attempt = path.parent.name.removeprefix("attempt_")
+        rank = path.stem
         if replica.isdigit() and attempt.isdigit() and rank.isdigit():
             logs.append(Log(int(replica), int(attempt), int(rank), path))
     return sorted(logs)
@@ -149,11 +151,13 @@ class LogReader:
         """Yields the new complete lines. With `last`, also yields an unterminated final line."""
         try:
             with open(self.log.path, "rb") as file:
-                previous, self._inode = self._inode, os.fstat(file.fileno()).st_ino
+                previous = self._inode
+                self._inode = os.fstat(file.fileno()).st_ino
                 if self._position is None:
                     self._position = tail_position(file, self._lines)
                 elif file.seek(0, 2) < self._position or self._inode != previous:  # truncated or replaced
-                    self._position, self._partial = 0, b""
+                    self._position = 0
+                    self._partial = b""
                 file.seek(self._position)
                 while block := file.read(BLOCK):
                     self._position += len(block)
@@ -217,7 +221,8 @@ def follow(
                 readers[log.path] = LogReader(log, lines if first else None)
                 notify(f"following replica {log.replica} rank {log.rank}, attempt {log.attempt}")
             readers[log.path].log = log
-        current, attempts = {log.path for log in chosen}, {log.path.parent for log in chosen}
+        current = {log.path for log in chosen}
+        attempts = {log.path.parent for log in chosen}
         for reader in list(readers.values()):
             superseded = reader.log.path.parent not in attempts
             if not superseded and reader.log.path not in current:

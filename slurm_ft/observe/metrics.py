@@ -166,7 +166,8 @@ def _of_run(snapshot: Snapshot, alive: bool | None) -> Iterator[Sample]:
 
 
 def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
-    rows, step = snapshot.replicas, snapshot.step
+    rows = snapshot.replicas
+    step = snapshot.step
     if step is not None:
         yield Sample("slurm_ft_training_step", {}, step)
     if losses := [row.loss for row in rows if row.step == step and row.loss is not None]:

@@ -176,7 +176,8 @@ def _steps(sessions: Sequence[SessionLedger]) -> StepTotals | None:
         return None
     trained = [commits for commits in votes if commits.train]
     if not trained:
-        committed, tried = CommittedSteps(), CommittedSteps()
+        committed = CommittedSteps()
+        tried = CommittedSteps()
         for commits in sorted(votes, key=attrgetter("first")):
             tried.add(commits.first, commits.last)
             if commits.committed:

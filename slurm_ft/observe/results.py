@@ -35,7 +35,8 @@ def jit_lines(ledger: Ledger) -> list[str]:
 
 def stop_lines(ledger: Ledger) -> list[str]:
     """Says what a run that was stopped can resume from, and whether the stop failed to save a checkpoint."""
-    checkpoints, save = lines(ledger.checkpoints.results()) + jit_lines(ledger), ledger.last_save
+    checkpoints = lines(ledger.checkpoints.results()) + jit_lines(ledger)
+    save = ledger.last_save
     if save is None or save.data.get("complete") or ledger.state.writes.final_writer:
         return checkpoints
     if any(r.jit.complete and r.jit.attempt == r.attempt for r in ledger.state.replicas):

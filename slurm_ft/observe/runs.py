@@ -121,7 +121,8 @@ def job_in_name(folder: Path) -> str:
 
 def _names(folder: Path) -> set[str]:
     """Returns the run names and job IDs recorded in a run folder."""
-    paths, names = RunPaths(folder), set()
+    paths = RunPaths(folder)
+    names = set()
     for path in (paths.spec, paths.state, paths.submitted, paths.session):
         with contextlib.suppress(RunFolderError):
             value = read_json(path)

@@ -39,14 +39,16 @@ def count_skipped(sessions: Iterable[SessionLedger]) -> Skipped | None:
     """Returns the totals over all jobs of a run, or None if nothing was committed."""
     result = Skipped()
     for session in sessions:
-        steps, present = CommittedSteps(), dict[int, CommittedSteps]()
+        steps = CommittedSteps()
+        present = dict[int, CommittedSteps]()
         votes = training_steps = 0
         healed: set[tuple[int, int]] = set()
         for attempt in session.attempts.values():
             for commits in (vote.commits for vote in attempt.votes if vote.commits.committed):
                 steps.add(commits.first, commits.last)
                 present.setdefault(attempt.replica, CommittedSteps()).add(commits.first, commits.last)
-                votes, training_steps = votes + len(commits), training_steps + len(commits) * commits.lost
+                votes = votes + len(commits)
+                training_steps = training_steps + len(commits) * commits.lost
             healed |= {(attempt.replica, step) for step in attempt.healed_at if _only_received(attempt, step)}
         if not votes:
             continue
@@ -54,10 +56,12 @@ def count_skipped(sessions: Iterable[SessionLedger]) -> Skipped | None:
         possible = len(steps) * session.replicas * interval
         if session.exact_data:
             failed = min(possible, len(session.skipped_steps) * session.replicas)
-            result.trained, result.failed = result.trained + possible - failed, result.failed + failed
+            result.trained = result.trained + possible - failed
+            result.failed = result.failed + failed
         else:
             trained = (sum(map(len, present.values())) - len(healed)) * interval
-            result.trained, result.absent = result.trained + trained, result.absent + possible - trained
+            result.trained = result.trained + trained
+            result.absent = result.absent + possible - trained
             result.failed += sum(map(_failed_batches, session.attempts.values()))
     return result if result.trained or result.total else None
 

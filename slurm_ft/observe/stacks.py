@@ -38,10 +38,12 @@ def _tail(log: logs.Log) -> list[str]:
 
 def last_stacks(lines: Sequence[str]) -> list[str]:
     """Returns the last stack dump in `lines`, or an empty list."""
-    last, block = list[str](), list[str]()
+    last = list[str]()
+    block = list[str]()
     for line in lines:
         if STACK_HEADER.fullmatch(line) or (block and (not line or line.startswith("  "))):
             block.append(line)
         elif block:
-            last, block = block, []
+            last = block
+            block = []
     return block or last

@@ -63,7 +63,8 @@ def fit(text: str, cells: int) -> str:
     """Truncates `text` to a width of `cells`, with an ellipsis."""
     if width(text) <= cells:
         return text
-    chars, used = [], 0
+    chars = []
+    used = 0
     for char in text:
         used += _cells(char)
         if used > cells - 1:
@@ -216,7 +217,8 @@ def span(seconds: float) -> str:
     """Formats a duration in its two largest units: `2.4 s`, `3 min 20 s`, `1 d 6 h`."""
     if seconds < 10:
         return f"{seconds:.1f} s" if seconds >= 0.1 else f"{1000 * max(0.0, seconds):.0f} ms"
-    remaining, parts = round(seconds), []
+    remaining = round(seconds)
+    parts = []
     for size, unit in UNITS:
         count, remaining = divmod(remaining, size)
         parts.append(f"{count} {unit}" if count else "")

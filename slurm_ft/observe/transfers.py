@@ -62,8 +62,10 @@ class Transfers:
     def add(self, event: Event) -> None:
         if not isinstance(event.replica, int):
             return
-        data, transfer = event.data, self._latest.get(event.replica)
-        attempt, rank = get_int(data, "attempt") or 0, get_int(data, "rank") or 0
+        data = event.data
+        transfer = self._latest.get(event.replica)
+        attempt = get_int(data, "attempt") or 0
+        rank = get_int(data, "rank") or 0
         if transfer is None or transfer.attempt != attempt or rank in transfer.ranks:
             transfer = self._latest[event.replica] = Transfer(event.replica, attempt)
             self.all.append(transfer)

@@ -34,7 +34,9 @@ SYNC_TIME_FRACTION = 0.02
 """The fraction of the time that sync steps may take."""
 MISSING_FRACTION = 0.1
 """The fraction of replicas that may be missing if `--min-replicas` is not given."""
-RUNS, MIN_RUNS, FAILURES = 20, 3, 6000
+RUNS = 20
+MIN_RUNS = 3
+FAILURES = 6000
 """A plan simulates RUNS runs, or as few as MIN_RUNS if they would have more than FAILURES failures in total."""
 MAX_FAILURES = 20_000
 """The most failures in one simulated run. That many take a few minutes to simulate."""
@@ -139,7 +141,8 @@ def plan(inputs: PlanInputs) -> Plan:
     nodes, why_nodes = _nodes(inputs)
     spares, minimum, why_spares = _spares(inputs, nodes)
     replicas = (inputs.hosts - spares) // nodes
-    bandwidth, state = nodes * inputs.network, inputs.state or 0.0
+    bandwidth = nodes * inputs.network
+    state = inputs.state or 0.0
     syncing = 2 * WEIGHTS_FRACTION * state / bandwidth if replicas > 1 else 0.0
     syncing += QUORUM_SECONDS * replicas**2 if syncing else 0.0
     sync, why_sync = _sync(inputs, syncing)
@@ -243,7 +246,8 @@ def node_loss_rate(rates: Rates) -> float:
 
 def _spares(inputs: PlanInputs, nodes: int) -> tuple[int, int, str]:
     """Returns the number of spares that maximizes training time, the matching `min_replicas`, and the reason."""
-    rate, fits = inputs.hosts * node_loss_rate(inputs.rates), inputs.hosts // nodes
+    rate = inputs.hosts * node_loss_rate(inputs.rates)
+    fits = inputs.hosts // nodes
     if inputs.min_replicas is not None and inputs.min_replicas > fits:
         text = f"{inputs.hosts} nodes fit only {plural(fits, 'replica')} of {plural(nodes, 'node')}"
         raise UsageError(f"{text}, but --min-replicas is {inputs.min_replicas}")
@@ -257,7 +261,8 @@ def _spares(inputs: PlanInputs, nodes: int) -> tuple[int, int, str]:
         counts = sorted({round(fits - part * (fits - fewest) / 60) for part in range(61)}, reverse=True)
     chances = [_poisson(rate * inputs.seconds * (part + 0.5) / 12) for part in range(12)]
     best = max(counts, key=lambda replicas: _training_fraction(inputs, nodes, replicas, chances))
-    spares, minimum = inputs.hosts - best * nodes, _min_replicas(inputs, best)
+    spares = inputs.hosts - best * nodes
+    minimum = _min_replicas(inputs, best)
     if spares == 0 and minimum == best and rate > 0:
         raise UsageError(
             f"with no spare node and {plural(best, 'replica')} required, the first node failure ends the"
@@ -300,7 +305,8 @@ def _poisson(mean: float) -> list[tuple[int, float]]:
 def _training_fraction(inputs: PlanInputs, nodes: int, replicas: int, chances: list[list[tuple[int, float]]]) -> float:
     """Returns the expected fraction of nodes that are training, with this many replicas and the other nodes as
     spares."""
-    spares, limit = inputs.hosts - replicas * nodes, replicas - _min_replicas(inputs, replicas)
+    spares = inputs.hosts - replicas * nodes
+    limit = replicas - _min_replicas(inputs, replicas)
 
     def left(lost: int) -> int:
         missing = max(0, lost - spares)

@@ -27,7 +27,8 @@ def draw_plan(plan: Plan, file: Path) -> None:
 
 def _fill(axes: Axes, plan: Plan) -> None:
     points = list(sweep_spares(plan))
-    counts, middle = [spares for spares, _ in points], [median(shares) for _, shares in points]
+    counts = [spares for spares, _ in points]
+    middle = [median(shares) for _, shares in points]
     spread = [[m - min(shares) for m, (_, shares) in zip(middle, points, strict=True)],
               [max(shares) - m for m, (_, shares) in zip(middle, points, strict=True)]]  # fmt: skip
     axes.errorbar(counts, middle, spread, color="0.5", marker="o", markersize=3, elinewidth=0.6)
@@ -38,7 +39,8 @@ def _fill(axes: Axes, plan: Plan) -> None:
 
 def sweep_spares(plan: Plan) -> Iterator[tuple[int, list[float]]]:
     """Yields numbers of spares, each with the percentage of the allocation that each simulated run spent training."""
-    setting, nodes = plan.setting, plan.setting.nodes
+    setting = plan.setting
+    nodes = plan.setting.nodes
     stride = max(1, setting.spares // 3 // nodes, setting.replicas // 40) * nodes
     for spares in sorted({setting.spares + steps * stride for steps in range(-3, 4)}):
         replicas = (setting.hosts - spares) // nodes

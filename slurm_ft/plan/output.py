@@ -22,7 +22,8 @@ LABELS = {
 
 def plan_lines(plan: Plan) -> Iterator[str]:
     """Yields the lines that `slurm-ft plan` prints."""
-    setting, (middle, low, high) = plan.setting, plan.goodput
+    setting = plan.setting
+    (middle, low, high) = plan.goodput
     mtbf = format_duration(1 / (setting.hosts * sum(setting.rates.values())))
     yield (
         f"{plural(setting.hosts, 'node')} for {format_duration(setting.seconds)}:"
@@ -33,7 +34,8 @@ def plan_lines(plan: Plan) -> Iterator[str]:
     spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(plan.outcomes)} simulated runs"
     rows = {**plan.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
     if plan.inputs.state is not None:
-        device, host = plan.workload.device, plan.workload.host
+        device = plan.workload.device
+        host = plan.workload.host
         rows["memory per GPU"] = Choice(gigabytes(device.total), f"{device.breakdown}; activations come on top")
         rows["memory per node"] = Choice(gigabytes(host.total), host.breakdown)
     width = max(len(choice.value) for choice in rows.values())
@@ -47,7 +49,8 @@ def plan_lines(plan: Plan) -> Iterator[str]:
 
 
 def plan_to_json(plan: Plan) -> dict[str, Any]:
-    setting, (middle, low, high) = plan.setting, plan.goodput
+    setting = plan.setting
+    (middle, low, high) = plan.goodput
     names = ("hosts", "replicas", "spares", "min_replicas", "seconds", "step", "sync_steps")
     return {
         "schema": 1,

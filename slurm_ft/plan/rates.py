@@ -49,7 +49,8 @@ def read_table(file: Path | None = None) -> Rates:
     try:
         source = files("slurm_ft") / "plan/failures.toml" if file is None else file
         value = parse_toml(decode_text(source.read_bytes(), source))
-        days, counts = float(value["host_days"]), {Cause(name): float(n) for name, n in value["failures"].items()}
+        days = float(value["host_days"])
+        counts = {Cause(name): float(n) for name, n in value["failures"].items()}
     except OSError as error:
         raise UsageError(f"cannot read `{file}`: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -72,7 +73,8 @@ class RunStats:
 
 def from_run(paths: RunPaths) -> RunStats:
     """Measures an earlier run. Raises UsageError if it has no failures or too few commits."""
-    ledger, spec = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
+    ledger = ledger_of(paths)
+    spec = RunSpec.from_json(read_json(paths.spec))
     incidents = [incident for incident in ledger.incidents.all if incident.replica >= 0]
     seconds = spec.replica.hosts * measure(ledger).possible
     if not incidents or not seconds:
@@ -88,7 +90,8 @@ def from_run(paths: RunPaths) -> RunStats:
 
 def _peers_lost(ledger: Ledger, failures: int, interval: float) -> float | None:
     """Returns the mean seconds of lost work and waiting per failure and surviving replica, or None without peers."""
-    goodput, peers = measure(ledger), len(ledger.state.replicas) - 1
+    goodput = measure(ledger)
+    peers = len(ledger.state.replicas) - 1
     return max(0.0, goodput.lost + goodput.waiting - failures * interval / 2) / failures / peers if peers else None
 
 
@@ -104,9 +107,11 @@ def measure_recovery(incidents: Iterable[Incident]) -> Recovery:
     """Returns the median duration of each recovery stage. Stages without measurements keep their defaults."""
     durations: dict[str, list[float]] = {}
     for incident in incidents:
-        detected, relaunched = incident.stages.get("detected"), incident.stages.get("relaunched")
+        detected = incident.stages.get("detected")
+        relaunched = incident.stages.get("relaunched")
         joined = incident.stages.get("joined", incident.stages.get("progressed"))
-        cause, stage = _cause(incident), {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.rung)
+        cause = _cause(incident)
+        stage = {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.rung)
         if detected is not None and cause is not Cause.HANG:
             durations.setdefault("host" if cause is Cause.HOST else "process", []).append(detected)
         if detected is not None and relaunched is not None and stage:
@@ -133,7 +138,8 @@ def _commit_intervals(session: SessionLedger) -> Iterable[tuple[float, float]]:
             (vote.commits for vote in attempt.votes if vote.commits.committed), key=lambda batch: batch.first
         )
         if batches and batches[-1].last > batches[0].first:
-            commits, trained = batches[-1].last - batches[0].first, 1.0
+            commits = batches[-1].last - batches[0].first
+            trained = 1.0
             if batches[0].train and batches[-1].train:
                 trained = (batches[-1].train[1] - batches[0].train[0]) / commits
             yield (batches[-1].ended - batches[0].began) / commits, trained

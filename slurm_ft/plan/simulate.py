@@ -128,23 +128,30 @@ class Simulation:
     """
 
     def __init__(self, setting: Setting, seed: int, at: Iterable[float] | None = None) -> None:
-        self._setting, self._rng, self.now = setting, random.Random(seed), 0.0
+        self._setting = setting
+        self._rng = random.Random(seed)
+        self.now = 0.0
         self._scripted = at is not None
         self._failure_times = self._random_times() if at is None else iter(at)
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        self._failures, self._lost, self._may_be_over = 0, 0.0, False
+        self._failures = 0
+        self._lost = 0.0
+        self._may_be_over = False
         self._down_since: dict[int, float] = {}  # for each replica that is down, when its lost time began
-        self._dead, self._faulty = set[str](), set[str]()
+        self._dead = set[str]()
+        self._faulty = set[str]()
         self._simulated = min(setting.replicas, SIMULATED)
-        self._unmodeled, self._gone = setting.replicas - self._simulated, 0
+        self._unmodeled = setting.replicas - self._simulated
+        self._gone = 0
         self._reserve = setting.spares  # spares not yet added to the controller's state
         self._policy = setting.policy
         self._supervisor = self._new_supervisor(RunState())
         self._begin()
 
     def run(self) -> Outcome:
-        setting, ended = self._setting, None
+        setting = self._setting
+        ended = None
         while self._queue and self._queue[0][0] < setting.seconds and ended is None:
             self.now, _, callback = heapq.heappop(self._queue)
             callback()
@@ -174,7 +181,8 @@ class Simulation:
 
     def _replace(self, r: Replica) -> None:
         """Reuses the slot of a permanently lost replica for a replica that was not modeled so far."""
-        self._unmodeled, self._gone = self._unmodeled - 1, self._gone + 1
+        self._unmodeled = self._unmodeled - 1
+        self._gone = self._gone + 1
         self._lost += self._setting.seconds - self._down_since.pop(r.id, self.now)
         hosts = tuple(f"{r.id}-{index}-{self._gone}" for index in range(len(r.hosts)))
         other = Replica(r.id, hosts, attempt=r.attempt + 1, step=r.step + 1, pid=1, ever_joined=True)
@@ -190,7 +198,8 @@ class Simulation:
 
     def _begin(self) -> None:
         """Brings all replicas to the state TRAINING and schedules the first failure."""
-        take, hosts = self._supervisor.record, range(min(self._setting.nodes, HOSTS))
+        take = self._supervisor.record
+        hosts = range(min(self._setting.nodes, HOSTS))
         names = [[f"{replica}-{host}" for host in hosts] for replica in range(self._simulated)]
         take(Kind.RUN_STARTED, session="", replicas=names, ranks_per_host=1)
         for replica in range(self._simulated):
@@ -222,7 +231,8 @@ class Simulation:
     # --- failures ------------------------------------------------------------------------------------------------
 
     def _random_times(self) -> Iterator[float]:
-        rate, at = self._setting.hosts * sum(self._setting.rates.values()), 0.0
+        rate = self._setting.hosts * sum(self._setting.rates.values())
+        at = 0.0
         while rate > 0:
             yield (at := at + self._rng.expovariate(rate))
 
@@ -253,7 +263,8 @@ class Simulation:
 
     def _prune(self) -> None:
         """Drops expired failures and refills the spares. Scanning long lists would otherwise dominate the run time."""
-        state, old = self._supervisor.state, self.now - self._policy.host.seconds
+        state = self._supervisor.state
+        old = self.now - self._policy.host.seconds
         more = min(self._reserve, SIMULATED - len(state.spares))
         self._reserve -= more
         spares = (*state.spares, *(f"spare{next(self._numbers)}" for _ in range(more)))
@@ -276,7 +287,8 @@ class Simulation:
     def _fail(self, r: Replica, host: str, cause: Cause) -> None:
         self._failures += 1
         self._cost(r.id, cause)
-        recovery, attempt = self._setting.recovery, {"attempt": r.attempt, "rank": 0, "host": host}
+        recovery = self._setting.recovery
+        attempt = {"attempt": r.attempt, "rank": 0, "host": host}
         if cause is Cause.HOST:
             self._dead.add(host)
             self._send(recovery.host, Kind.AGENT_LOST, r.id, step=r.step, index=r.hosts.index(host), host=host)
@@ -298,7 +310,9 @@ class Simulation:
 
     def _peer_loses(self, since: float, cause: Cause) -> float:
         """Returns the seconds that each peer loses to a failure `since` seconds after the last sync step."""
-        setting, recovery, each_step = self._setting, self._setting.recovery, self._setting.sync_steps == 1
+        setting = self._setting
+        recovery = self._setting.recovery
+        each_step = self._setting.sync_steps == 1
         if recovery.peers is not None:
             return recovery.peers
         if cause is Cause.HANG:  # its heartbeats continue, so its peers wait once (see join_timeout.py)

@@ -127,7 +127,8 @@ class Follower:
         """Starts at byte offset `position`. `epoch` is the highest epoch before it, and `damaged` the number of corrupt
         lines before it."""
         self._path = path
-        self.position, self.damaged = position, damaged
+        self.position = position
+        self.damaged = damaged
         self._fence = Fence(epoch)
 
     @property
@@ -230,7 +231,8 @@ def _checksum(log: Path, size: int) -> int:
     crc = 0
     with open(log, "rb") as file:
         while size and (chunk := file.read(min(size, 1 << 20))):
-            crc, size = zlib.crc32(chunk, crc), size - len(chunk)
+            crc = zlib.crc32(chunk, crc)
+            size = size - len(chunk)
     return -1 if size else crc
 
 

@@ -137,7 +137,8 @@ class LeaseWatch:
         """Returns the seconds since `seen` last changed. Returns 0 on the first call, and for None (an unreadable
         lease)."""
         if seen is None or seen != self._seen:
-            self._seen, self._since = seen, now
+            self._seen = seen
+            self._since = now
         return now - self._since
 
 
@@ -145,7 +146,8 @@ class Lease:
     """The holder's handle on one epoch. It writes only that epoch's file, so it is harmless after a failover."""
 
     def __init__(self, folder: Path, claim: Claim) -> None:
-        self.folder, self.claim = folder, claim
+        self.folder = folder
+        self.claim = claim
         self._path = folder / str(claim.epoch)
         # The open descriptor identifies this process as the holder (see `held_by_process`).
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
@@ -205,7 +207,8 @@ def acquire(
     An unreleased lease from another machine must first stay unchanged for STALE seconds. Raises Held if its holder is
     alive, and OSError if the claim cannot be written.
     """
-    seen, since = None, 0.0
+    seen = None
+    since = 0.0
     while True:
         current = newest(folder) or Claim(0)
         if not _is_free(folder, current):
@@ -215,7 +218,8 @@ def acquire(
                     "inspect it with `slurm-ft status`, or end it with `slurm-ft stop`",
                 )
             if seen is None:
-                seen, since = (current.epoch, current.beat), clock()
+                seen = (current.epoch, current.beat)
+                since = clock()
             if clock() - since < STALE:
                 sleep(RENEW / 4)
                 continue
@@ -276,7 +280,8 @@ class LeaseHolder:
     """
 
     def __init__(self, lease: Lease | None = None, clock: Callable[[], float] = _clock) -> None:
-        self._lease, self._clock = lease, clock
+        self._lease = lease
+        self._clock = clock
         self._checked_at = self._called_at = clock()
         self._renewing = False
         self.renewed_at = float("-inf")
@@ -298,7 +303,8 @@ class LeaseHolder:
         It skips the file check while `keep_renewed` is blocked on a stalled file system, where no other head can claim
         an epoch either. It always checks after this process was suspended.
         """
-        now, before = self._clock(), self._called_at
+        now = self._clock()
+        before = self._called_at
         self._called_at = now
         if now - self._checked_at > RECHECK_AFTER and (now - before > RECHECK_AFTER or not self._renewing):
             self._check()
@@ -325,7 +331,9 @@ class LeaseHolder:
         import asyncio  # lazily, to keep commands that only read the lease fast
 
         while not self.deposed_by:
-            self._renewing, began, checked_at = True, time.monotonic(), self._checked_at
+            self._renewing = True
+            began = time.monotonic()
+            checked_at = self._checked_at
             await asyncio.to_thread(self._check)
             if self._lease is not None and not self.deposed_by and healthy():
                 try:

@@ -17,7 +17,9 @@ class Quantity(click.ParamType):  # type: ignore[type-arg]  # generic only in re
     """An option value that `parse` converts. With `positive`, it must be finite and above 0."""
 
     def __init__(self, name: str, parse: Callable[[str], Any], positive: bool = False) -> None:
-        self.name, self._parse, self._positive = name, parse, positive
+        self.name = name
+        self._parse = parse
+        self._positive = positive
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not isinstance(value, str):  # a default, or already converted

@@ -60,7 +60,8 @@ def _error(text: str, position: int, problem: str, hint: str = _HINT_FORM) -> Ho
 
 def _parts(text: str) -> Iterator[tuple[int, str]]:
     """Splits at separators outside brackets and yields (position, part)."""
-    start, opened = 0, -1
+    start = 0
+    opened = -1
     for position, char in enumerate(text):
         if char == "[":
             if opened >= 0:
@@ -82,7 +83,8 @@ def _parts(text: str) -> Iterator[tuple[int, str]]:
 
 def _groups(text: str, start: int, part: str) -> Iterator[Sequence[str]]:
     """Yields the alternatives for each segment of `part`: one for plain text, several for a bracket group."""
-    position, size = start, 1
+    position = start
+    size = 1
     # Brackets are balanced and not nested here, so odd-numbered segments are bracket contents.
     for number, segment in enumerate(re.split(r"[][]", part)):
         if number % 2:
@@ -111,7 +113,8 @@ def _bounds(text: str, position: int, item: str) -> tuple[str, str]:
     if match is None:
         problem = f"{item!r} is neither a number nor a range" if item else "a number is missing"
         raise _error(text, position, problem)
-    low, high = match[1], match[2] or match[1]
+    low = match[1]
+    high = match[2] or match[1]
     if int(low) > int(high):
         raise _error(text, position, f"the range {item} is descending", f"write {high}-{low}")
     return low, high

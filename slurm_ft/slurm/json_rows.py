@@ -30,7 +30,8 @@ def document(out: str) -> Mapping[str, Json] | None:
         try:
             parsed, end = decoder.raw_decode(out, start)
         except ValueError:
-            parsed, end = None, start + 1
+            parsed = None
+            end = start + 1
         if isinstance(parsed, dict) and isinstance(parsed.get("jobs"), list):
             return parsed
         start = out.find("{", end)
@@ -143,7 +144,8 @@ def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
         **_times(job),
     )
     for row in job.get("steps") or ():
-        step, nodes = row.get("step") or {}, row.get("nodes") or {}
+        step = row.get("step") or {}
+        nodes = row.get("nodes") or {}
         yield AccountRow(
             job_id=name,
             step=_step(step.get("id"), str(step.get("name") or "")),
@@ -181,7 +183,8 @@ def _memory(step: Mapping[str, Json]) -> int | None:
 
 def _squeue_ids(job: Mapping[str, Json]) -> Mapping[str, Json]:
     """Returns sacct's job IDs under squeue's key names."""
-    array, het = job.get("array") or {}, job.get("het") or {}
+    array = job.get("array") or {}
+    het = job.get("het") or {}
     return {
         "job_id": job.get("job_id"),
         "array_job_id": array.get("job_id"),
@@ -194,5 +197,6 @@ def _squeue_ids(job: Mapping[str, Json]) -> Mapping[str, Json]:
 
 def _times(row: Mapping[str, Json]) -> Mapping[str, Any]:
     times = row.get("time") or {}
-    start, end = integer(times.get("start")), integer(times.get("end"))
+    start = integer(times.get("start"))
+    end = integer(times.get("end"))
     return {"start": float(start) or None, "end": float(end) or None, "elapsed": integer(times.get("elapsed"))}

@@ -106,7 +106,8 @@ def _seconds(minutes: Any) -> int | NoTime:
 
 
 def _exit_code(job: Any) -> ExitCode | None:
-    code, signal = int(job.exit_code or 0), int(job.exit_code_signal or 0)
+    code = int(job.exit_code or 0)
+    signal = int(job.exit_code_signal or 0)
     return ExitCode(0, signal) if not code else None
 
 

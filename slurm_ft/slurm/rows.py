@@ -115,14 +115,19 @@ def scontrol(out: str) -> list[JobView] | None:
 
 def _scontrol_job(pairs: Mapping[str, str], name: str) -> JobView | None:
     try:
-        nodes, restarts = count(pairs["NumNodes"]), int(pairs["Restarts"])
-        limit, elapsed = units.read_time(pairs["TimeLimit"]), units.read_time(pairs["RunTime"])
-        field, job = parse_state(pairs["JobState"]), pairs["JobId"].split()[0]
+        nodes = count(pairs["NumNodes"])
+        restarts = int(pairs["Restarts"])
+        limit = units.read_time(pairs["TimeLimit"])
+        elapsed = units.read_time(pairs["RunTime"])
+        field = parse_state(pairs["JobState"])
+        job = pairs["JobId"].split()[0]
     except (KeyError, ValueError, IndexError):
         return None
     known = isinstance(limit, int) and isinstance(elapsed, int)
-    array, task = pairs.get("ArrayJobId"), pairs.get("ArrayTaskId", "")
-    het, offset = pairs.get("HetJobId"), pairs.get("HetJobOffset")
+    array = pairs.get("ArrayJobId")
+    task = pairs.get("ArrayTaskId", "")
+    het = pairs.get("HetJobId")
+    offset = pairs.get("HetJobOffset")
     array_id = f"{array}_{task if task.isdigit() else f'[{task}]'}" if array else f"{het}+{offset}" if het else job
     return JobView(
         job_id=job,
@@ -157,7 +162,8 @@ def _rows(out: str, count: int, delimiter: str, free: bool) -> Iterator[Sequence
 
 def _job(row: Mapping[str, str]) -> JobView | None:
     try:
-        nodes, restarts = count(row["numnodes"]), int(row["restartcnt"])
+        nodes = count(row["numnodes"])
+        restarts = int(row["restartcnt"])
     except ValueError:
         return None
     return JobView(
@@ -179,7 +185,8 @@ def _job(row: Mapping[str, str]) -> JobView | None:
 def _account(row: Mapping[str, str]) -> AccountRow | None:
     job, _, step = row["jobid"].partition(".")
     try:
-        nodes, elapsed = count(row["nnodes"] or "0"), int(row["elapsedraw"] or 0)
+        nodes = count(row["nnodes"] or "0")
+        elapsed = int(row["elapsedraw"] or 0)
     except ValueError:
         return None
     return AccountRow(

@@ -45,7 +45,10 @@ class SlurmState:
         return self.phase is Phase.FINAL
 
 
-_P, _R, _E, _F = Phase.PENDING, Phase.RUNNING, Phase.ENDING, Phase.FINAL
+_P = Phase.PENDING
+_R = Phase.RUNNING
+_E = Phase.ENDING
+_F = Phase.FINAL
 
 STATES = (
     SlurmState("PD", "PENDING", _P, "waiting for nodes"),

@@ -92,7 +92,8 @@ def _was_interrupted(paths: RunPaths, spec: RunSpec) -> bool:
     In that case `spec` resumes the run and is not the script's next stage, even if it differs: the node count, or an
     argument such as a date, may change after a requeue.
     """
-    ledger, previous = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
+    ledger = ledger_of(paths)
+    previous = RunSpec.from_json(read_json(paths.spec))
     requeued = ledger.run_info.get("restart", 0) < int(os.environ.get("SLURM_RESTART_COUNT") or 0)
     interrupted = (requeued and ledger.state.ended not in FINISHED) or ledger.state.ended == 128 + signal.SIGINT
     return interrupted and program_of(previous.replica.command) == program_of(spec.replica.command)
@@ -103,7 +104,8 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
 
     Raises TryAgain if the job is being requeued for an earlier run, which has to finish first.
     """
-    number, paths = 1, RunPaths(root)
+    number = 1
+    paths = RunPaths(root)
     while paths.session.exists() and RunSpec.from_json(read_json(paths.spec)) != with_recorded_layout(spec, paths):
         if Session.read(paths).job_id != job_id or _was_interrupted(paths, spec):
             break  # resume this run; `open_run` checks that it is compatible

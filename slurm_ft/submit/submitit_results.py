@@ -70,7 +70,8 @@ def _was_warned(events: Iterator[Event]) -> bool:
     warned = stopping = False
     for event in events:
         if event.kind is Kind.STOP_REQUESTED:
-            warned, stopping = False, True
+            warned = False
+            stopping = True
         elif event.kind is Kind.SAVE_ASKED and event.replica == 0:
             warned = stopping
     return warned

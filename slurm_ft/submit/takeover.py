@@ -66,7 +66,8 @@ def main() -> None:
 def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     """Runs the head under the lease `epoch` that an agent has claimed. Returns the run's exit code."""
     lease = retry(Lease.resume, paths.lease, epoch)
-    spec, session = RunSpec.from_json(retry(read_json, paths.spec)), retry(Session.read, paths)
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
+    session = retry(Session.read, paths)
     on_slurm = spec.cluster == "slurm"
     placement = HeadLocation(session.job_id, session.hosts, host, address)
     try:

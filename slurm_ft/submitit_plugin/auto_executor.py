@@ -17,7 +17,8 @@ SLURM_FT_PARAMETERS = frozenset({
 })  # fmt: skip
 """The parameters that this plugin adds. Their defaults are in parameters.py."""
 
-SLURM_FT_PREFIX, SLURM_PREFIX = f"{NAME}_", "slurm_"
+SLURM_FT_PREFIX = f"{NAME}_"
+SLURM_PREFIX = "slurm_"
 
 
 def patch_auto_executor() -> None:

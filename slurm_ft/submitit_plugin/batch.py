@@ -22,7 +22,8 @@ from slurm_ft.submitit_plugin.environment import THREADS, SlurmFTJobEnvironment
 
 
 def main() -> None:
-    folder, (spec, *per_node) = sys.argv[1], [RunSpec.from_json(json.loads(text)) for text in sys.argv[2:]]
+    folder = sys.argv[1]
+    (spec, *per_node) = [RunSpec.from_json(json.loads(text)) for text in sys.argv[2:]]
     job_id = SlurmFTJobEnvironment().job_id
     paths = RunPaths(run_folder(folder, job_id))
     os.environ.setdefault(THREADS, "")

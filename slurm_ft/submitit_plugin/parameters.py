@@ -31,7 +31,8 @@ STARTUP_SECONDS = 60
 """Seconds reserved at the start of a job: Slurm may signal 30 s early, and the function may need 30 s to start."""
 REQUEUE_SECONDS = 20
 """Seconds that a job needs to requeue itself after its function has exited."""
-KILL_GRACE, STOP_GRACE = 2.0, 10.0
+KILL_GRACE = 2.0
+STOP_GRACE = 10.0
 """Seconds between SIGTERM and SIGKILL, for the peers of a failed rank and at the end of the job.
 
 Both are short because submitit tasks ignore SIGTERM. The second allows for a `checkpoint` call that is still running.
@@ -40,7 +41,8 @@ Both are short because submitit tasks ignore SIGTERM. The second allows for a `c
 
 def signal_delay(parameters: Mapping[str, Any]) -> int:
     """Returns `signal_delay_s`, reduced for short jobs so that the signal arrives after the function has started."""
-    delay, minutes = int(parameters.get("signal_delay_s", DEFAULT_SIGNAL_DELAY)), parameters.get("time", 5)
+    delay = int(parameters.get("signal_delay_s", DEFAULT_SIGNAL_DELAY))
+    minutes = parameters.get("time", 5)
     return min(delay, max(1, (60 * minutes - STARTUP_SECONDS) // 2)) if isinstance(minutes, int) else delay
 
 
@@ -67,7 +69,8 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
         else {"nodes_per_replica": nodes, "hang_after": 0}
     )
     values = {**REPLICA_DEFAULTS, **BUDGETS, **defaults, **parameters}
-    replica_nodes, delay = values["nodes_per_replica"], signal_delay(values)
+    replica_nodes = values["nodes_per_replica"]
+    delay = signal_delay(values)
     policy = Policy(
         requeue=False,  # submitit_results.py decides, because a task may have used up max_num_timeout
         min_replicas=values["min_replicas"],
@@ -112,7 +115,9 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
 def check_nodes(parameters: Mapping[str, Any]) -> None:
     """Raises UsageError if there are too few nodes for one replica and the spares."""
     values = {**REPLICA_DEFAULTS, **parameters}
-    nodes, replica_nodes, spares = values.get("nodes", 1), values["nodes_per_replica"], values["spares"]
+    nodes = values.get("nodes", 1)
+    replica_nodes = values["nodes_per_replica"]
+    spares = values["spares"]
     if _has_replica_layout(parameters) and nodes < replica_nodes + spares:
         raise UsageError(
             f"nodes={nodes} is too few: a {replica_nodes}-node replica with {spares} spares "

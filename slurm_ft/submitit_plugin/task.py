@@ -45,7 +45,8 @@ def main() -> None:
         os.environ.pop(THREADS, None)
     job_env = SlurmFTJobEnvironment()
     # Resolve the paths first, because the function may change the environment.
-    final, outcome = JobPaths(folder, job_id=job_env.job_id, task_id=job_env.global_rank), job_env.paths.result_pickle
+    final = JobPaths(folder, job_id=job_env.job_id, task_id=job_env.global_rank)
+    outcome = job_env.paths.result_pickle
     tee_output(final.stdout, final.stdout if ONE_LOG in flags else final.stderr)
     if SINGLE_REPLICA in flags:
         marker = torchft_marker(os.environ[env.RUN])
@@ -83,7 +84,9 @@ def _patch_export() -> None:
 
     The agent always sets them. Its MASTER_ADDR is kept, because that address is known to be reachable.
     """
-    original, master, ranks = TorchDistributedEnvironment.export, os.environ["MASTER_ADDR"], os.environ["WORLD_SIZE"]
+    original = TorchDistributedEnvironment.export
+    master = os.environ["MASTER_ADDR"]
+    ranks = os.environ["WORLD_SIZE"]
 
     def export(self: Any, set_cuda_visible_devices: bool = True, overwrite: bool = True) -> Any:
         if ranks == str(self.world_size):

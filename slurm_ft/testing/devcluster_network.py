@@ -63,7 +63,8 @@ class Network:
     """
 
     def __init__(self, folder: Path, hosts: tuple[str, ...]) -> None:
-        self._folder, self._hosts = folder, hosts
+        self._folder = folder
+        self._hosts = hosts
         self.id = cluster_id(folder)
         self.bridge = f"sft{self.id}"
 
@@ -112,7 +113,8 @@ class Network:
             self._make_host(subnet, host)
 
     def _make_host(self, subnet: int, host: str) -> None:
-        link, namespace = self.link(host), self.namespace(host)
+        link = self.link(host)
+        namespace = self.namespace(host)
         inside = ("ip", "-n", namespace)
         _run("ip", "netns", "add", namespace)
         _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
@@ -179,7 +181,8 @@ def sweep(in_use: Callable[[Path], bool]) -> list[str]:
     """Removes the networks of clusters for which `in_use(folder)` is false, and returns their IDs."""
     removed = []
     for bridge in json.loads(_run("ip", "-json", "-details", "link", "show", "type", "bridge") or "[]"):
-        name, folder = bridge.get("ifname", ""), bridge.get("ifalias", "")
+        name = bridge.get("ifname", "")
+        folder = bridge.get("ifalias", "")
         if BRIDGE.fullmatch(name) and folder and cluster_id(Path(folder)) == name[3:] and not in_use(Path(folder)):
             _remove(name[3:])
             removed.append(name[3:])

@@ -149,7 +149,8 @@ def _read_row(pid: int) -> _Row | None:
 
 def _host_by_log(pid: int, folder: Path) -> str:
     """Returns the node whose log file this process has open, or ''."""
-    start, targets = f"{folder}/log/", []
+    start = f"{folder}/log/"
+    targets = []
     with suppress(OSError):  # the process has ended
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):  # the descriptor was just closed

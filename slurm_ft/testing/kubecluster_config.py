@@ -200,7 +200,8 @@ def certificate(folder: Path) -> Path:
 
 def daemons(folder: Path, shape: Shape, address: str) -> dict[str, list[str]]:
     """The command lines of the control plane."""
-    keys, kubeconfig = folder / CONTROL, f"--kubeconfig={folder / 'kubeconfig'}"
+    keys = folder / CONTROL
+    kubeconfig = f"--kubeconfig={folder / 'kubeconfig'}"
     accounts = keys / "accounts.key"
     return {
         "etcd": ["etcd", f"--data-dir={folder / CONTROL / 'etcd'}", "--logger=zap", "--log-level=warn"],

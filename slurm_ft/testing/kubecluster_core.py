@@ -305,7 +305,8 @@ class KubeCluster(FolderCluster):
 
     def claim(self, name: str, folder: Path, namespace: str = "default") -> None:
         """Creates a ReadWriteMany PersistentVolumeClaim that is backed by a directory on this machine."""
-        size, volume = {"storage": "1Gi"}, f"{namespace}-{name}"
+        size = {"storage": "1Gi"}
+        volume = f"{namespace}-{name}"
         common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
         target = {"hostPath": {"path": str(folder)}, "claimRef": {"name": name, "namespace": namespace}}
         self.api(

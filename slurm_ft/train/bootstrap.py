@@ -98,10 +98,12 @@ def _run(arguments: list[str]) -> None:
     main = sys.modules["__main__"].__dict__
     names = {"__name__": "__main__", "__builtins__": builtins, "__doc__": None, "__package__": None}
     if first == "-c":
-        source, file = arguments[1].encode(), "<string>"
+        source = arguments[1].encode()
+        file = "<string>"
     else:
         with open(first, "rb") as script:
-            source, file = script.read(), _absolute(first)
+            source = script.read()
+            file = _absolute(first)
         names["__file__"] = file
     code = compile(source, file, "exec", dont_inherit=True)  # do not pass on this file's `from __future__`
     main.clear()
@@ -151,7 +153,8 @@ def _hide_ignored_signals() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-CRASH_GRACE, EXIT_GRACE = 3.0, 30.0
+CRASH_GRACE = 3.0
+EXIT_GRACE = 30.0
 """Seconds that a process has to exit after an uncaught exception, and after sys.exit() with an error."""
 TRACEBACK_GRACE = 0.2
 """Seconds for printing the traceback, if the other ranks are needed for a just-in-time checkpoint."""
@@ -159,15 +162,18 @@ TRACEBACK_GRACE = 0.2
 
 def _report_crash(progress: ModuleType, error: BaseException) -> None:
     """Reports a failed main thread to the agent, because other threads or exit handlers may keep the process alive."""
-    code, grace = 1, CRASH_GRACE
+    code = 1
+    grace = CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
-        code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
+        code = error.code % 256 if isinstance(error.code, int) else int(error.code is not None)
+        grace = EXIT_GRACE
     if attachment := sys.modules.get("slurm_ft.train.runtime.attachment"):
         if code:
             attachment.remove_stale_error_file()
         if not attachment.can_fail_rank():
             return
-    channel, on_crash = progress.channel(), getattr(progress, "on_crash", None)
+    channel = progress.channel()
+    on_crash = getattr(progress, "on_crash", None)
     if channel is not None and code:
         if on_crash is not None:
             grace = TRACEBACK_GRACE

@@ -102,7 +102,8 @@ def _provide_store() -> None:
     def serve() -> None:
         distributed = sys.modules["torch.distributed"]
         if serves and not _stores and distributed.is_available():
-            address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+            address = os.environ["MASTER_ADDR"]
+            port = int(os.environ["MASTER_PORT"])
             store = distributed.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True)
             _stores.append(store)
 

@@ -55,7 +55,8 @@ logger = logging.getLogger(__name__)
 
 FAILURES = (OSError, KeeperRefused, UnsupportedValue, InvalidState, native.NativeError)
 """Errors after which training continues without the keeper."""
-SETTLED, PENDING = "settled", "pending"
+SETTLED = "settled"
+PENDING = "pending"
 NO_KEEPER = "no other rank has a copy of a rank's state, and the run has no keeper"
 USE_KEEPER = "pass --keeper snapshot"
 MORE_CHECKPOINTS = "write checkpoints more often, with --save-every"
@@ -134,13 +135,15 @@ def keep(
     if (key := _key(environ, name)) in _in_use:
         raise UsageError(f"this process already keeps a state as {key}", "name each one with keep(name=...)")
     sources = parallelism.find_sources(modules, optimizers, parts, tensors)
-    schedule, jit = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1"))), None
+    schedule = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1")))
+    jit = None
     if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
         modes = frozenset({SNAPSHOT})
     uses_torchft = manager is not None or sync is not None or managers.has_manager()
     if mode != "off" and not uses_torchft and automatic.applies(collectives.world_size()):
         if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
-            environ, modes = with_keeper(environ), frozenset({SNAPSHOT})
+            environ = with_keeper(environ)
+            modes = frozenset({SNAPSHOT})
             schedule = schedule if every else AgreedSchedule()
         elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
             catalog = open_catalog(name)
@@ -201,8 +204,13 @@ class Kept:
     ) -> None:
         self.owner = owner or ("keep", name)
         """Names this state in the description of the rank's protection."""
-        self._sources, self._key, self._environ, self._name = sources, _key(environ, name), environ, name
-        self._schedule, self._jit, self._epoch_started = schedule, jit, False
+        self._sources = sources
+        self._key = _key(environ, name)
+        self._environ = environ
+        self._name = name
+        self._schedule = schedule
+        self._jit = jit
+        self._epoch_started = False
         self.in_flight: Callable[[], bool] = bool
         """Returns whether an all-reduce is running, whose result would be lost with the process."""
         self._client: KeeperClient | None = None
@@ -245,7 +253,9 @@ class Kept:
         self._reasons.append(reason)
         why = f"the keeper is unavailable: {reason}"
         protection.update(self.owner, live=False, snapshots=False, reason=why, remedy="see keeper.log")
-        live, self._live, self._snapshots = self._live, None, None
+        live = self._live
+        self._live = None
+        self._snapshots = None
         if live is not None:
             with contextlib.suppress(*FAILURES):
                 live.begin()

@@ -52,7 +52,8 @@ def find_host_pid(parent: int, pid: int, proc: Path = Path("/proc")) -> int:
     return 0
 
 
-FILES_PER_AGENT, BASE_FILES = 4, 256
+FILES_PER_AGENT = 4
+BASE_FILES = 256
 """File descriptors needed for each agent (its connection, its job step's process, a log), and for everything else."""
 
 

@@ -39,4 +39,5 @@ def ignore_stdio_errors() -> None:
         if isinstance(stream, io.TextIOWrapper):
             with contextlib.suppress(OSError):
                 stream.reconfigure(line_buffering=True, write_through=False)
-    sys.stdout, sys.stderr = _ErrorIgnoringStream(sys.stdout), _ErrorIgnoringStream(sys.stderr)
+    sys.stdout = _ErrorIgnoringStream(sys.stdout)
+    sys.stderr = _ErrorIgnoringStream(sys.stderr)

@@ -26,7 +26,8 @@ PERMANENT = frozenset({
 """Errors that retrying cannot fix. All others count as transient, as NFS and Lustre surface all kinds of network
 errors."""
 TIMEOUT = 900.0
-FIRST_PAUSE, LONGEST_PAUSE = 0.1, 2.0
+FIRST_PAUSE = 0.1
+LONGEST_PAUSE = 2.0
 TAIL_BYTES = 1 << 20
 
 
@@ -38,7 +39,8 @@ def is_transient(error: BaseException) -> bool:
 
 def retry(call: Callable[..., T], *args: Any, timeout: float = TIMEOUT) -> T:
     """Returns `call(*args)`, which is repeated on transient errors for `timeout` seconds. Blocks meanwhile."""
-    deadline, pause = time.monotonic() + timeout, FIRST_PAUSE
+    deadline = time.monotonic() + timeout
+    pause = FIRST_PAUSE
     while True:
         try:
             return call(*args)
@@ -62,7 +64,8 @@ def protect_output() -> None:
 
 def _protect(raw: Any) -> None:
     """Patches the raw file, so that the streams keep their identity and type."""
-    original, link = raw.write, f"/proc/self/fd/{raw.fileno()}"
+    original = raw.write
+    link = f"/proc/self/fd/{raw.fileno()}"
     path = os.readlink(link)
 
     def write(data: bytes) -> Any:
@@ -117,23 +120,29 @@ class LineFile:
         self._descriptor = descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         size = os.fstat(descriptor).st_size
         offset = size if self._offset is None else min(size, self._offset)
-        on_disk, expected = os.pread(descriptor, size - offset, offset), bytes(self._tail) + self.pending
+        on_disk = os.pread(descriptor, size - offset, offset)
+        expected = bytes(self._tail) + self.pending
         if offset == self._offset and expected.startswith(on_disk):
-            self._tail, self.pending = bytearray(on_disk), expected[len(on_disk) :]
+            self._tail = bytearray(on_disk)
+            self.pending = expected[len(on_disk) :]
         else:  # the first opening, a hole, or lines of another writer
             newline = b"\n" if size and os.pread(descriptor, 1, size - 1) != b"\n" else b""
-            self._offset, self._tail, self.pending = size, bytearray(), newline + _missing(expected, on_disk)
+            self._offset = size
+            self._tail = bytearray()
+            self.pending = newline + _missing(expected, on_disk)
         return descriptor
 
     def close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is not None:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 
 
 def _missing(expected: bytes, on_disk: bytes) -> bytes:
-    counts, lines = Counter(on_disk.splitlines()), []
+    counts = Counter(on_disk.splitlines())
+    lines = []
     for line in expected.splitlines():
         counts[line] -= 1
         if counts[line] < 0:

@@ -16,9 +16,14 @@ import signal
 import threading
 import time
 
-_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434  # the same on x86-64, AArch64 and POWER
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 2, 4
+# the same on x86-64, AArch64 and POWER
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 _UNSUPPORTED = (errno.ENOSYS, errno.EPERM, errno.ENODEV)
 
 POLL_INTERVAL = 0.02
@@ -110,7 +115,8 @@ class ProcessHandle:
         return True
 
     def close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         if descriptor >= 0:
             _poller.remove(descriptor)
             os.close(descriptor)

@@ -7,7 +7,9 @@ import re
 
 from slurm_ft.errors import UsageError
 
-MINUTE, HOUR, DAY = 60, 3600, 86400
+MINUTE = 60
+HOUR = 3600
+DAY = 86400
 MIB = 1024**2
 
 _NUMBER = r"([0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)\s*"

@@ -201,7 +201,8 @@ class Server(Generic[Incoming, Outgoing]):
     def send(self, peer: bytes, message: Outgoing) -> None:
         """Sends a message. One for a disconnected peer is dropped silently, because heartbeats detect that loss."""
         if message is not self._last:  # encode a broadcast only once
-            self._last, self._encoded = message, _encode({**self._stamp, **message})
+            self._last = message
+            self._encoded = _encode({**self._stamp, **message})
         self._socket.send_multipart([peer, self._encoded], zmq.NOBLOCK)
         self._readable.set()  # sending can consume the socket's edge-triggered read event
 
@@ -264,7 +265,8 @@ class Client(Generic[Incoming, Outgoing]):
     """An agent's end of the channel."""
 
     def __init__(self, paths: RunPaths, identity: bytes) -> None:
-        self._paths, self._identity = paths, identity
+        self._paths = paths
+        self._identity = identity
         self._keys = Keys.load(paths)
         self._context = zmq.asyncio.Context()
         self._endpoint = ""
@@ -297,7 +299,8 @@ class Client(Generic[Incoming, Outgoing]):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         if waiting and self._socket is not None:
             self._socket.send_multipart(waiting)
 
@@ -314,7 +317,8 @@ class Client(Generic[Incoming, Outgoing]):
     async def receive(self) -> Incoming | None:
         """Returns the next message, or None if it is malformed or of another protocol version."""
         while True:
-            socket, task = self._socket, asyncio.current_task()
+            socket = self._socket
+            task = asyncio.current_task()
             if socket is None:
                 raise ConnectionError("the run has no controller yet")
             try:

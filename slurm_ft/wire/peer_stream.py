@@ -95,7 +95,9 @@ class Connection:
     """
 
     def __init__(self, stream: socket.socket, deadline: float, stall: float) -> None:
-        self.stream, self.deadline, self.stall = stream, deadline, stall
+        self.stream = stream
+        self.deadline = deadline
+        self.stall = stall
         self.active_at = time.monotonic()
         """When data last moved in either direction."""
         stream.settimeout(None)
@@ -126,7 +128,8 @@ class Connection:
                 sent = self.stream.sendmsg(remaining[:MAX_BUFFERS], [], socket.MSG_NOSIGNAL)
             except OSError as error:
                 raise self._translate_error(error) from None
-            remaining, self.active_at = _skip_bytes(remaining, sent), time.monotonic()
+            remaining = _skip_bytes(remaining, sent)
+            self.active_at = time.monotonic()
 
     def receive_into(self, buffers: Sequence[memoryview]) -> None:
         """Fills all buffers in order, without an intermediate copy."""
@@ -139,7 +142,8 @@ class Connection:
                 raise self._translate_error(error) from None
             if not received:
                 raise PeerGone("the peer closed the connection")
-            remaining, self.active_at = _skip_bytes(remaining, received), time.monotonic()
+            remaining = _skip_bytes(remaining, received)
+            self.active_at = time.monotonic()
 
     def receive(self, count: int) -> bytes:
         buffer = bytearray(count)
@@ -183,7 +187,8 @@ def server_handshake(connection: Connection, key: bytes) -> None:
     """Authenticates an accepted connection. Raises Refused if the peer lacks the key."""
     nonce = secrets.token_bytes(NONCE)
     connection.send([HELLO, nonce])
-    peer_nonce, proof = connection.receive(NONCE), connection.receive(PROOF)
+    peer_nonce = connection.receive(NONCE)
+    proof = connection.receive(PROOF)
     if not hmac.compare_digest(proof, _proof(key, b"receiver", nonce + peer_nonce)):
         raise Refused("a peer without the run's key asked for the weights")
     connection.send([_proof(key, b"donor", nonce + peer_nonce)])
@@ -193,7 +198,8 @@ def client_handshake(connection: Connection, key: bytes) -> None:
     """Authenticates an outgoing connection. Raises Refused for a wrong server, or PeerGone if it disconnects."""
     if connection.receive(len(HELLO)) != HELLO:
         raise Refused("the peer does not use the slurm-ft transport protocol")
-    peer_nonce, nonce = connection.receive(NONCE), secrets.token_bytes(NONCE)
+    peer_nonce = connection.receive(NONCE)
+    nonce = secrets.token_bytes(NONCE)
     connection.send([nonce, _proof(key, b"receiver", peer_nonce + nonce)])
     try:
         proof = connection.receive(PROOF)

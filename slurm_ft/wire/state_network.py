@@ -24,8 +24,11 @@ from slurm_ft.util.files import read_json
 
 VIRTUAL = ("docker", "podman", "virbr", "veth", "br-", "cni", "flannel", "cali", "tun", "tap")
 """Prefixes of container bridges and tunnels, whose reported speed means nothing."""
-PEER_TIMEOUT, PROBE_TIMEOUT, POLL_INTERVAL = 10.0, 2.0, 0.1
-PROBES, ENOUGH_FAILURES = 8, 3
+PEER_TIMEOUT = 10.0
+PROBE_TIMEOUT = 2.0
+POLL_INTERVAL = 0.1
+PROBES = 8
+ENOUGH_FAILURES = 3
 
 
 class StateNetwork(NamedTuple):
@@ -98,7 +101,9 @@ def _listen(folder: Path, address: str, owner: str) -> None:
 
 def _reaches_a_peer(folder: Path, host: str, enough_failures: int) -> bool:
     """Probes the listeners of other nodes, the newest first."""
-    deadline, tried, unreachable = time.monotonic() + PEER_TIMEOUT, set[str](), set[str]()
+    deadline = time.monotonic() + PEER_TIMEOUT
+    tried = set[str]()
+    unreachable = set[str]()
     pool = ThreadPoolExecutor(PROBES)
     try:
         while time.monotonic() < deadline and len(unreachable) < enough_failures:

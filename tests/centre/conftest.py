@@ -13,7 +13,8 @@ from tests.debian import unpacked
 
 ROOT = Path(__file__).resolve().parents[2]
 BASIC = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
-SECONDS, INSTALL_SECONDS = 300.0, 900.0
+SECONDS = 300.0
+INSTALL_SECONDS = 900.0
 """Timeouts for one command, and for the installation, which downloads packages."""
 
 
@@ -32,7 +33,8 @@ def run(
 def centre(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An installation that was moved to a directory with a space in its name."""
     folder = tmp_path_factory.mktemp("centre")
-    original, moved = folder / "made", folder / "moved here" / "0.1"
+    original = folder / "made"
+    moved = folder / "moved here" / "0.1"
     try:
         install = (str(ROOT / "scripts" / "install_centre"), "--prefix", str(original))
         run(*install, folder=folder, seconds=INSTALL_SECONDS)

@@ -31,7 +31,8 @@ def test_a_drained_node_is_vacated_and_no_update_is_lost_or_repeated(submit, tmp
     assert (move["spares"], move["why"]) == (started["spares"], f"Slurm drains {node} (fan | noise)")
     assert (report["incidents"], report["run"]["restarts"]) == ([], 0)
 
-    updates, reference = (tmp_path / "updates").read_text().splitlines(), tmp_path / "reference"
+    updates = (tmp_path / "updates").read_text().splitlines()
+    reference = tmp_path / "reference"
     assert len(updates) > move["step"]
     reference.mkdir()
     (reference / "last").write_text(str(len(updates)))

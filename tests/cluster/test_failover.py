@@ -32,7 +32,8 @@ class Managed(Job):
     """A batch job with a policy that the command line cannot express. It trains until `done()` is called."""
 
     def __init__(self, cluster: DevCluster, folder: Path, policy: Policy, replicas: int, path: str = "") -> None:
-        self.run, self.paths = folder / "run", RunPaths(folder / "run")
+        self.run = folder / "run"
+        self.paths = RunPaths(folder / "run")
         self._finish = folder / "finish"
         command = (sys.executable, str(PROGRAMS / "until.py"), str(self._finish))
         open_run(self.paths, RunSpec("until", ReplicaSpec(command), replicas, policy=policy).validate())

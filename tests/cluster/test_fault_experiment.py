@@ -17,7 +17,8 @@ TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.l
 
 
 def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path):
-    folder, paths = Folder(devcluster, tmp_path), RunPaths(tmp_path / "run")
+    folder = Folder(devcluster, tmp_path)
+    paths = RunPaths(tmp_path / "run")
     folder.environ |= emulated_gpu("rocm", driver=True) | {"FAULT_EVERY": "10s"}
     del folder.environ["HSA_NO_SCRATCH_RECLAIM"]  # the template's profile must set it
 
@@ -48,7 +49,8 @@ def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path
     assert events(Kind.SAVE_ENDED)[-1].data["complete"]
     assert re.search("resuming from (live|snapshot) memory", log(1, 2, 0))
     for rank in range(2):
-        text, sums = log(0, 1, rank) + log(1, 1, rank) + log(1, 2, rank), defaultdict(list)
+        text = log(0, 1, rank) + log(1, 1, rank) + log(1, 2, rank)
+        sums = defaultdict(list)
         assert not re.findall(f"{VIOLATION}.*|without the keeper.*|grad_norm: +(?:0.0000|nan)", text)
         for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", text):
             sums[commit].append(float(total))

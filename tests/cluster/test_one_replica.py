@@ -51,7 +51,8 @@ def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, 
     job = submit(*SHAPE, "--standby=off", "--", "python", SHARDED, str(tmp_path))
     job.until(Kind.PROGRESSED, 0)
     paths = RunPaths(job.run)
-    registry, started = KeeperRegistry(paths), job.events(Kind.RUN_STARTED)[0].data
+    registry = KeeperRegistry(paths)
+    started = job.events(Kind.RUN_STARTED)[0].data
     survivor, dead = started["replicas"][0]
     assert job.wait_until(lambda: registry.locate_copy("0-1.snapshot")[1]) == survivor
     os.kill(job.events(Kind.CONTROLLER_STARTED)[0].data["pid"], signal.SIGKILL)

@@ -82,7 +82,8 @@ def memory_limit(devcluster: DevCluster) -> Iterator[None]:
 
 
 def test_oom_kill_is_reported_as_out_of_memory(memory_limit, submit, tmp_path) -> None:  # noqa: F811
-    finish, eat = tmp_path / "finish", tmp_path / "eat"
+    finish = tmp_path / "finish"
+    eat = tmp_path / "eat"
     job: Job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "hungry.py"), str(finish), str(eat))
     for replica in range(2):
         job.until(Kind.PROGRESSED, replica)

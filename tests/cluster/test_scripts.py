@@ -58,7 +58,8 @@ def test_submit_creates_the_same_job_as_sbatch(devcluster: DevCluster, tmp_path:
         (tmp_path / "job.sbatch").write_text(f"#!/bin/bash\n#SBATCH {header}\nexec slurm-ft run -- sleep 1\n")
         dry = folder.call(SLURM_FT, "submit", "--dry-run", "job.sbatch")
         ours = shlex.split(next(line for line in dry.splitlines() if line.startswith("sbatch ")))
-        plain, submitted = job(folder, "sbatch", "job.sbatch"), job(folder, *ours)
+        plain = job(folder, "sbatch", "job.sbatch")
+        submitted = job(folder, *ours)
         if plain != submitted:
             different[header] = (plain, submitted)
     assert not different

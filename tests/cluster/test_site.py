@@ -23,7 +23,8 @@ NCCL_OF_THE_USER = "site"
 
 
 def test_site_network_variables_are_defaults(devcluster: DevCluster, tmp_path: Path) -> None:
-    site, seen = tmp_path / "site.toml", tmp_path / "seen"
+    site = tmp_path / "site.toml"
+    seen = tmp_path / "seen"
     site.write_text(SITE)
     environ = {
         **devcluster.environ,

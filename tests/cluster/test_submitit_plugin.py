@@ -91,7 +91,8 @@ class Counts:
     """A checkpointable function that resumes counting where the time limit warning interrupted it."""
 
     def __init__(self, folder: str, start: int = 0) -> None:
-        self.folder, self.at = folder, start
+        self.folder = folder
+        self.at = start
 
     def __call__(self) -> int:
         initial = self.at
@@ -193,7 +194,8 @@ def test_array_tasks_restart_and_keep_separate_logs(executor: Any) -> None:
     assert [job.job_id for job in jobs] == [f"{array}_{number}" for number in range(3)]
     assert [job.result() for job in jobs] == [0, 1, 2]
     for number, job in enumerate(jobs):
-        out, err = job.stdout(), job.stderr()
+        out = job.stdout()
+        err = job.stderr()
         assert f"task {number} attempt 1" in out and f"task {number} attempt 2" in out and "warning" not in out
         assert "warning 1" in err and "warning 2" in err and "a bad moment" in err
         assert "warning 2" in job.run.logs() and "attempt 2" in job.run.logs()

@@ -35,7 +35,8 @@ class Training:
         torch.manual_seed(seed)
         self.model = torch.nn.Sequential(torch.nn.Conv2d(8, 32, 3), torch.nn.BatchNorm2d(32))
         self.model.to(memory_format=torch.channels_last)
-        self.optimizer, self.large = torch.optim.AdamW(self.model.parameters()), torch.nn.Linear(513, 512)
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.large = torch.nn.Linear(513, 512)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
         self.sources = find_sources([self.model], [self.optimizer], {"large": self.large, "schedule": self.schedule})
         self.store = JitStore(self.sources, catalog.Catalog(folder), [], strict=True)
@@ -58,7 +59,8 @@ class Training:
 def trainings(tmp_path):
     """A training that has made one update, and its restart."""
     handler = signal.getsignal(signal.SIGTERM)
-    first, second = Training(tmp_path, 1), Training(tmp_path, 2)
+    first = Training(tmp_path, 1)
+    second = Training(tmp_path, 2)
     first.step(1)
     yield first, second
     first.store.close()
@@ -150,7 +152,9 @@ def test_invalid_state_is_not_offered(trainings, damage, message):
 def test_survivors_divide_the_shares_and_take_over_those_of_a_dead_writer(tmp_path, monkeypatch):
     monkeypatch.setattr(shares, "TAKEOVER_AFTER", 0.2)
     (tmp_path / "dead.part0").touch()
-    names, both_write, writers = ["a", "b", "dead"], threading.Barrier(2), {}
+    names = ["a", "b", "dead"]
+    both_write = threading.Barrier(2)
+    writers = {}
 
     def content(name):
         if name != "dead" and name not in writers:
@@ -197,7 +201,8 @@ def test_indistinguishable_trainings_are_not_resumed(capsys):
 
 class Noisy(torch.utils.data.Dataset):
     def __init__(self, noise):
-        self.noise, self.loaded = noise, 0
+        self.noise = noise
+        self.loaded = 0
 
     def __len__(self):
         return 40
@@ -214,7 +219,10 @@ def test_loader_skips_by_index_and_reports_an_inexact_resume(capsys, fetched, ex
         data = Noisy(random.random if exact else random.Random(seed).random)
         return DataLoader(data, 2, shuffle=True, generator=torch.Generator().manual_seed(seed))
 
-    before, after, first, second = data_position.DataPosition(), data_position.DataPosition(), loader(1), loader(2)
+    before = data_position.DataPosition()
+    after = data_position.DataPosition()
+    first = loader(1)
+    second = loader(2)
     before.start_epoch([first])
     batches = before.track(iter(first))
     last = [next(batches) for _ in range(fetched)][-1]

@@ -52,7 +52,8 @@ def die():
 
 def device_is_strict():
     torch.cuda.set_device(1)
-    ones, pinned = torch.ones(4, device="cuda"), torch.zeros(4).pin_memory()
+    ones = torch.ones(4, device="cuda")
+    pinned = torch.zeros(4).pin_memory()
     assert bool(torch.version.hip) == (os.environ["EMULATED_GPU"] == "rocm")
     with pytest.raises(RuntimeError, match="same device"):
         ones + pinned
@@ -80,7 +81,8 @@ def device_is_strict():
 def transfer_survives_a_killed_donor(backend):
     """The state includes a pinned tensor whose copy is pending. No libfabric provider here supports GPU memory, so
     `fabric` must fall back to TCP."""
-    weights, addresses = torch.randn(1 << 18), FORK.SimpleQueue()
+    weights = torch.randn(1 << 18)
+    addresses = FORK.SimpleQueue()
     options = {"host": "127.0.0.1", "key": bytes(32), "chunk_bytes": 1 << 14, "backend": backend}
 
     def donate(dies):
@@ -115,7 +117,8 @@ def training(mode="diloco", fragments=1, layers=2, timeout=LONG):
     parts = [model[first::fragments] for first in range(fragments)]
     inner = torch.optim.AdamW(model.parameters(), fused=layers > 2)
     outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
-    lighthouse, store = LighthouseServer("127.0.0.1:0", 1), open_store()
+    lighthouse = LighthouseServer("127.0.0.1:0", 1)
+    store = open_store()
     manager = ft.Manager(
         torchft.ProcessGroupNCCL(timeout), None, None, 1, use_async_quorum=False, rank=0, world_size=1,
         store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1", replica_id="replica_0",
@@ -140,7 +143,8 @@ def memory_estimate_matches(mode, fragments):
                 run.manager._pg.abort()
             run.optimizer.step()
     parameters = sum(parameter.numel() for parameter in run.model.parameters())
-    estimate, peak = Workload(parameters, mode, gpus=1, fragments=fragments).device.total, lib.peak_bytes()
+    estimate = Workload(parameters, mode, gpus=1, fragments=fragments).device.total
+    peak = lib.peak_bytes()
     assert estimate <= peak < 1.05 * estimate, (estimate / parameters, peak / parameters)
 
 
@@ -264,7 +268,8 @@ def failed_collective_leaves_no_timer():
 
 
 def setup_with_a_lost_member_is_abandoned():
-    group, store = nccl_group(), open_store()
+    group = nccl_group()
+    store = open_store()
     watched = survivors.WatchedManager(group)
     watched.on_quorum(["self", "lost"])
 

@@ -26,7 +26,8 @@ def server():
         def start(personality):
             environ = environment() | emulated_gpu(personality, driver=True)
             toolchain.library("fabric")
-            command, pipe = [sys.executable, "-m", "tests.gpu.scenarios"], subprocess.PIPE
+            command = [sys.executable, "-m", "tests.gpu.scenarios"]
+            pipe = subprocess.PIPE
             return stack.enter_context(
                 subprocess.Popen(command, cwd=toolchain.ROOT, env=environ, stdin=pipe, stdout=pipe, text=True)
             )
@@ -37,7 +38,8 @@ def server():
 @pytest.fixture
 def run(server, tmp_path):
     def run(personality, *scenario):
-        process, log = server(personality), tmp_path / "scenario.log"
+        process = server(personality)
+        log = tmp_path / "scenario.log"
         print(json.dumps([str(log), *scenario]), file=process.stdin, flush=True)
         return json.loads(process.stdout.readline()), log.read_text()
 

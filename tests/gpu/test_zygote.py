@@ -41,7 +41,8 @@ def run_ranks(folder, personality, source, steps=None):
     (folder / "train.py").write_text(source)
     command = (sys.executable, "-u", str(folder / "train.py"))
     environ = environment() | emulated_gpu(personality) | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", "RANK": "0"}
-    logs, cpus = [folder / f"{rank}.log" for rank in range(2)], frozenset(os.sched_getaffinity(0))
+    logs = [folder / f"{rank}.log" for rank in range(2)]
+    cpus = frozenset(os.sched_getaffinity(0))
 
     async def main():
         exits = asyncio.Queue()

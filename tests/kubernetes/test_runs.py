@@ -28,7 +28,8 @@ class Job:
     """A submitted run and its events."""
 
     def __init__(self, cluster: KubeCluster, *options: str, source: Path = PROGRAM, run_dir: str = "") -> None:
-        self._cluster, self._run_dir = cluster, run_dir
+        self._cluster = cluster
+        self._run_dir = run_dir
         program = cluster.runs / source.name
         shutil.copy(source, program)
         options += (f"--run-dir=/runs/{run_dir}",) if run_dir else ()

@@ -43,7 +43,8 @@ def children(pid: int) -> list[int]:
 @pytest.mark.tier("long")
 @needs_torchft
 def test_recovery_measures_a_kill_and_lists_skipped_methods(tmp_path):
-    figures, plot = tmp_path / "out.json", tmp_path / "out.svg"
+    figures = tmp_path / "out.json"
+    plot = tmp_path / "out.svg"
     methods = ("--only", "slurm-ft in place, peer", "--only", "slurm-ft spare (host killed)")
     out, stderr = run("recovery", "--quick", *methods, "--json", str(figures), "--plot", str(plot))
     assert "skipped: slurm-ft spare (host killed): --local" in stderr

@@ -47,7 +47,8 @@ def _podman(run: Run, *arguments: str) -> str:
 
 def _processes_with(run: Run, *variables: str) -> list[int]:
     """Returns the run's processes, in containers or not, whose environment has these NAME=VALUE entries."""
-    pids, wanted = [], {f"{env.RUN}={run.paths.root}", *variables}
+    pids = []
+    wanted = {f"{env.RUN}={run.paths.root}", *variables}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             if wanted <= set(Path("/proc", name, "environ").read_bytes().decode(errors="replace").split("\0")):

@@ -108,7 +108,8 @@ class Freezer:
     """An ext4 file system on a loop device. While it is frozen, writes block."""
 
     def __init__(self, folder: Path) -> None:
-        image, self.mount_point = folder / "image", folder / "disk"
+        image = folder / "image"
+        self.mount_point = folder / "disk"
         self.mount_point.mkdir()
         image.write_bytes(b"")
         os.truncate(image, 16 << 20)

@@ -86,7 +86,8 @@ def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], t
 
 def read_until(terminal: int, text: bytes, seconds: float = 20.0) -> bytes:
     """Returns the terminal's output once it contains `text`."""
-    shown, deadline = b"", time.monotonic() + seconds
+    shown = b""
+    deadline = time.monotonic() + seconds
     while text not in shown:
         if time.monotonic() > deadline:
             pytest.fail(f"{text!r} not within {seconds:g} s; shown: {shown[-2000:]!r}")

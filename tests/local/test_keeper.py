@@ -25,7 +25,10 @@ needs_titan = pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSIN
 PROGRAMS = Path(__file__).with_name("programs")
 TITAN = ("titan", "--sync-steps", "8", "--config", "digest_config:small", "--steps")
 ALL_OR_WAIT = ("--replicas=2", "--min-replicas=2")
-FORWARD, QUORUM, COMMIT, OPTIMIZER = "forward", "quorum", "commit", "optimizer"
+FORWARD = "forward"
+QUORUM = "quorum"
+COMMIT = "commit"
+OPTIMIZER = "optimizer"
 SECONDS = 300.0
 
 

@@ -57,7 +57,8 @@ def _command_ignoring_sigterm(run: Run) -> list[str]:
 
 def test_killed_agent_ends_its_ranks_and_gets_a_new_job_step(run: Run) -> None:
     run.start("--replicas=2")
-    peer, dead = run.trains(0), run.trains(1)
+    peer = run.trains(0)
+    dead = run.trains(1)
     os.kill(run.agent(1), signal.SIGKILL)
     assert run.trains(1, attempt=2) != dead
     wait_until(lambda: not os.path.exists(f"/proc/{dead}"))
@@ -156,7 +157,8 @@ def test_head_exits_on_a_controller_crash_loop(run: Run) -> None:
 def test_killed_lighthouse_restarts_at_the_same_address(run: Run) -> None:
     run.start()
     run.trains(0)
-    dead, address = run.lighthouse(), run.paths.lighthouse.read_text()
+    dead = run.lighthouse()
+    address = run.paths.lighthouse.read_text()
     os.kill(dead, signal.SIGKILL)
     run.wait_until(lambda: run.lighthouse() != dead)
     host, port = address.strip().removeprefix("http://").split(":")

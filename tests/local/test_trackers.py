@@ -25,7 +25,9 @@ OFFLINE = {
     "WANDB_SILENT": "true",
 }
 """Disables W&B's network access and system monitoring."""
-KEPT, KILLED, LAST = 50, 77, 120
+KEPT = 50
+KILLED = 77
+LAST = 120
 
 TRACKS = f"""
 import os, threading

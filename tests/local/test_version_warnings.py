@@ -7,7 +7,8 @@ import pytest
 from slurm_ft.train.patches.registry import PATCHES
 from tests.local.running import PYTHON
 
-UNTESTED, LOST = "torch version 9.0.0 is untested", PATCHES["load_tracking"].without
+UNTESTED = "torch version 9.0.0 is untested"
+LOST = PATCHES["load_tracking"].without
 
 
 def install(run, package, version, source=""):

@@ -90,7 +90,8 @@ def test_restarted_process_has_its_actors_and_coordinates(make_mesh: MakeMesh) -
 
 def test_call_during_recovery_honors_wait_and_timeout(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 2)
-    asked, decide = threading.Event(), threading.Event()
+    asked = threading.Event()
+    decide = threading.Event()
 
     @mesh.on_failure
     def slow(failure: MeshFailure) -> Action:

@@ -40,7 +40,8 @@ def print_id(library: Library) -> None:
 
 def pair(library: Library) -> tuple[Communicator, Communicator]:
     group = unique_id(library)
-    one, two = Communicator.create(library, group, 0, 2), Communicator.create(library, group, 1, 2)
+    one = Communicator.create(library, group, 0, 2)
+    two = Communicator.create(library, group, 1, 2)
     one.wait()
     two.wait()
     return one, two

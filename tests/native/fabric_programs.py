@@ -18,11 +18,14 @@ def memory(fill: int) -> ctypes.Array[ctypes.c_ubyte]:
 
 
 def writes_where_it_may_and_nowhere_else(provider: str) -> None:
-    source, target, other = memory(1), memory(2), memory(3)
+    source = memory(1)
+    target = memory(2)
+    other = memory(3)
     with Port(provider, LOOPBACK) as receiver, Port(receiver.provider, LOOPBACK) as donor:
         remote = receiver.expose(ctypes.addressof(target), SIZE)
         donor.lend(ctypes.addressof(source), SIZE)
-        peer, start = donor.connect(receiver.address), ctypes.addressof(source)
+        peer = donor.connect(receiver.address)
+        start = ctypes.addressof(source)
         donor.write(
             peer,
             [
@@ -43,18 +46,21 @@ def writes_where_it_may_and_nowhere_else(provider: str) -> None:
 
 
 def writes_nothing_behind_the_end(provider: str) -> None:
-    source, target = memory(1), memory(2)
+    source = memory(1)
+    target = memory(2)
     with Port(provider, LOOPBACK) as receiver, Port(receiver.provider, LOOPBACK) as donor:
         remote = receiver.expose(ctypes.addressof(target), SIZE // 2)
         donor.lend(ctypes.addressof(source), SIZE)
-        peer, start = donor.connect(receiver.address), ctypes.addressof(source)
+        peer = donor.connect(receiver.address)
+        start = ctypes.addressof(source)
         past_end = remote.address + SIZE // 2
         assert_raises(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, past_end, remote.key)], 9))
         assert bytes(target) == bytes(memory(2))
 
 
 def writes_nothing_when_closed(provider: str) -> None:
-    source, target = memory(1), memory(2)
+    source = memory(1)
+    target = memory(2)
     with Port(provider, LOOPBACK) as donor:
         donor.lend(ctypes.addressof(source), SIZE)
         with Port(donor.provider, LOOPBACK) as receiver:

@@ -105,7 +105,8 @@ def use_everything(platform: str) -> None:
             Memory.adopt(library, fd, SIZE).close()
         finally:
             os.close(fd)
-    free, whole = ctypes.c_uint64(), ctypes.c_uint64()
+    free = ctypes.c_uint64()
+    whole = ctypes.c_uint64()
     library.call("sft_device_free", 0, ctypes.byref(free), ctypes.byref(whole))
     library.call("sft_device", 0, ctypes.byref(DeviceInfo()))
 

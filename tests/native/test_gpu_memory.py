@@ -18,7 +18,8 @@ import pytest
 from slurm_ft.native import Unavailable, load
 from tests.native import toolchain
 
-HIP_7_0, HIP_7_2 = 70053211, 70253211
+HIP_7_0 = 70053211
+HIP_7_2 = 70253211
 KINDS = [("cuda", 13000), ("rocm", HIP_7_0), ("rocm", HIP_7_2)]
 FAULTS = "export_once,access_needs_fd"
 kinds = pytest.mark.parametrize(("platform", "version"), KINDS)

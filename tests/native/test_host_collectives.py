@@ -70,7 +70,8 @@ def test_bfloat16_is_rounded_to_nearest(host: Library) -> None:
     torch = pytest.importorskip("torch")
     one, two = pair(host)
     with one, two:
-        left, right = torch.randn(1000).bfloat16(), torch.randn(1000).bfloat16()
+        left = torch.randn(1000).bfloat16()
+        right = torch.randn(1000).bfloat16()
         wanted = left + right
         one.all_reduce(left)
         two.all_reduce(right)
@@ -82,7 +83,8 @@ def test_bfloat16_is_rounded_to_nearest(host: Library) -> None:
 def pair(host: Library) -> tuple[Communicator, Communicator]:
     """Returns two connected ranks in this process. Each has its own thread, so they act like two processes."""
     group = unique_id(host)
-    one, two = Communicator.create(host, group, 0, 2), Communicator.create(host, group, 1, 2)
+    one = Communicator.create(host, group, 0, 2)
+    two = Communicator.create(host, group, 1, 2)
     one.wait()
     two.wait()
     return one, two
@@ -105,7 +107,9 @@ def test_create_does_not_block(host: Library) -> None:
 def test_out_of_place_leaves_the_input(host: Library) -> None:
     one, two = pair(host)
     with one, two:
-        data, out, other = array.array("i", [1, 2]), array.array("i", [0, 0]), array.array("i", [10, 20])
+        data = array.array("i", [1, 2])
+        out = array.array("i", [0, 0])
+        other = array.array("i", [10, 20])
         one.all_reduce(data, out)
         two.all_reduce(other)
         one.wait()

@@ -10,7 +10,9 @@ import pytest
 
 from slurm_ft.testing.folder_cluster import FolderCluster
 
-EVENT_LINES, LOG_LINES, LOG_FILES = 25, 15, 10
+EVENT_LINES = 25
+LOG_LINES = 15
+LOG_FILES = 10
 
 
 @pytest.hookimpl(wrapper=True)
@@ -34,7 +36,8 @@ def keep_cluster_files(cluster: FolderCluster, target: Path) -> None:
 
 def describe(folder: Path) -> str:
     """The tails of the event logs and of the most recently written other logs below `folder`."""
-    events, logs = [], []
+    events = []
+    logs = []
     for parent, _, names in os.walk(folder):
         for path in (Path(parent, name) for name in names):
             with contextlib.suppress(OSError):  # The run may still be moving files.

@@ -215,7 +215,9 @@ def test_a_straggler_moves_the_same_way():
 
 def advance(world, number, method):
     """Lets a replica do what the controller is waiting for."""
-    r, move, open_save = world.replica(number), current(world), world.supervisor.state.save
+    r = world.replica(number)
+    move = current(world)
+    open_save = world.supervisor.state.save
     if world.asked.get(number) == "end":
         world.exit(number)
     elif r.state is State.CLEARING:
@@ -239,7 +241,8 @@ def test_in_any_order_of_events_each_node_has_one_role_and_each_request_an_answe
     world = training(replicas, hosts=2, spares=3)
     names = [*(f"node{n}" for n in range(2 * replicas)), "spare0", "spare1", "spare2"]
     for action in rng.choices(ACTIONS, k=40):
-        number, host = rng.randrange(replicas), rng.choice(names)
+        number = rng.randrange(replicas)
+        host = rng.choice(names)
         if world.code is not None:
             break
         match action:

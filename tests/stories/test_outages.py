@@ -5,7 +5,8 @@ import pytest
 from tests.outage_simulation import OutageSimulation
 from tests.simulation import Broken
 
-ONE, MANY = (1, 4, 1, 1), (4, 1, 0, 3)
+ONE = (1, 4, 1, 1)
+MANY = (4, 1, 0, 3)
 
 
 @pytest.mark.parametrize("seed", [*range(12), 24, 48])

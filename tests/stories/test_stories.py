@@ -569,7 +569,8 @@ def test_job_step_restart_is_counted_once() -> None:
 
 def test_first_failure_is_preserved() -> None:
     world = play(STORIES["cascading rank failures count once"])
-    first, last = world.replica(0).first_failure, world.replica(0).failure
+    first = world.replica(0).first_failure
+    last = world.replica(0).failure
     assert first is not None and last is not None
     assert (first.what, first.rank, last.what) == (SEGV, 1, "rank 0 was killed by SIGKILL")
 

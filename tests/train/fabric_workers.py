@@ -21,7 +21,8 @@ BACKEND = "fabric:tcp"
 
 def fabric_writes_in_place() -> None:
     """Receives two consecutive steps, into new tensors and into the receiver's own."""
-    donor, own = make(chunk_bytes=1000), big_state(9)
+    donor = make(chunk_bytes=1000)
+    own = big_state(9)
     for receiver in (make(way=BACKEND), make(backend=BACKEND, into=lambda: own)):
         for step in (1, 2):
             donor.send_checkpoint([1], step, big_state(step), LONG)
@@ -32,7 +33,8 @@ def fabric_writes_in_place() -> None:
 
 
 def transfer_resumes_from_another_donor() -> None:
-    own, state = big_state(9), big_state(3)
+    own = big_state(9)
+    state = big_state(3)
     receiver = make(backend=BACKEND, into=lambda: own, connections=2)
     with dying_donor(state, 3) as address, expect(PeerGone, ""):
         receiver.recv_checkpoint(0, address, 3, LONG)
@@ -50,7 +52,8 @@ def donor_survives_a_killed_receiver() -> None:
     if not pid:
         make(backend=BACKEND).recv_checkpoint(0, here.recv(99).decode(), 3, LONG)
         os._exit(1)
-    put, chunks = fabric.Target.put, list[int]()
+    put = fabric.Target.put
+    chunks = list[int]()
 
     def kill_in_the_middle(target: Any, chunk: int, seconds: float) -> None:
         chunks.append(chunk)
@@ -96,14 +99,17 @@ def unavailable_fabric_falls_back_to_tcp() -> None:
 def unregistered_gpu_memory_falls_back_to_tcp() -> None:
     """No provider on a machine without a GPU can register GPU memory."""
     simulate_gpu()
-    receiver, own = make(backend=BACKEND, into=lambda: own), big_state(9)
+    receiver = make(backend=BACKEND, into=lambda: own)
+    own = big_state(9)
     arrives(make(chunk_bytes=1000), receiver)
     assert same(own["user"], big_state(4)["user"]) and not receiver.bytes_put and receiver.bytes_received
 
 
 def state_modified_in_transit_is_rejected() -> None:
     """The donor wrongly continues training during the transfer, so the checksums do not match."""
-    donor, receiver, state = make(chunk_bytes=1000), make(backend=BACKEND), big_state(3)
+    donor = make(chunk_bytes=1000)
+    receiver = make(backend=BACKEND)
+    state = big_state(3)
     put = fabric.Target.put
 
     def train_on(target: Any, chunk: int, seconds: float) -> None:
@@ -118,8 +124,11 @@ def state_modified_in_transit_is_rejected() -> None:
 
 def disallow_waits_for_the_transfer() -> None:
     """`disallow_checkpoint` comes in the middle of a transfer, and the state changes at once when it returns."""
-    donor, receiver, state = make(chunk_bytes=1000), make(backend=BACKEND), big_state(3)
-    put, begun = fabric.Target.put, threading.Event()
+    donor = make(chunk_bytes=1000)
+    receiver = make(backend=BACKEND)
+    state = big_state(3)
+    put = fabric.Target.put
+    begun = threading.Event()
 
     def slow(target: Any, chunk: int, seconds: float) -> None:
         begun.set()

@@ -28,7 +28,11 @@ from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.replicas.healing.catch_up import joiner
 from slurm_ft.train.replicas.optimizer import gradients
 
-BATCH, MICRO_BATCHES, WIDTH, UNFREEZE_AT, OVERFLOW_AT = 2, 6, 8, 2, (1, 5)
+BATCH = 2
+MICRO_BATCHES = 6
+WIDTH = 8
+UNFREEZE_AT = 2
+OVERFLOW_AT = (1, 5)
 
 
 @dataclass(frozen=True)
@@ -73,7 +77,9 @@ class Examples:
 
 class Shard(IterableDataset):
     def __init__(self, data, first, stride):
-        self.data, self.next, self.stride = data, first, stride
+        self.data = data
+        self.next = first
+        self.stride = stride
 
     def __iter__(self):
         while True:
@@ -121,7 +127,9 @@ class Training:
 
     def __init__(self, recipe, replicated, seed=0):
         torch.manual_seed(seed)
-        self.recipe, self.data, self.history = recipe, Examples(recipe), History()
+        self.recipe = recipe
+        self.data = Examples(recipe)
+        self.history = History()
         self.half = torch.float16 if "fp16" in recipe else torch.bfloat16 if "bf16" in recipe else None
         self.model = self.net = net = Transformer(recipe).to(torch.float32 if self.half else torch.float64)
         self.ema = copy.deepcopy(net.adapter)
@@ -182,12 +190,14 @@ class Training:
 def plain(recipe, history):
     """Trains in one process. Only a loader without a constant global batch takes its examples from `history`."""
     training = Training(recipe, replicated=False)
-    net, size = training.net, BATCH * MICRO_BATCHES
+    net = training.net
+    size = BATCH * MICRO_BATCHES
     epochs = [torch.randperm(recipe.examples, generator=torch.Generator().manual_seed(epoch)) for epoch in range(9)]
     for step in range(recipe.steps):
         training.begin(step)
         examples = torch.cat(epochs)[step * size :][:size] if recipe.loader == "global" else history[step][0]
-        batches, before = torch.as_tensor(examples).split(BATCH), [buffer.clone() for buffer in net.buffers()]
+        batches = torch.as_tensor(examples).split(BATCH)
+        before = [buffer.clone() for buffer in net.buffers()]
         net.zero_grad()
         for number, indices in reversed(list(enumerate(batches))):  # as in DDP, the first one's buffers remain
             for buffer, value in zip(net.buffers(), before, strict=True):
@@ -228,7 +238,8 @@ class Faults:
     """Injects faults into this rank, and holds the survivors so that they do not finish before a victim returns."""
 
     def __init__(self, faults, training):
-        self.faults, self.manager = faults, training.stepped[0].manager
+        self.faults = faults
+        self.manager = training.stepped[0].manager
         self.own = [fault for fault in faults if fault.replica == int(os.environ["REPLICA_GROUP_ID"])]
         self.step = -1
         training.net.block.register_forward_hook(self.in_forward)
@@ -282,14 +293,16 @@ def replicated(recipe, faults, until, folder):
     joiner.MIN_OVERLAP = 0 if "prefetch" in recipe else torch.inf  # not by how busy this machine is
     gradients.MIN_BUCKET_BYTES = 2000
     dist.init_process_group("gloo")
-    replica, replicas = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["NUM_REPLICA_GROUPS"])
+    replica = int(os.environ["REPLICA_GROUP_ID"])
+    replicas = int(os.environ["NUM_REPLICA_GROUPS"])
     for fault in faults:
         if fault.replica == replica and fault.file("done").exists():
             wait_for(fault.file("missed"))
     training = Training(recipe, replicated=True, seed=replica if "seeds" in recipe else 0)
     [optimizer] = training.stepped
     optimizer.extra |= {"schedule": training.schedules[0], "ema": training.ema, "history": training.history}
-    checkpoint, own = folder / "checkpoint", {"model": training.net, "optimizer": optimizer, **optimizer.extra}
+    checkpoint = folder / "checkpoint"
+    own = {"model": training.net, "optimizer": optimizer, **optimizer.extra}
     if checkpoint.is_dir():
         optimizer.load(checkpoint)
     elif checkpoint.exists():
@@ -328,7 +341,9 @@ def replicated(recipe, faults, until, folder):
 
 def make_loader(training, rank, ranks):
     """Returns a function that gives the micro-batches of one step."""
-    recipe, data, [optimizer] = training.recipe, training.data, training.stepped
+    recipe = training.recipe
+    data = training.data
+    [optimizer] = training.stepped
     options = {"num_workers": 1, "multiprocessing_context": "fork"} if "workers" in recipe else {}
     torch.multiprocessing.current_process()._config["daemon"] = False  # or it could not have workers
     if recipe.loader == "global":

@@ -107,7 +107,8 @@ class Run:
         self.lighthouse = LighthouseServer(bind="127.0.0.1:0", **{**settings, **lighthouse})
         port = self.lighthouse.address().rpartition(":")[2]
         self.url = f"http://127.0.0.1:{port}"
-        self.folder, self.replicas = folder, replicas
+        self.folder = folder
+        self.replicas = replicas
         paths = RunPaths(folder)
         paths.create()
         make_keys(paths)
@@ -124,7 +125,8 @@ class Run:
         Returns their processes."""
         self._starts += 1
         self._attempts[replica] += 1
-        port, started = free_port(self._ports), []
+        port = free_port(self._ports)
+        started = []
         for rank in range(ranks):
             environment = self.environment | {
                 "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(ranks),

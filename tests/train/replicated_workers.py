@@ -9,7 +9,8 @@ from typing import Any
 
 from train_workers import send
 
-RANKS, REPLICAS = 2, 2
+RANKS = 2
+REPLICAS = 2
 
 
 def model(kind: str, seed: int) -> Any:
@@ -76,7 +77,8 @@ def train(kind: str, steps: int, seeds: tuple[int, int] = (0, 0), dies_at: int =
     from slurm_ft.train import ReplicatedOptimizer
 
     dist.init_process_group("gloo")
-    replica, rank = int(os.environ["REPLICA_GROUP_ID"]), dist.get_rank()
+    replica = int(os.environ["REPLICA_GROUP_ID"])
+    rank = dist.get_rank()
     net = model(kind, seeds[replica])
     optimizer = ReplicatedOptimizer(net, torch.optim.AdamW(net.parameters(), lr=0.01))
     if dies_at and (replica, rank) == (REPLICAS - 1, RANKS - 1):
@@ -124,7 +126,8 @@ def scaled() -> None:
 
     from slurm_ft.train import ReplicatedOptimizer
 
-    net, scaler = torch.nn.Linear(8, 1), torch.amp.GradScaler("cpu")
+    net = torch.nn.Linear(8, 1)
+    scaler = torch.amp.GradScaler("cpu")
     before = digest(weights(net))
     store = torch.distributed.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=True)
     optimizer = ReplicatedOptimizer(net, torch.optim.SGD(net.parameters(), lr=0.1))
@@ -166,7 +169,8 @@ def refusals() -> None:
     from slurm_ft.errors import UsageError
     from slurm_ft.train import ReplicatedOptimizer, ft, local_sgd
 
-    net, two = torch.nn.Linear(2, 2), SimpleNamespace(_group_world_size=2)
+    net = torch.nn.Linear(2, 2)
+    two = SimpleNamespace(_group_world_size=2)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     right = "optimizer = slurm_ft.train.ReplicatedOptimizer"
     with pytest.raises(UsageError, match=right):
@@ -227,7 +231,8 @@ def misuse(folder: Any) -> None:
 
     net, optimizer = linear()
     os.environ["NUM_REPLICA_GROUPS"] = "2"
-    second, data = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))]), range(8)
+    second = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+    data = range(8)
 
     def step_with(part: Any) -> None:
         optimizer.extra = {"part": part}
@@ -305,7 +310,8 @@ def sampler_positions(folder: Any) -> None:
 
     net, optimizer = linear()
     sampler = StepSampler(range(100), 2, optimizer)
-    batches, evaluation = iter(sampler), iter(StepSampler(range(50), 2, optimizer))
+    batches = iter(sampler)
+    evaluation = iter(StepSampler(range(50), 2, optimizer))
     next(batches)
     for _ in range(3):
         next(batches), next(batches), next(evaluation)
@@ -331,7 +337,8 @@ def overlap(kind: str) -> None:
         for module in (*net, net):
             torch.distributed.fsdp.fully_shard(module, mesh=dist.init_device_mesh("cpu", (RANKS,)))
     optimizer = ReplicatedOptimizer(net, torch.optim.SGD(net.parameters()))
-    sent, allreduce = [], optimizer.manager.allreduce
+    sent = []
+    allreduce = optimizer.manager.allreduce
     optimizer.manager.allreduce = lambda tensor, **kwargs: (sent.append(tensor.numel()), allreduce(tensor, **kwargs))[1]
     for _ in range(3):
         sent.clear()

@@ -21,8 +21,11 @@ def titan(faults, *arguments):
     from slurm_ft.train.state.shards import local_shard
     from slurm_ft.train.titan import data, trainer
 
-    one_pass, train, read = trainer.Trainer.forward_backward_step, trainer.Trainer.train, data.ReplicaLoader._read
-    config, seen = titan_workers.llama, []
+    one_pass = trainer.Trainer.forward_backward_step
+    train = trainer.Trainer.train
+    read = data.ReplicaLoader._read
+    config = titan_workers.llama
+    seen = []
 
     def small():
         result = config()
@@ -61,9 +64,12 @@ def titan(faults, *arguments):
         feed_forward = self.model_parts[0].layers["0"].feed_forward
         feed_forward.register_buffer("calls", torch.zeros(1), persistent="buffer" in faults)
 
-    build, trainer.Trainer._build = trainer.Trainer._build, build_with_buffer
-    trainer.Trainer.forward_backward_step, trainer.Trainer.train = faulty_pass, train_with_dropout
-    data.ReplicaLoader._read, titan_workers.llama = masked, small
+    build = trainer.Trainer._build
+    trainer.Trainer._build = build_with_buffer
+    trainer.Trainer.forward_backward_step = faulty_pass
+    trainer.Trainer.train = train_with_dropout
+    data.ReplicaLoader._read = masked
+    titan_workers.llama = small
     titan_workers.titan(None, "llama", *arguments)
 
 
@@ -93,7 +99,8 @@ def titan_joiner(replicas, *arguments):
     from slurm_ft.train import ft
     from slurm_ft.train.replicas.healing.catch_up import joiner
 
-    join, receive = ft.Manager._join, ft.PeerTransport.recv_checkpoint
+    join = ft.Manager._join
+    receive = ft.PeerTransport.recv_checkpoint
 
     def announce(manager):
         join(manager)
@@ -109,7 +116,9 @@ def titan_joiner(replicas, *arguments):
         send("received", calls=model["layers.0.feed_forward.calls"].item(), in_quorum=transport.bytes_received)
         return state
 
-    joiner.MIN_OVERLAP, ft.Manager._join, ft.PeerTransport.recv_checkpoint = 0.0, announce, slow_receive
+    joiner.MIN_OVERLAP = 0.0
+    ft.Manager._join = announce
+    ft.PeerTransport.recv_checkpoint = slow_receive
     titan({"buffer": True}, *arguments)
 
 
@@ -121,7 +130,8 @@ def intervals(kind, replicas, bad_steps):
 
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
-    manager, inner = train_workers._manager("patched"), torch.optim.Adam(model.parameters(), lr=0.1)
+    manager = train_workers._manager("patched")
+    inner = torch.optim.Adam(model.parameters(), lr=0.1)
     if kind == "diloco":
         sync = local_sgd.DiLoCo(manager, [model], inner, torch.optim.SGD(model.parameters(), lr=0.7), 2)
     else:
@@ -147,8 +157,10 @@ def plain_torchft(replicas, bad_passes, scaled=False):
 
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
-    manager, inner = train_workers._manager("patched", use_async_quorum=True), torch.optim.SGD(model.parameters(), lr=1)
-    net, optimizer = ft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, inner)
+    manager = train_workers._manager("patched", use_async_quorum=True)
+    inner = torch.optim.SGD(model.parameters(), lr=1)
+    net = ft.DistributedDataParallel(manager, model)
+    optimizer = torchft.Optimizer(manager, inner)
     scaler = torch.amp.GradScaler("cpu", enabled=scaled)
     train_workers._gather(replicas)
     while manager.current_step() < 12:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import train_workers as workers
 
-LONG, SHORT = 30.0, 3.0
+LONG = 30.0
+SHORT = 3.0
 """Collective timeouts: LONG must never be reached, and SHORT is for tests that wait for it."""
 
 

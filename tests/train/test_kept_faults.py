@@ -194,7 +194,8 @@ def test_memory_is_freed_when_the_layout_changes(keeper: Keeper, mode: str, monk
 
 class Counter:
     def __init__(self) -> None:
-        self.count, self.text = 0, ""
+        self.count = 0
+        self.text = ""
 
     def state_dict(self) -> dict[str, Any]:
         return self.__dict__  # its own, as scripts do
@@ -208,7 +209,8 @@ def test_snapshot_parts_belong_to_one_step(keeper: Keeper, monkeypatch: pytest.M
     model, optimizer, kept = started("snapshot", extra={"counter": counter})
     kept.restore()
     train(model, optimizer, kept)
-    checked, proceed = snapshots.checksum, threading.Event()
+    checked = snapshots.checksum
+    proceed = threading.Event()
     monkeypatch.setattr(snapshots, "checksum", lambda slot, *kind: proceed.wait(30) and checked(slot, *kind))
     counter.count = 2
     train(model, optimizer, kept)
@@ -289,7 +291,8 @@ class Sync:
     """A DiLoCo whose reduction may be under way."""
 
     def __init__(self) -> None:
-        self._local_step, self._fragments = 0, [self]
+        self._local_step = 0
+        self._fragments = [self]
         self._allreduce_work: list[str] = []
         self._outer_optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
         self.original_parameters = dict[str, Any]()

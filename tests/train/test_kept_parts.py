@@ -359,7 +359,8 @@ def test_ranks_exchange_candidates() -> None:
 def test_named_states_are_exchanged_separately() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     environ = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
-    first, second = [Candidate("live", 7, "settled")], [Candidate("live", 8, "settled")]
+    first = [Candidate("live", 7, "settled")]
+    second = [Candidate("live", 8, "settled")]
 
     def ask(rank: int, name: str, candidates: list[Candidate]) -> list[list[Candidate]]:
         return selection.exchange(candidates, {**environ, "RANK": str(rank)}, name)

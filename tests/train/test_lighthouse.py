@@ -128,7 +128,8 @@ def test_new_lighthouse_advances_past_earlier_quorum_ids(members: int) -> None:
 
 @pytest.mark.parametrize("taken", [False, True], ids=["free", "taken"])
 def test_restarted_lighthouse_reuses_its_port_if_free(tmp_path: Path, taken: bool) -> None:
-    address, events = tmp_path / "lighthouse", tmp_path / "events.jsonl"
+    address = tmp_path / "lighthouse"
+    events = tmp_path / "events.jsonl"
     events.write_text(Event(1.0, Kind.QUORUM, 0, {"quorum_id": 7}).to_line())
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

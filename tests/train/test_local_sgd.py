@@ -30,12 +30,16 @@ class Manager(ft.Manager):
     """A Manager with scripted votes, whose all-reduce halves the tensor."""
 
     def __init__(self, votes: Sequence[bool]) -> None:
-        self.votes, self.quorums, self.step = list(votes), 0, 0
-        self.syncs, self.committed = 0, False
+        self.votes = list(votes)
+        self.quorums = 0
+        self.step = 0
+        self.syncs = 0
+        self.committed = False
         self._use_async_quorum = False
         self._group_world_size = 1
         self._client = SimpleNamespace(quorum=None)
-        self._commit_failures, self._max_retries = 0, 2
+        self._commit_failures = 0
+        self._max_retries = 2
         self.limits: list[int | None] = []
 
     def start_quorum(self, *_: Any, **__: Any) -> None:
@@ -46,7 +50,8 @@ class Manager(ft.Manager):
         return torchft.work._DummyWork([tensor])
 
     def should_commit(self, timeout: Any = None) -> bool:
-        self.syncs, self.committed = self.syncs + 1, self.votes.pop(0) if self.votes else True
+        self.syncs = self.syncs + 1
+        self.committed = self.votes.pop(0) if self.votes else True
         self.step += self.committed
         self._commit_failures = 0 if self.committed else self._commit_failures + 1
         self.limits.append(self._max_retries)
@@ -69,7 +74,8 @@ def diloco(manager: Manager, model: torch.nn.Sequential, inner: Any, kind: type[
 def trained(votes: Sequence[bool], steps: int, make: Callable[..., Any]) -> tuple[torch.Tensor, Manager]:
     """The weights after so many inner steps."""
     torch.manual_seed(0)
-    manager, model = Manager(votes), torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 3))
+    manager = Manager(votes)
+    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 3))
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     with make(manager, model, inner):
         for step in range(steps):
@@ -131,7 +137,8 @@ def test_restarted_replica_without_state_syncs_after_one_step(
             begun.append(self.inner_steps)
 
     model = torch.nn.Linear(3, 3)
-    manager, inner = Counting([]), torch.optim.SGD(model.parameters(), lr=0.1)
+    manager = Counting([])
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
     manager.step = loaded
     with diloco(manager, model, inner, local_sgd.DiLoCo, 1, delay):
         for step in range(first + delay + SYNC):

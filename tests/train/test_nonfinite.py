@@ -8,7 +8,8 @@ from titan_workers import assert_same_weights
 
 @pytest.mark.parametrize("kind", ["diloco", "local_sgd"])
 def test_the_healthy_replica_keeps_its_interval_and_the_other_recovers(start_run, kind):
-    alone, run = start_run(1), start_run(2, **PATIENT)
+    alone = start_run(1)
+    run = start_run(2, **PATIENT)
     alone.start(workers.intervals, kind, 1, (), replica=0)
     for replica, bad_steps in enumerate([(), (3,)]):
         run.start(workers.intervals, kind, 2, bad_steps, replica=replica)

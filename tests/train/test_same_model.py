@@ -39,7 +39,8 @@ def train(start_run, tmp_path, in_fork):
         run = start_run(count, join_timeout_ms=60_000, heartbeat_timeout_ms=1500)
         work = oracle.replicated, recipe, faults, until or recipe.steps, tmp_path
         running = {replica: run.start(*work, replica=replica, ranks=recipe.ranks) for replica in range(count)}
-        deadline, deaths = time.monotonic() + replicas.DEADLINE, 0
+        deadline = time.monotonic() + replicas.DEADLINE
+        deaths = 0
         while running:
             time.sleep(0.02)
             for replica, ranks in list(running.items()):

@@ -14,7 +14,8 @@ import train_workers as workers
 
 from tests.waiting import STARTUP
 
-STEPS, SYNC = 24, 6
+STEPS = 24
+SYNC = 6
 DILOCO = ("--steps", str(STEPS), "--sync-steps", str(SYNC), "--lr", "2e-3")
 # A killed replica loses at most one interval of one replica's work.
 LOSS_TOLERANCE = 0.05

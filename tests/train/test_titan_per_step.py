@@ -25,7 +25,8 @@ def trained(run):
 
 def test_a_constant_batch_survives_nan_a_lost_replica_and_a_resume_with_fewer(start_run, in_fork):
     options = (*PER_STEP, "--constant-batch", "--steps", "6")
-    reference, run = start_run(3, **PATIENT), start_run(3, **PATIENT)
+    reference = start_run(3, **PATIENT)
+    run = start_run(3, **PATIENT)
     assert train(reference, [{}] * 3, *options) == [0] * 3, reference.log(0)
     options += ("--checkpoint.enable", "--checkpoint.interval", "4")
     assert train(run, [{6: "kill"}, {2: "nan", 6: "kill"}, {4: "kill"}], *options) == [-9] * 3, run.log(0)
@@ -47,7 +48,8 @@ def test_a_batch_that_is_never_finite_costs_one_update_and_blames_no_node(start_
 
 
 def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):
-    run, options = start_run(3, min_replicas=2, **PATIENT), ("--mode", "per-step", "--steps", "4")
+    run = start_run(3, min_replicas=2, **PATIENT)
+    options = ("--mode", "per-step", "--steps", "4")
     for replica in range(2):
         run.start(workers.titan_donor, 3, *options, "--fault_tolerance.gather_s", "0", replica=replica)
     run.agent.wait(lambda event: event["type"] == "held", count=2)
@@ -57,7 +59,8 @@ def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):
     assert run.join() == [0] * 3, run.log(0) + run.log(2)
     assert [(event["step"], event["warm_up"]) for event in events(run, "pass", replica=2)] == [(1, True), (4, False)]
     assert not events(run, "commit", committed=False)
-    [received], [transfer] = events(run, "received"), events(run, "transfer")
+    [received] = events(run, "received")
+    [transfer] = events(run, "transfer")
     assert received["calls"] == 2, "the donor's pass must not change the buffers that it serves"
     assert received["in_quorum"] < transfer["bytes"] / 2, "the rest was prefetched"
     in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.2.0")

@@ -64,7 +64,8 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
         first.wait()
     [ended] = events(folder, Kind.SAVE_ENDED)
     assert ended.data["complete"], ended.data
-    step, path = ended.data["step"], Path(ended.data["path"])
+    step = ended.data["step"]
+    path = Path(ended.data["path"])
     assert path.name == f"step-{step}" and (path / "rank-0.pt").exists()
     assert json.loads((folder / "saved.json").read_text())["saves"][0]["step"] == step
     (folder / "titan" / "saves" / "step-9999").mkdir()  # begun and never finished: not to be taken

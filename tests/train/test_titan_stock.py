@@ -4,7 +4,8 @@ import pytest
 import titan_workers as workers
 
 SECONDS = 240
-PER_STEP, DILOCO = ("--mode", "per-step"), ("--sync-steps", "2")
+PER_STEP = ("--mode", "per-step")
+DILOCO = ("--sync-steps", "2")
 PIPELINE = ("--parallelism.pipeline_parallel_degree", "2")
 INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
 TENSOR = ("--parallelism.tensor_parallel_degree", "2")
@@ -99,7 +100,8 @@ def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
 def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_fork):
     """It ends as if it had stayed away. Three replicas, because the mean of two equal updates hides the duplicate."""
     arguments = ("llama", *DILOCO, "--steps", "4")
-    healed, absent = start_run(3, min_replicas=3), start_run(3, min_replicas=2, join_timeout_ms=60_000)
+    healed = start_run(3, min_replicas=3)
+    absent = start_run(3, min_replicas=2, join_timeout_ms=60_000)
     train(healed, *arguments, kill_at=3)
     for replica, kill_at in enumerate([None, None, 3]):
         absent.start(workers.titan, kill_at, *arguments, "--fault_tolerance.gather_s", "120", replica=replica)
@@ -117,7 +119,8 @@ def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork):
 
 
 def test_diloco_starts_from_an_exported_model(start_run, in_fork):
-    first, second = start_run(1), start_run(2, min_replicas=2)
+    first = start_run(1)
+    second = start_run(2, min_replicas=2)
     train(first, "llama", "--steps", "2", "--checkpoint.last_save_in_hf")
     initial = ("--checkpoint.initial_load_path", str(first.folder / "titan" / "final" / "step-2"))
     options = ("--steps", "4", "--seed", "2", "--lr", "1e-12", *DILOCO, *CHECKPOINTS, "--checkpoint.initial_load_in_hf")

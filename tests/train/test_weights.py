@@ -49,7 +49,8 @@ class Rank:
 @pytest.fixture(autouse=True)
 def clean() -> Iterator[None]:
     """Removes each test's global optimizer hooks and log handlers."""
-    before, votes = dict(OPTIMIZERS._global_optimizer_pre_hooks), logging.getLogger("torchft_commits")
+    before = dict(OPTIMIZERS._global_optimizer_pre_hooks)
+    votes = logging.getLogger("torchft_commits")
     handlers = list(votes.handlers)
     yield
     OPTIMIZERS._global_optimizer_pre_hooks.clear()
@@ -75,7 +76,8 @@ def test_fingerprint_is_sent_after_a_commit_only(each_step: None) -> None:
 
 
 def test_fingerprints_match_for_equal_weights_only(each_step: None) -> None:
-    one, other = Rank(), Rank()
+    one = Rank()
+    other = Rank()
     for step, seed in enumerate((1, 1, 2, 2)):
         for rank, own in ((one, 1), (other, seed)):
             rank.vote(step)
@@ -104,7 +106,8 @@ def test_one_small_update_differs_but_summation_order_does_not(dtype, rate):
 
 
 def test_buffers_and_the_programs_random_numbers_are_left_alone(each_step: None) -> None:
-    one, other = Rank(), Rank()
+    one = Rank()
+    other = Rank()
     other.model[1].running_mean.fill_(3.0)
     state = torch.get_rng_state()
     for rank in (one, other):
@@ -115,7 +118,8 @@ def test_buffers_and_the_programs_random_numbers_are_left_alone(each_step: None)
 
 
 def test_a_single_corrupted_weight_shows(each_step: None) -> None:
-    one, other = Rank(), Rank()
+    one = Rank()
+    other = Rank()
     with torch.no_grad():
         other.model[0].weight[3, 5] *= -(2.0**10)
     for rank in (one, other):
@@ -190,7 +194,11 @@ class Shared:
     def __init__(
         self, number: int, box: list[torch.Tensor], barrier: threading.Barrier, monitor: WeightMonitor
     ) -> None:
-        self._number, self._box, self._barrier, self._monitor, self._step = number, box, barrier, monitor, 0
+        self._number = number
+        self._box = box
+        self._barrier = barrier
+        self._monitor = monitor
+        self._step = 0
 
     def allreduce(self, tensor: torch.Tensor, **_: object) -> Any:
         self._box[self._number] = tensor.detach().clone()
@@ -215,7 +223,8 @@ class Shared:
 @pytest.mark.parametrize("mode", ["diloco", "two fragments", "local-sgd"])
 def test_local_training_does_not_affect_fingerprints(each_step: None, mode: str) -> None:
     """Two replicas train on different data, and all their fingerprints still match."""
-    box, barrier = [torch.zeros(())] * 2, threading.Barrier(2)
+    box = [torch.zeros(())] * 2
+    barrier = threading.Barrier(2)
     fingerprints: list[list[Fingerprint]] = [[], []]
     ends: list[torch.Tensor] = [torch.zeros(())] * 2
 

@@ -20,14 +20,18 @@ def llama():
 
     config = config_registry.for_cpu(config_registry.llama3_8b_tiny(seq_len=16))
     upstream.set_batch_size(config, 2)
-    config.training.steps, config.loss.num_chunks = 6, 2
+    config.training.steps = 6
+    config.loss.num_chunks = 2
     if V0_4:
-        config.optim.lr_scheduler.warmup_steps, config.model.local_compile_regions = 2, []
-        config.parallelism.num_pp_microbatches, config.dataloader.streaming_shuffle_buffer_size = 2, 4
+        config.optim.lr_scheduler.warmup_steps = 2
+        config.model.local_compile_regions = []
+        config.parallelism.num_pp_microbatches = 2
+        config.dataloader.streaming_shuffle_buffer_size = 4
     else:
         config.lr_scheduler.warmup_steps = 2
     config.profiler.enable_profiling = config.metrics.enable_tensorboard = False
-    config.debug.seed, config.metrics.log_freq = 1, 1
+    config.debug.seed = 1
+    config.metrics.log_freq = 1
     return config
 
 
@@ -38,7 +42,8 @@ def validated():
 
         config.validator = Validator.Config(steps=1, dataloader=config.dataloader)
     else:
-        config.validator.enable, config.validator.steps = True, 1
+        config.validator.enable = True
+        config.validator.steps = 1
     return config
 
 
@@ -80,7 +85,8 @@ def _observe(name, kill_at=None):
     from slurm_ft.train.titan.state import model_state
 
     generator = "microbatch_generator" if V0_4 else "batch_generator"
-    generate, close = getattr(Trainer, generator), Trainer.close
+    generate = getattr(Trainer, generator)
+    close = Trainer.close
 
     def batches(trainer, loader):
         for batch in generate(trainer, loader):
@@ -158,7 +164,8 @@ def plain(config, *options):
 def assert_same_weights(first, second, tolerance=0.0, mean_tolerance=None):
     import torch
 
-    first, second = torch.load(first), torch.load(second)
+    first = torch.load(first)
+    second = torch.load(second)
     torch.testing.assert_close(first, second, rtol=0, atol=tolerance)
     for name in first if mean_tolerance else ():
         assert (error := (first[name] - second[name]).abs().double().mean()) <= mean_tolerance, (name, error)
@@ -170,7 +177,8 @@ def assert_final_model(folder, weights):
     from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
     dcp_to_torch_save(folder, folder / "model.pt")
-    final, trained = torch.load(folder / "model.pt"), torch.load(weights)
+    final = torch.load(folder / "model.pt")
+    trained = torch.load(weights)
     for name in ("tok_embeddings.weight", "layers.1.attention.wo.weight", "lm_head.weight"):
         assert torch.equal(final[name], trained[name]), name
 
@@ -185,7 +193,8 @@ def loaders_resume(folder, kind):
     from slurm_ft.train.config_registry import ASSETS
     from slurm_ft.train.titan.data import ReplicaLoader
 
-    datasets.config.HF_DATASETS_CACHE, datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = folder / "cache", False
+    datasets.config.HF_DATASETS_CACHE = folder / "cache"
+    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False
     (folder / "text").mkdir()
     (folder / "text" / "data.jsonl").write_bytes((ASSETS / "validation.ndjson").read_bytes())
     streamed = {"dataset": "c4_validation", "dataset_path": str(ASSETS)}
@@ -205,7 +214,8 @@ def loaders_resume(folder, kind):
     def take(loader, count):
         return [labels.tolist() for _, labels in itertools.islice(loader, count)]
 
-    trained, state = [], None
+    trained = []
+    state = None
     for _ in range(12):
         loader = ReplicaLoader(build, kind, 1, 2)
         if state:
@@ -265,7 +275,9 @@ def options_reach_the_config():
         "--checkpoint.exclude_from_loading dataloader,lr_scheduler --checkpoint.export-dtype bfloat16"
     )
     config = _config(*options.split(), replicas=2)
-    unit, checkpoint, fields = 48 if V0_4 else 1, config.checkpoint, list(_fields(config.to_dict()))
+    unit = 48 if V0_4 else 1
+    checkpoint = config.checkpoint
+    fields = list(_fields(config.to_dict()))
     assert (upstream.seq_len(config), upstream.local_batch(config), config.debug.seed) == (48, 4 * unit, 7)
     assert getattr(config.training, upstream.GLOBAL_BATCH) == 16 * unit
     assert (config.optim if V0_4 else config.training).max_norm == 0.5

@@ -68,7 +68,8 @@ def titan_that_dies(manager_step: int, *arguments: str) -> None:
     """`titan`, killed in the middle of the synchronisation at this Manager step."""
     from slurm_ft.train import ft
 
-    reduce, done = ft.Manager.allreduce, 0
+    reduce = ft.Manager.allreduce
+    done = 0
 
     def allreduce(manager: Any, tensor: Any, *rest: Any, **kwargs: Any) -> Any:
         nonlocal done
@@ -168,7 +169,8 @@ def late_starter(timeout: float, compilation: float) -> None:
         send("voted", committed=manager.should_commit(), members=len(manager.members))
 
 
-DILOCO_SYNCS, DILOCO_EVERY = 4, 5
+DILOCO_SYNCS = 4
+DILOCO_EVERY = 5
 
 
 def diloco(kind: str, victim: bool) -> None:
@@ -216,7 +218,9 @@ def diloco_half(role: str, folder: str) -> None:
 
     from slurm_ft.train import local_sgd
 
-    committed_it, tried, asks = Path(folder, "committed"), Path(folder, "tried"), Path(folder, "asks")
+    committed_it = Path(folder, "committed")
+    tried = Path(folder, "tried")
+    asks = Path(folder, "asks")
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
     manager = _manager("patched", state_dict=model.state_dict, load_state_dict=model.load_state_dict)
@@ -316,7 +320,8 @@ def half_sent(waits: bool) -> None:
     group = torchft.ProcessGroupGloo(timeout=limit)
     before = frozenset(open_connections())
     group.configure(f"127.0.0.1:{store.port}/group", "replica", 0 if peer else 1, 2)
-    data, options = torch.ones(40_000_000), BroadcastOptions()
+    data = torch.ones(40_000_000)
+    options = BroadcastOptions()
     if not peer:
         group.broadcast([data], options).wait()
         os._exit(0)
@@ -350,7 +355,8 @@ def donor(use_async_quorum: bool) -> None:
     """Runs one step in which the peers heal. Reports whether the state was read during the forward pass."""
     import torch
 
-    forward, served = threading.Event(), threading.Event()
+    forward = threading.Event()
+    served = threading.Event()
     seen: list[bool] = []
 
     def state() -> dict[str, int]:
@@ -411,7 +417,8 @@ def peer_states() -> None:
             optimizer.zero_grad()
         return model, optimizer
 
-    (donor_model, donor_optimizer), (model, optimizer) = create(3), create(1)
+    (donor_model, donor_optimizer) = create(3)
+    (model, optimizer) = create(1)
     state = titan_state.model_state([donor_model])
     assert state[0]["0.weight"].data_ptr() == donor_model[0].weight.data_ptr()
     pointers = [parameter.data_ptr() for parameter in model.parameters()]
@@ -452,7 +459,10 @@ def loader(folder: str) -> None:
         config = text_loader.TextLoader.Config(dataset_path=path, seed=seed)
         return config.build(dp_world_size=2, dp_rank=rank, tokenizer=Letters(), seq_len=seq_len, local_batch_size=2)
 
-    one, again, other, reseeded = create(0), create(0), create(1), create(0, seed=2)
+    one = create(0)
+    again = create(0)
+    other = create(1)
+    reseeded = create(0, seed=2)
     first = [next(iter_) for iter_ in [iter(one)] for _ in range(5)]
     again.load_state_dict({"sequences": 6})
     inputs, labels = next(iter(again))
@@ -490,7 +500,8 @@ def devices() -> None:
     assert hasattr(torch.distributed, "set_timeout")
     before = utils.device_module
     torchtitan_compat.has_accelerator = lambda: True
-    utils.device_type, utils.device_module = "cuda", None
+    utils.device_type = "cuda"
+    utils.device_module = None
     torchtitan_compat.install()
     assert utils.device_type == "cuda" and utils.device_module is None
     utils.device_module = before
@@ -565,7 +576,11 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
         manager = _ranks = None
 
         def __init__(self) -> None:
-            self.votes, self.trained, self.history, self.rate, self.resumed = list(votes), [], [], 0, 0
+            self.votes = list(votes)
+            self.trained = []
+            self.history = []
+            self.rate = 0
+            self.resumed = 0
             self.reducing = False
             self.manager = SimpleNamespace(syncs=0, committed=False, heals=0, step=0, num_participants=lambda: 2)
             self.manager.current_step = lambda: self.manager.step
@@ -577,11 +592,14 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self.sync = sync if kind == "diloco" else None
             self._kept_state = SimpleNamespace(pending=False, commit=lambda: None)
             self.gc_handler = SimpleNamespace(run=lambda step: None)
-            self.info, self.batch_generator = RankInfo(), lambda _: None
-            self.dataloader, self.manager.data_ended = SimpleNamespace(rewind=lambda: None), False
+            self.info = RankInfo()
+            self.batch_generator = lambda _: None
+            self.dataloader = SimpleNamespace(rewind=lambda: None)
+            self.manager.data_ended = False
             self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
             self.step = self.committed_step = self.step_offset = self._heals_before_sync = self._syncs_seen = 0
-            self._peer_sync_step, self._found_no_donor = 9, False
+            self._peer_sync_step = 9
+            self._found_no_donor = False
 
         def run(self, start: str) -> None:
             if start == "late":
@@ -610,11 +628,14 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             vote = self.votes[0]
             if vote.donor is not None and vote.again == again:
                 self.step, self.manager.step = vote.donor
-                self.rate, self.manager.heals = self.step, self.manager.heals + 1
+                self.rate = self.step
+                self.manager.heals = self.manager.heals + 1
 
         def vote(self, committed: bool) -> None:
             manager = self.manager
-            manager.syncs, manager.committed, manager.step = manager.syncs + 1, committed, manager.step + committed
+            manager.syncs = manager.syncs + 1
+            manager.committed = committed
+            manager.step = manager.step + committed
 
         def _finish_step(self) -> bool:
             synced = super()._finish_step()
@@ -693,7 +714,8 @@ def disk_steps() -> None:
             trainer.step = step
             return True
 
-        trainer._storage, trainer._kept_state.kept = SimpleNamespace(load=load), SimpleNamespace(begin=lambda: None)
+        trainer._storage = SimpleNamespace(load=load)
+        trainer._kept_state.kept = SimpleNamespace(begin=lambda: None)
         trainer._load(loaded)
         assert (trainer.step, trainer.committed_step, trainer.step_offset) == (ends, ends, ends // 8 * 8)
         trainer.run("together")
@@ -788,7 +810,8 @@ def curves(folder: Path) -> None:
             writer.log({"loss": value}, step)
             writer.log({"validation": value}, step)
 
-    killed, again = TensorBoard(folder, None), TensorBoard(folder, None)
+    killed = TensorBoard(folder, None)
+    again = TensorBoard(folder, None)
     log(killed, range(1, 11), 1.0)
     killed._writer.flush()
     log(again, range(6, 13), 2.0)

@@ -27,7 +27,8 @@ from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
 from slurm_ft.train.state.skeleton import flatten, unflatten
 
-KEY, OTHER_KEY = b"k" * 32, b"o" * 32
+KEY = b"k" * 32
+OTHER_KEY = b"o" * 32
 LONG = timedelta(seconds=20)
 SOON = timedelta(seconds=0.5)
 Transport = PeerTransport[Any]
@@ -103,18 +104,17 @@ STATES = st.recursive(
 
 
 def any_state_arrives() -> None:
-    donor, receiver = make(), make()
+    donor = make()
+    receiver = make()
 
     @settings(max_examples=80, deadline=None, derandomize=True)
     @given(state=STATES, chunk=st.integers(1, 300), connections=st.integers(1, 4), in_place=st.booleans())
     @example(state=torch.ones(2, dtype=torch.bfloat16)[::2], chunk=1, connections=1, in_place=False)
     def arrives(state: Any, chunk: int, connections: int, in_place: bool) -> None:
         own = unflatten(flatten(state)[0])[0]
-        receiver.into, receiver._connections, donor._chunk_bytes = (
-            (lambda: own) if in_place else None,
-            connections,
-            chunk,
-        )
+        receiver.into = (lambda: own) if in_place else None
+        receiver._connections = connections
+        donor._chunk_bytes = chunk
         donor.send_checkpoint([1], 7, state, LONG)
         got = receiver.recv_checkpoint(0, donor.metadata(), 7, LONG)
         donor.disallow_checkpoint()
@@ -148,7 +148,8 @@ def chunks_cover_all_bytes() -> None:
 
 def written_in_place() -> None:
     """Matching tensors are received in place, and the others are allocated."""
-    donor, sent = make(chunk_bytes=500), {"w": torch.randn(999), "v": torch.randn(5, 5), "n": torch.zeros(3)}
+    donor = make(chunk_bytes=500)
+    sent = {"w": torch.randn(999), "v": torch.randn(5, 5), "n": torch.zeros(3)}
     own = {"w": torch.zeros(999), "v": torch.zeros(5, 5).t(), "n": torch.zeros(4)}
     receiver = make(into=lambda: own)
     donor.send_checkpoint([1], 1, sent, LONG)
@@ -190,7 +191,8 @@ def a_donor_that_repeats_our_proof_is_refused() -> None:
             for _ in range(3):
                 stream, _ = server.accept()
                 stream.sendall(b"slurm-ft transport 1\n" + bytes(32))
-                nonce, proof = stream.recv(32, socket.MSG_WAITALL), stream.recv(32, socket.MSG_WAITALL)
+                nonce = stream.recv(32, socket.MSG_WAITALL)
+                proof = stream.recv(32, socket.MSG_WAITALL)
                 stream.sendall(proof)
                 assert nonce
 
@@ -310,7 +312,9 @@ def heal_corrects_a_striped_prefetch() -> None:
 
 
 def local_tensors_are_left_out() -> None:
-    donor, sent, own = make(), big_state(2), big_state(9)
+    donor = make()
+    sent = big_state(2)
+    own = big_state(9)
     donor.local_tensors = lambda: [sent["user"]["w"]]
     donor.send_checkpoint([1], 2, sent, LONG)
     receiver = make(into=lambda: own)
@@ -324,8 +328,11 @@ class Cutter:
     """A proxy that breaks the first `cuts` connections after some bytes, and never responds to the first `mute`."""
 
     def __init__(self, donor: Transport, cuts: int, after: int, mute: int = 0) -> None:
-        self._target, self._cuts, self._after = ("127.0.0.1", donor._donor.port), cuts, after
-        self._mute, self._held = mute, list[socket.socket]()
+        self._target = ("127.0.0.1", donor._donor.port)
+        self._cuts = cuts
+        self._after = after
+        self._mute = mute
+        self._held = list[socket.socket]()
         self._server = socket.create_server(("127.0.0.1", 0))
         self.address = f"slurm-ft://127.0.0.1:{self._server.getsockname()[1]}"
         self.connections = 0
@@ -356,7 +363,8 @@ class Cutter:
 def broken_connection_resumes() -> None:
     donor = make(chunk_bytes=500)
     donor.send_checkpoint([1], 2, big_state(2, 20_000), LONG)
-    cutter, receiver = Cutter(donor, cuts=5, after=9000), make(connections=2)
+    cutter = Cutter(donor, cuts=5, after=9000)
+    receiver = make(connections=2)
     assert same(receiver.recv_checkpoint(0, cutter.address, 2, LONG), big_state(2, 20_000))
     assert cutter.connections > 5
     partial = 80_000 + 77 * 4
@@ -492,8 +500,13 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     from slurm_ft.train import ft
 
     manager = object.__new__(ft.Manager)
-    manager.syncs, manager.heals, manager._errored, manager._min_replica_size = 0, 0, None, 1
-    manager._client, manager._quorum_future, manager._may_heal = mock.Mock(quorum=None), None, False
+    manager.syncs = 0
+    manager.heals = 0
+    manager._errored = None
+    manager._min_replica_size = 1
+    manager._client = mock.Mock(quorum=None)
+    manager._quorum_future = None
+    manager._may_heal = False
     manager._commit_failures = manager._synthetic_failures = 0
     manager.report_error = mock.Mock()
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
@@ -527,7 +540,9 @@ def expect(kind: type[BaseException] | tuple[type[BaseException], ...], text: st
 
 
 def pause_excludes_the_pass_of_the_peers() -> None:
-    donor, receiver, sent = make(), make(), []
+    donor = make()
+    receiver = make()
+    sent = []
     progress.channel = lambda: SimpleNamespace(send=lambda kind, **fields: sent.append(fields))
     donor.send_checkpoint([1], 1, big_state(1), LONG)
     for receiver.overlap in (0.0, LONG.total_seconds()):

@@ -31,10 +31,12 @@ def config():
         time.sleep(0.15 * (1 + trainer.info.replica))
         train_step(trainer, batches)
 
-    Trainer.train_step, save_agreement.WAIT_FOR_SYNC = slow_step, 0.0
+    Trainer.train_step = slow_step
+    save_agreement.WAIT_FOR_SYNC = 0.0
     trace_after("_after_commit")
     trace_after("_load")
     result = config_registry.llama3_debugmodel()
     result.model_spec.model.layers = result.model_spec.model.layers[:2]
-    result.training.seq_len, result.training.local_batch_size = 8, 1
+    result.training.seq_len = 8
+    result.training.local_batch_size = 1
     return result

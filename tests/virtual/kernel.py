@@ -175,7 +175,8 @@ class Process:
             self.exit(-number)
 
     def deliver_pending(self) -> None:
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for number in pending:
             self.signal(number)
 

@@ -44,9 +44,13 @@ class Agent:
     """The agent of a healthy single-node replica."""
 
     def __init__(self, socket: Any, replica: int, step: int) -> None:
-        self._socket, self._replica, self._step = socket, replica, step
+        self._socket = socket
+        self._replica = replica
+        self._step = step
         self._handshakes = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
-        self._every, self.due, self._next_step = 1.0, 0.0, 0.0
+        self._every = 1.0
+        self.due = 0.0
+        self._next_step = 0.0
         self._outbox = Outbox(self._send)
         self._aggregator = ReportAggregator(0, self._report)
         self._waiting: list[bytes] = []
@@ -94,7 +98,8 @@ class Agent:
     def commit(self) -> None:
         """Simulates one step. Rank 0 reports the commit, and all ranks report their weights periodically."""
         self._trained += 1
-        step, at = {"step": self._trained}, {"m": time.monotonic()}
+        step = {"step": self._trained}
+        at = {"m": time.monotonic()}
         fields = {"loss": 2.0 + random.random(), "tokens": self._trained * TOKENS}
         self._aggregator.handle_packet(0, {"type": "commit", **step, "committed": True, "quorum_id": 1, **at})
         self._aggregator.handle_packet(0, {"type": "progress", **step, **fields, **at})
@@ -138,7 +143,9 @@ class Agent:
                 self.welcome = True
                 self._outbox.acknowledge(int(message.get("got", 0)))
             case "start" if message["attempt"] > self.attempt:
-                self.attempt, self.trains, self._every = message["attempt"], True, message["every"]
+                self.attempt = message["attempt"]
+                self.trains = True
+                self._every = message["every"]
                 self.due = time.monotonic() + until_heartbeat(time.time(), self._every, self._replica)
                 self._aggregator = ReportAggregator(self.attempt, self._report, self._outbox.add_commits, self._every)
                 at = {"m": time.monotonic()}
@@ -189,7 +196,8 @@ class Agents:
 
     def _tick(self, limit: int = MAX_AGENTS) -> None:
         """Ticks the agents that are due, and sends their messages in a burst, as many nodes would."""
-        now, ticked = time.monotonic(), list[Agent]()
+        now = time.monotonic()
+        ticked = list[Agent]()
         while self._due and self._due[0][0] <= now and len(ticked) < limit:
             at, replica = heapq.heappop(self._due)
             agent = self._agents[replica]
@@ -216,7 +224,8 @@ class Agents:
     def _time_restart(self) -> dict[str, float]:
         """Returns the seconds from a rank's failure to its restart command."""
         agent = random.choice([agent for agent in self._agents.values() if agent.trains])
-        start_time, attempt = time.monotonic(), agent.attempt
+        start_time = time.monotonic()
+        attempt = agent.attempt
         agent.fail()
         while agent.attempt == attempt:
             agent.receive()

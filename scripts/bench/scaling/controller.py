@@ -47,7 +47,9 @@ class FakeLauncher:
     can_probe_hosts = False
 
     def __init__(self, pipe: int) -> None:
-        self._pipe, self._pid = pipe, 1 << 22  # above any real pid
+        # above any real pid
+        self._pipe = pipe
+        self._pid = 1 << 22
         self.note = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:

@@ -22,8 +22,13 @@ from slurm_ft.util.processes import raise_open_file_limit
 
 TIMEOUT = 120.0
 HEARTBEATS_PER_SECOND = 10
-DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8  # HTTP/2 frame types
-END_STREAM, END_HEADERS = 1, 4
+# HTTP/2 frame types
+DATA = 0
+HEADERS = 1
+SETTINGS = 4
+WINDOW_UPDATE = 8
+END_STREAM = 1
+END_HEADERS = 4
 WINDOW = (1 << 30).to_bytes(4, "big")
 
 
@@ -41,7 +46,8 @@ class Replica:
         self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT)
         preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, b"\0\4" + WINDOW)
         self.socket.sendall(preface + frame(WINDOW_UPDATE, 0, 0, WINDOW))
-        self._replies, self._streams = self.socket.makefile("rb"), itertools.count(1, 2)
+        self._replies = self.socket.makefile("rb")
+        self._streams = itertools.count(1, 2)
         name = tagged(10, f"replica_{number}:{uuid.uuid4()}".encode())
         addresses = tagged(18, b"http://127.0.0.1:40000") + tagged(26, b"127.0.0.1:20000")
         self._requests = {"Heartbeat": name, "Quorum": tagged(10, name + addresses + b"\x20\xe8\x07\x28\x08")}
@@ -49,7 +55,8 @@ class Replica:
     def send(self, method: str) -> None:
         headers = b"\x83\x86" + tagged(4, f"/torchft.LighthouseService/{method}".encode()) + tagged(1, b"localhost")
         headers += b"\x0f" + tagged(16, b"application/grpc")  # content-type
-        request, stream = self._requests[method], next(self._streams)
+        request = self._requests[method]
+        stream = next(self._streams)
         body = b"\0" + len(request).to_bytes(4, "big") + request
         self.socket.sendall(frame(HEADERS, END_HEADERS, stream, headers) + frame(DATA, END_STREAM, stream, body))
 
@@ -92,7 +99,8 @@ def measure(folder: Path, count: int, cpu_seconds: Callable[[int], float]) -> di
         replicas = [Replica(number, port) for number in range(count)]
 
         def cost(method: str, rounds: int) -> tuple[float, float]:
-            before, size = cpu_seconds(pid), 0
+            before = cpu_seconds(pid)
+            size = 0
             for _ in range(rounds):
                 for replica in replicas:
                     replica.send(method)

@@ -6,7 +6,10 @@ from collections.abc import Mapping, Sequence
 from html import escape
 
 Spread = tuple[float, float, float] | None
-BAR, GAP, LEFT, WIDTH = 18, 8, 270, 560
+BAR = 18
+GAP = 8
+LEFT = 270
+WIDTH = 560
 
 
 def seconds(value: Spread) -> str:
@@ -32,7 +35,8 @@ def svg(title: str, bars: Mapping[str, Spread], unit: str = "s") -> str:
     parts = [f'<text x="8" y="20" font-weight="bold">{escape(title)}</text>']
     y = 34
     for name, (median, low, high) in measured.items():
-        color, text_y = ("#2b6cb0" if name.startswith("slurm-ft") else "#a0aec0"), y + BAR - 5
+        color = "#2b6cb0" if name.startswith("slurm-ft") else "#a0aec0"
+        text_y = y + BAR - 5
         parts += [
             f'<text x="{LEFT - 8}" y="{text_y}" text-anchor="end">{escape(name)}</text>',
             f'<rect x="{LEFT}" y="{y}" width="{median * scale:.1f}" height="{BAR}" fill="{color}"/>',

@@ -17,12 +17,14 @@ from transformers.trainer_utils import get_last_checkpoint
 
 SIZES = {"tiny": (32, 2), "small": (192, 12), "full": (576, 12)}
 """Width and number of layers: 59 thousand, 5.5 million and 48 million parameters."""
-VOCABULARY, TOKENS = 1024, 8
+VOCABULARY = 1024
+TOKENS = 8
 
 
 def main(log: str, size: str, pace: float, save_steps: int) -> None:
     def begin_step(*_: object) -> None:
-        step, rank = trainer.state.global_step + 1, int(os.environ["RANK"])
+        step = trainer.state.global_step + 1
+        rank = int(os.environ["RANK"])
         line = {"t": time.monotonic(), "pid": os.getpid(), "replica": rank, "what": "begin", "step": step}
         with open(log, "a") as file:
             file.write(json.dumps(line) + "\n")

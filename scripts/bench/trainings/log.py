@@ -109,7 +109,9 @@ def useful_steps(lines: Iterable[Line]) -> int:
     """Counts the committed steps of all replicas, including steps that a new process restored from the keeper. A step
     that is repeated after resuming from a checkpoint counts once. If a commit's number differs from the last step, the
     replica has healed from a peer and its own steps are lost."""
-    completed, open_steps, newest = set[tuple[int, int]](), dict[int, list[int]](), dict[int, int]()
+    completed = set[tuple[int, int]]()
+    open_steps = dict[int, list[int]]()
+    newest = dict[int, int]()
     for line in lines:
         if line.what == "restored":
             before = open_steps.pop(newest.get(line.replica, line.pid), [])

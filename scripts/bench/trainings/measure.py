@@ -37,7 +37,8 @@ def _commits(lines: list[log.Line], replica: int, after: float = 0.0) -> int:
 
 def _warmed_up(run: Run) -> bool:
     """Returns whether every replica has made its warm-up commits."""
-    lines, warm = run.lines(), WARM_COMMITS[run.setting.algorithm]
+    lines = run.lines()
+    warm = WARM_COMMITS[run.setting.algorithm]
     return all(_commits(lines, replica) >= warm for replica in range(run.setting.replicas))
 
 

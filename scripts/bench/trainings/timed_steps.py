@@ -12,8 +12,12 @@ from torch.distributed.fsdp import fully_shard
 
 from slurm_ft.train import ReplicatedOptimizer
 
-LAYERS, WIDTH, WARM_UP = 8, 512, 2
-KIND, STEPS, SECONDS = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+LAYERS = 8
+WIDTH = 512
+WARM_UP = 2
+KIND = sys.argv[1]
+STEPS = int(sys.argv[2])
+SECONDS = float(sys.argv[3])
 
 
 class Layer(torch.nn.Linear):
@@ -43,7 +47,8 @@ def build(mesh):
 
 def step(model, optimizer):
     dist.barrier()  # or one method would pay for the other's slowest rank
-    began, before = time.monotonic(), bytes_sent()
+    began = time.monotonic()
+    before = bytes_sent()
     optimizer.zero_grad()
     model(torch.randn(1, WIDTH)).sum().backward()
     optimizer.step()
@@ -51,7 +56,8 @@ def step(model, optimizer):
 
 
 def main():
-    run, ranks = Path(os.environ["SLURM_FT_RUN"]), int(os.environ["WORLD_SIZE"])
+    run = Path(os.environ["SLURM_FT_RUN"])
+    ranks = int(os.environ["WORLD_SIZE"])
     rank = int(os.environ["REPLICA_GROUP_ID"]) * ranks + int(os.environ["RANK"])
     # The default process group spans both replicas here, for the baseline.
     dist.init_process_group("gloo", store=dist.FileStore(str(run / "store")), rank=rank, world_size=2 * ranks)

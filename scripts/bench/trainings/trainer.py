@@ -93,7 +93,8 @@ class Work:
 
     def __init__(self, options: argparse.Namespace, replica: int) -> None:
         torch.set_num_threads(1)
-        self._options, self._replica = options, replica
+        self._options = options
+        self._replica = replica
         self._width = SIZES[options.size][0]
         self.model = Model(options.size)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
@@ -234,7 +235,8 @@ def train_diloco(options: Any, log: Log, work: Work, manager: torchft.Manager, s
             # of training a whole interval that is then discarded.
             context._local_step = options.sync - 1
         while step["step"] < options.steps:
-            before, number = manager.current_step(), step["step"] + 1
+            before = manager.current_step()
+            number = step["step"] + 1
             inner.zero_grad()
             work.backward(number)
             work.pace()
@@ -252,12 +254,14 @@ def train_diloco(options: Any, log: Log, work: Work, manager: torchft.Manager, s
 
 def run_static(options: argparse.Namespace, log: Log) -> None:
     dist.init_process_group("gloo", timeout=GROUP_TIMEOUT)
-    rank, ranks = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    ranks = dist.get_world_size()
     log("joined")
     work = Work(options, rank)
     diloco = options.algorithm == "diloco"
     outer = torch.optim.SGD(work.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
-    step, file = 0, Path(options.checkpoint)
+    step = 0
+    file = Path(options.checkpoint)
     if file.exists():
         checkpoint = torch.load(file, weights_only=True)
         work.model.load_state_dict(checkpoint["model"])

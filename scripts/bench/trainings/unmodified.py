@@ -87,7 +87,8 @@ def _kill(run: Run, step: int, fraction: float) -> Recovery:
 
 def table(results: Mapping[str, Result]) -> str:
     """Returns a row for each method, followed by the adapters' overhead."""
-    rows, medians = [], {}
+    rows = []
+    medians = {}
     for name, result in results.items():
         fields = ("restarted", "back", "finished")
         cells = [figure.seconds(log.middle(getattr(item, field) for item in result.recoveries)) for field in fields]

@@ -35,7 +35,8 @@ from trainings import log
 HERE = Path(__file__).parent
 TRAINER = str(HERE / "trainer.py")
 BIN = Path(sys.executable).parent
-TORCHRUN, NVRX = "torchrun --max-restarts", "nvidia-resiliency-ext ft_launcher"
+TORCHRUN = "torchrun --max-restarts"
+NVRX = "nvidia-resiliency-ext ft_launcher"
 LIGHTHOUSE_SECONDS = 30.0
 RUNTIME = "apptainer"
 """The container runtime. Apptainer shares the pid namespace, so the pids in the trainer's log are valid outside."""
@@ -91,7 +92,9 @@ class Run:
     """An active run: its supervising process, that process's timestamped output, and the trainer's log."""
 
     def __init__(self, folder: Path, setting: Setting, command: list[str], **environment: str) -> None:
-        self.folder, self.setting, self.out = folder, setting, folder / "log"
+        self.folder = folder
+        self.setting = setting
+        self.out = folder / "log"
         self.output: list[tuple[float, str]] = []
         environment = {**ENVIRONMENT, **slow_files(setting.slow_files, folder), **environment}
         self._process = subprocess.Popen(
@@ -201,7 +204,8 @@ class World:
 
     def place(self) -> Path:
         self.count += 1
-        path, packed = self.folder / f"r{self.count}", self.folder / ARCHIVE_DIRECTORY
+        path = self.folder / f"r{self.count}"
+        packed = self.folder / ARCHIVE_DIRECTORY
         path.mkdir()
         packed.mkdir(exist_ok=True)
         (path / ARCHIVE_DIRECTORY).symlink_to(packed)  # the Python environment is packed once for all runs
@@ -291,7 +295,8 @@ def keeper_missing() -> str:
 def start_lighthouse(folder: Path) -> tuple[subprocess.Popen[Any], str]:
     """Starts a Lighthouse with slurm-ft's settings, and returns its process and address. Kills it and raises
     RuntimeError if it does not start."""
-    file, settings = folder / "lighthouse", Lighthouse()
+    file = folder / "lighthouse"
+    settings = Lighthouse()
     command = [
         sys.executable, "-m", "slurm_ft.controller.lighthouse.server", "--host", "127.0.0.1",
         "--address-file", str(file), "--events", str(folder / "events.jsonl"), "--min-replicas", "1",

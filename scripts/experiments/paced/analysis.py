@@ -26,7 +26,8 @@ def summarize(trace: list[Row], sync_steps: int) -> dict[str, Any]:
         by_step[row["sync_step"]].append(row)
     healthy = [row for row in commits if row is not first[row["pid"]]]
     end = next(row["t"] for row in trace if row["kind"] == "recovered")
-    quiet, disturbed = [], []
+    quiet = []
+    disturbed = []
     for before, after in itertools.pairwise(by_step.values()):
         began, ended = (median(row["t"] for row in rows) for rows in (before, after))
         # Steps that were trained twice are overhead.

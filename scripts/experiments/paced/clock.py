@@ -23,7 +23,8 @@ class Clock:
         self._identity = {"replica": int(os.environ["REPLICA_GROUP_ID"]), "pid": os.getpid()}
         self._random = random.Random(f"{self._identity['replica']}.{os.environ['SLURM_FT_ATTEMPT']}")
         self._compilation = max(self.settings["compilation"] - startup, 0.0)
-        self._work, self._steps = 0.0, 0
+        self._work = 0.0
+        self._steps = 0
         self.trace("start", node=os.environ["SLURM_FT_HOST"])
 
     @contextlib.contextmanager
@@ -32,7 +33,9 @@ class Clock:
         seconds = self.settings["step"] * self._random.uniform(1 - SPREAD, 1 + SPREAD) + self._compilation
         yield
         time.sleep(max(began + seconds - time.monotonic(), 0.0))
-        self._work, self._steps, self._compilation = self._work + time.monotonic() - began, self._steps + 1, 0.0
+        self._work = self._work + time.monotonic() - began
+        self._steps = self._steps + 1
+        self._compilation = 0.0
 
     def committed(self, sync_step: int, healed: bool, weights: Iterable[Any], **more: Any) -> None:
         digest = xxhash.xxh3_64()
@@ -40,7 +43,8 @@ class Clock:
             digest.update(tensor.detach().numpy().tobytes())
         own = {"work": self._work, "steps": self._steps, "digest": digest.hexdigest()}
         self.trace("commit", sync_step=sync_step, healed=healed, **own, **more)
-        self._work, self._steps = 0.0, 0
+        self._work = 0.0
+        self._steps = 0
 
     def trace(self, kind: str, **fields: Any) -> None:
         with open(self.settings["trace"], "a") as file:

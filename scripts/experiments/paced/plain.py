@@ -20,7 +20,8 @@ def main() -> None:
     assert torchft.Manager.__module__ == "torchft.manager"
     clock = Clock(startup=time.monotonic() - began)  # `titan` has its imports preloaded
     settings = clock.settings
-    replica, heals = int(os.environ["REPLICA_GROUP_ID"]), [0]
+    replica = int(os.environ["REPLICA_GROUP_ID"])
+    heals = [0]
     torch.manual_seed(0)
     model = torch.nn.Sequential(
         torch.nn.Linear(256, settings["parameters"] // 512), torch.nn.Linear(settings["parameters"] // 512, 256)
@@ -54,7 +55,8 @@ def main() -> None:
             with clock.training_step():
                 inner.zero_grad()
                 model(torch.randn(2, 256)).pow(2).mean().backward()
-            step, before = manager.current_step(), heals[0]
+            step = manager.current_step()
+            before = heals[0]
             inner.step()
             if manager.current_step() > step and manager.errored() is None:
                 clock.committed(manager.current_step(), heals[0] > before, model.parameters())

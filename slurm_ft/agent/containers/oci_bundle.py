@@ -11,7 +11,8 @@ from typing import Any
 from slurm_ft.agent.containers.binds import DEVICES, Bind
 from slurm_ft.util.files import read_json, write_json
 
-CONFIG, ROOT = "config.json", "rootfs"
+CONFIG = "config.json"
+ROOT = "rootfs"
 SHARED_NAMESPACES = frozenset({"network", "ipc", "uts"})
 """Namespaces that the container must share with the host."""
 

@@ -58,7 +58,9 @@ class ContainerProcess:
         on_error: Callable[[str], None],
     ) -> None:  # fmt: skip
         """If `request` is None, the container is only probed and runs no command."""
-        self._request, self._on_ready, self._on_error = request, on_ready, on_error
+        self._request = request
+        self._on_ready = on_ready
+        self._on_error = on_error
         self._leaves_cgroup = container.leaves_cgroup
         self.pid = 0
         """The host PID of the container's first process."""

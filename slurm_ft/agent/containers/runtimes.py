@@ -129,7 +129,8 @@ def prepare_container(
     find: Callable[[str], str | None] = shutil.which,
 ) -> Container:
     """Returns how to start the run's container on this node. `name` must be unique on the node."""
-    image, cwd = spec.replica.image, Path.cwd()
+    image = spec.replica.image
+    cwd = Path.cwd()
     scratch = config.expand_path(spec.host.scratch, environ)
     try:
         runtime, program = choose_runtime(image, spec.host.container_runtime, find)
@@ -167,7 +168,8 @@ def _job_step_container(
     if spec.cluster != "slurm":
         raise UsageError("the pyxis and oci container runtimes need a Slurm job")
     allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
-    cpus, options = allocation.cpus_per_host, (*options, *spec.host.container_args)
+    cpus = allocation.cpus_per_host
+    options = (*options, *spec.host.container_args)
     argv = srun_argv(
         allocation, name, [host], (), *allocation.gpus, "--unbuffered", *INDEPENDENT_TASKS, *options, cpus=cpus
     )

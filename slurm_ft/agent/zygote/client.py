@@ -50,7 +50,9 @@ class ZygoteClient:
         on_gone: Callable[[], None],
     ) -> None:
         self._environment = dict(spec.environment)
-        self._on_pid, self._on_exit, self._on_gone = on_pid, on_exit, on_gone
+        self._on_pid = on_pid
+        self._on_exit = on_exit
+        self._on_gone = on_gone
         self._socket: socket.socket | None = None
         self._queued: list[bytes] = []  # requests queued while the container starts
         if spec.modules:

@@ -96,7 +96,9 @@ class ImportScan:
         self.packages: set[str] = set()
         self.stopped_at = ""
         self.skipped: set[str] = set()
-        self._home, self._path, self._same_python = path[0], list(path), same_python
+        self._home = path[0]
+        self._path = list(path)
+        self._same_python = same_python
         self._main = self._main_package = ""
         self._specs: dict[str, ModuleSpec | None] = {}
         self.files: set[str] = set()
@@ -109,7 +111,8 @@ class ImportScan:
 
     def scan_main_module(self, name: str) -> None:
         """Scans what `python -m name` runs."""
-        self._main, self._main_package = f"/{name.replace('.', '/')}", name.partition(".")[0]
+        self._main = f"/{name.replace('.', '/')}"
+        self._main_package = name.partition(".")[0]
         self._scan_module(f"{name}.__main__", certain=True)
 
     def _scan_file(self, path: str, package: str, certain: bool) -> None:
@@ -130,7 +133,8 @@ class ImportScan:
         top, *parts = name.split(".")
         if top not in self._specs:
             self._specs[top] = self._find_own(top)
-        spec, qualified = self._specs[top], top
+        spec = self._specs[top]
+        qualified = top
         while spec is not None:
             locations = list(spec.submodule_search_locations or ())
             if spec.origin and spec.origin.endswith(".py"):
@@ -213,7 +217,9 @@ class ImportScan:
             else:
                 parent = module.package.rsplit(".", node.level - 1)[0] if node.level else ""
                 source = ".".join(filter(None, [parent, node.module]))
-                step, target, bound = f"{source}:{alias.name}", f"{source}.{alias.name}", alias.asname or alias.name
+                step = f"{source}:{alias.name}"
+                target = f"{source}.{alias.name}"
+                bound = alias.asname or alias.name
             module.aliases[bound] = target
             owner, _, attribute = target.rpartition(".")
             if target in _PATH_MODULES or owner in _PATH_MODULES:

@@ -92,7 +92,9 @@ def _is_torch(step: str) -> bool:
 def _import(step: str, unknown: set[str]) -> str:
     """Runs an import step. Returns why forking is no longer safe, or ''."""
     module, _, name = step.partition(":")
-    count, threads, state = len(sys.modules), set(threading.enumerate()), random.getstate()
+    count = len(sys.modules)
+    threads = set(threading.enumerate())
+    state = random.getstate()
     with _observe() as reads:
         try:
             __import__(module, fromlist=[name] if name else [])
@@ -141,7 +143,9 @@ def _observe() -> Iterator[list[tuple[str, str]]]:
         if x is None:
             _unseeded.append(self)
 
-    environ.__getitem__, environ.__iter__, generator.__init__ = record_read, record_iteration, record_generator
+    environ.__getitem__ = record_read
+    environ.__iter__ = record_iteration
+    generator.__init__ = record_generator
     try:
         yield reads
     finally:

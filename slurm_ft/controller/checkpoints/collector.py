@@ -37,7 +37,8 @@ class Collector:
     """Combines the checkpoint reports from a replica's nodes into events."""
 
     def __init__(self, state: Callable[[], RunState], record: Record) -> None:
-        self._state, self._record = state, record
+        self._state = state
+        self._record = record
         self._writes: dict[int, dict[tuple[int, str], _Write]] = {}
         self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()
         self._unable: dict[tuple[int, int], int] = {}  # attempt, by node whose ranks accept no save requests
@@ -59,7 +60,8 @@ class Collector:
             self._end_finished(replica)
 
     def report(self, replica: int, host: int, message: CheckpointReport, torchft: bool, now: float) -> None:
-        state, key = self._state(), (message["attempt"], message["id"])
+        state = self._state()
+        key = (message["attempt"], message["id"])
         if (Kind.CHECKPOINT_ENDED, replica, *key) in self._recorded:
             return
         # saved() reports only the end of a write, which may have started at any time since the previous one.
@@ -91,7 +93,8 @@ class Collector:
                     self._end(replica, write, missing)
 
     def _end(self, replica: int, write: _Write, missing: list[Packet]) -> None:
-        state, first = self._state(), write.first
+        state = self._state()
+        first = write.first
         reported = [result for _, results in sorted(write.hosts.items()) for result in results]
         data = _combine(reported + missing)
         announced = (Kind.CHECKPOINT_STARTED, replica, first["attempt"], first["id"]) in self._recorded
@@ -126,7 +129,10 @@ class Schedule:
     def __init__(
         self, spec: RunSpec, index: Index, send: Callable[[Replica, Command], object], note: Callable[[str], None]
     ) -> None:
-        self._spec, self._index, self._send, self._note = spec, index, send, note
+        self._spec = spec
+        self._index = index
+        self._send = send
+        self._note = note
         self._tried: dict[int, float] = {}
         self._failures: dict[int, int] = {}
         self._unfinished: set[int] = set()

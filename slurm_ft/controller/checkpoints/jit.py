@@ -24,15 +24,19 @@ class JitTracker:
     """A checkpoint is complete as soon as one node says so, and has failed once no node can complete it."""
 
     def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker) -> None:
-        self._supervisor, self._peers, self._training = supervisor, peers, training
+        self._supervisor = supervisor
+        self._peers = peers
+        self._training = training
         self._errors: dict[int, str] = {}  # by replica
         self._reported_at: dict[int, float] = {}
 
     def on_report(self, peer: Peer, report: JitReport) -> None:
-        replica, result = self._replica(peer.replica), report["result"]
+        replica = self._replica(peer.replica)
+        result = report["result"]
         if report["attempt"] != replica.attempt:
             return
-        peer.jit, self._reported_at[replica.id] = report["state"], time.monotonic()
+        peer.jit = report["state"]
+        self._reported_at[replica.id] = time.monotonic()
         if (report["attempt"], report["round"]) > (replica.jit.attempt, replica.jit.round):
             self._errors.pop(replica.id, None)
             self._supervisor.record(Kind.JIT_STARTED, replica.id, attempt=report["attempt"], round=report["round"])

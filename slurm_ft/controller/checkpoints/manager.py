@@ -19,7 +19,9 @@ from slurm_ft.wire import protocol
 
 class CheckpointManager:
     def __init__(self, paths: RunPaths, spec: RunSpec, supervisor: Supervisor, peers: Peers, clock: Clock) -> None:
-        self._keep_saves, self._state, self._clock = spec.policy.keep_saves, supervisor.get_state, clock
+        self._keep_saves = spec.policy.keep_saves
+        self._state = supervisor.get_state
+        self._clock = clock
         self._collector = Collector(self._state, supervisor.record)
         self.catalog = Catalog(paths, self._state, self._retention_count, supervisor.note)
         self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)

@@ -38,12 +38,17 @@ class Catalog:
     def __init__(
         self, paths: RunPaths, state: Callable[[], RunState], keep: Callable[[], int], note: Callable[[str], None]
     ) -> None:
-        self._paths, self._state, self._keep, self._note = paths, state, keep, note
+        self._paths = paths
+        self._state = state
+        self._keep = keep
+        self._note = note
         self.index = Index()
         self._partial: dict[tuple[str, ...], Event] = {}  # writes of ReplicatedOptimizer that have not completed
         # Deleting a large checkpoint takes long, and must not delay saved.json.
-        self._writer, self._deleter = IOThread("saved.json"), IOThread("retention")
-        self._stale, self._published = asyncio.Event(), asyncio.Event()
+        self._writer = IOThread("saved.json")
+        self._deleter = IOThread("retention")
+        self._stale = asyncio.Event()
+        self._published = asyncio.Event()
         self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
         self._refused: set[Checkpoint] = set()
         self._used = False
@@ -101,7 +106,8 @@ class Catalog:
     async def _delete_old(self) -> None:
         if not (keep := self._keep()):
             return
-        state, listed = self._state(), self._listed
+        state = self._state()
+        listed = self._listed
         active = state.writes.active(state.running)
         loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         old = await self._deleter.do(partial(expired, listed, keep, loading))
@@ -149,7 +155,9 @@ def expired(
     result = {}
     for owner, checkpoints in owners.items():
         starts = [t for replica, t in loading.items() if owner in (SHARED, replica)]
-        steps, series, replaced = set[int](), set[str](), math.inf
+        steps = set[int]()
+        series = set[str]()
+        replaced = math.inf
         for checkpoint in reversed(checkpoints):
             in_use = any(checkpoint.t <= t < replaced for t in starts)
             replaced = checkpoint.t
@@ -195,10 +203,13 @@ def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protecte
     if path.resolve() in protected or (not checkpoint.dcp and not retained.isdisjoint(path.resolve().parents)):
         return "it overlaps the run folder or a checkpoint that is kept"
     if checkpoint.dcp:
-        files, earliest, latest = _dcp_files(path), -math.inf, checkpoint.t + DCP_CLOCK_SLACK
+        files = _dcp_files(path)
+        earliest = -math.inf
+        latest = checkpoint.t + DCP_CLOCK_SLACK
     else:
         files = [file for file in (path, *path.rglob("*")) if file.is_symlink() or not file.is_dir()]
-        earliest, latest = checkpoint.since - CLOCK_SLACK, checkpoint.t + CLOCK_SLACK
+        earliest = checkpoint.since - CLOCK_SLACK
+        latest = checkpoint.t + CLOCK_SLACK
     foreign = next((file for file in files if not earliest <= file.lstat().st_ctime <= latest), None)
     return f"{foreign} was not written with this checkpoint" if foreign else ""
 

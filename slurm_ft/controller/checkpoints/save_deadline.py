@@ -40,7 +40,9 @@ class SaveDeadline:
 
     def check(self) -> None:
         """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
-        supervisor, policy, now = self.stopper.supervisor, self.spec.policy, self.clock()
+        supervisor = self.stopper.supervisor
+        policy = self.spec.policy
+        now = self.clock()
         # A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
         late = self.limit and now > self.limit + policy.stop_grace and supervisor.state.stop_code == EXIT_TRY_AGAIN
         if late and any(replica.jit.writing for replica in supervisor.state.replicas):

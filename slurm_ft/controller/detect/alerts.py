@@ -20,13 +20,16 @@ class StallTimer:
     """Times the pauses of a progress counter."""
 
     def __init__(self, count: int, now: float) -> None:
-        self.step_times, self._count, self._longest = StepTimes(now), count, 0.0
+        self.step_times = StepTimes(now)
+        self._count = count
+        self._longest = 0.0
 
     def advance(self, count: int, now: float) -> bool:
         """Returns whether the counter has changed."""
         if count == self._count:
             return False
-        self._count, self._longest = count, max(self._longest, now - self.step_times.moved_at)
+        self._count = count
+        self._longest = max(self._longest, now - self.step_times.moved_at)
         self.step_times.moved(now)
         return True
 
@@ -42,7 +45,8 @@ class Alerts:
     a `hang_after` of 0 disables restarts."""
 
     def __init__(self, hang_after: float, note: Callable[..., object]) -> None:
-        self._hang_after, self._note = hang_after or HANG_AFTER, note
+        self._hang_after = hang_after or HANG_AFTER
+        self._note = note
         self._timers: dict[int | None, StallTimer] = {}
         self._bad_loss: bool | None = None
         self._loss_noted = -math.inf
@@ -84,7 +88,8 @@ class Alerts:
     def _check_stall(self, replica: int | None, count: int, paused: bool, training: RunProgress, now: float) -> None:
         if replica not in self._timers:
             self._timers[replica] = StallTimer(count, now)
-        timer, subject = self._timers[replica], "the run" if replica is None else f"replica {replica}"
+        timer = self._timers[replica]
+        subject = "the run" if replica is None else f"replica {replica}"
         if timer.advance(count, now) and replica in training.stalls:
             self._note(replica, text=f"{subject} makes progress again", still=False)
         seconds = now - timer.step_times.moved_at
@@ -104,7 +109,9 @@ class Alerts:
         if bad is None or self._bad_loss is None:  # on the first check, an earlier controller has reported it
             self._bad_loss = bad is not None
         elif not self._bad_loss and now - self._loss_noted >= LOSS_INTERVAL:
-            self._bad_loss, self._loss_noted, progress = True, now, training.of(bad)
+            self._bad_loss = True
+            self._loss_noted = now
+            progress = training.of(bad)
             self._note(bad, text=f"the loss of replica {bad} is {progress.loss} at step {progress.step}", bad_loss=True)
 
 

@@ -38,9 +38,15 @@ class FailureDetector:
         hangs: HangDetector,
         clock: Clock,
     ) -> None:
-        self._paths, self._supervisor, self._peers = paths, supervisor, peers
-        self._training, self._hangs, self._clock = training, hangs, clock
-        state, record, interval = supervisor.get_state, supervisor.record, peers.heartbeat_interval
+        self._paths = paths
+        self._supervisor = supervisor
+        self._peers = peers
+        self._training = training
+        self._hangs = hangs
+        self._clock = clock
+        state = supervisor.get_state
+        record = supervisor.record
+        interval = peers.heartbeat_interval
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, state, record)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
@@ -100,7 +106,8 @@ class FailureDetector:
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress
         for replica_id, seconds, message in self._hangs.find(self._supervisor.state, progress, now, self._clock()):
-            replica, step = self._supervisor.state.replicas[replica_id], progress.of(replica_id).step
+            replica = self._supervisor.state.replicas[replica_id]
+            step = progress.of(replica_id).step
             if replica.unreachable:
                 continue
             path = str(self._paths.rank_log(replica_id, replica.attempt, 0))

@@ -23,8 +23,11 @@ class LivenessMonitor:
     def __init__(
         self, spec: RunSpec, supervisor: Supervisor, peers: Peers, prober: HostProber, can_probe: bool
     ) -> None:
-        self._spec, self._supervisor, self._peers = spec, supervisor, peers
-        self.prober, self._can_probe = prober, can_probe
+        self._spec = spec
+        self._supervisor = supervisor
+        self._peers = peers
+        self.prober = prober
+        self._can_probe = can_probe
         self.head_host = ""
         self._isolated_at = float("-inf")  # when most agents were last silent
 

@@ -29,7 +29,8 @@ def outdated(state: RunState, members: Mapping[int, str], sender: int, request: 
     """
     if state.replicas[sender].committed is None and state.replicas[sender].failure is None:
         return ""
-    step, quorum = request.get("step", math.inf), set(request.get("members", ()))
+    step = request.get("step", math.inf)
+    quorum = set(request.get("members", ()))
     for number, member in members.items():
         replica = state.replicas[number]
         if member not in quorum and not replica.unreachable and (replica.committed or 0) > step:
@@ -42,7 +43,9 @@ class Confirmations:
     agents that suffices without the lease. Times are from time.monotonic()."""
 
     def __init__(self, peers: Peers, lease: LeaseHolder, majority: int) -> None:
-        self._peers, self._lease, self._majority = peers, lease, majority
+        self._peers = peers
+        self._lease = lease
+        self._majority = majority
         self._current: dict[tuple[bytes, str], Confirmed] = {}
         self._queued: dict[tuple[bytes, str], Confirmed] = {}
         self._replied: set[bytes] = set()
@@ -65,8 +68,11 @@ class Confirmations:
         """Finishes the current round if possible, and starts the next."""
         while self._current or self._queued:
             if not self._current:
-                self._current, self._queued, self._replied = self._queued, {}, set()
-                self._began, self._pinged = now, -math.inf
+                self._current = self._queued
+                self._queued = {}
+                self._replied = set()
+                self._began = now
+                self._pinged = -math.inf
             if not self._proven():
                 self._ping(now)
                 return

@@ -21,11 +21,13 @@ DEFAULT_TIMEOUT = 60.0
 """torchft's default join timeout in seconds."""
 LEVELS = (20.0, DEFAULT_TIMEOUT, 240.0)
 """The timeouts between the minimum and the maximum. Each change restarts the Lighthouse, so they are far apart."""
-MAX_SAMPLES, MIN_SAMPLES = 32, 5
+MAX_SAMPLES = 32
+MIN_SAMPLES = 5
 """How many sync intervals are kept, and how many make an estimate reliable. The first may include compilation."""
 SLOW_START = 10.0
 """Without a reliable estimate, an interval of this many seconds raises the timeout to its maximum."""
-RAISE_FACTOR, LOWER_FACTOR = 2.0, 4.0
+RAISE_FACTOR = 2.0
+LOWER_FACTOR = 4.0
 """The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
 
 
@@ -77,7 +79,10 @@ class JoinTimeout:
             became_one = bool(event.data.get("relaunched")) and len(event.data["replicas"]) == 1
             self.lowered = event.kind is Kind.QUORUM_LOWERED or became_one
         if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-            self._newest, self._joined_at, self._training_since, self._first = None, {}, {}, 0.0
+            self._newest = None
+            self._joined_at = {}
+            self._training_since = {}
+            self._first = 0.0
         if event.kind is Kind.COMMITS:
             for replicas, commits in from_record(event):
                 self._on_votes(replicas, commits)
@@ -95,7 +100,8 @@ class JoinTimeout:
     def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
         """Samples each sync step once, however many replicas report it, so that one stall cannot move the median."""
         self._training_since.update(dict.fromkeys(replicas, commits.ended))
-        self._longest, before = 0.0, self._newest
+        self._longest = 0.0
+        before = self._newest
         if not commits.committed or (before and commits.last <= before.last and commits.quorum_id == before.quorum_id):
             return
         self._newest = commits

@@ -19,7 +19,8 @@ MARGIN = 100
 RPC_TIMEOUT = timedelta(seconds=30)
 HEARTBEAT_INTERVAL = timedelta(milliseconds=100)
 REGISTER_TIMEOUT = timedelta(milliseconds=20)
-THREADS, MAX_TRIES = 16, 10
+THREADS = 16
+MAX_TRIES = 10
 READ_BUFFER_BYTES = 1 << 20
 SESSION_START = b'"event":"run_started"'
 QUORUM_ID = re.compile(rb'"quorum_id":(\d+)')

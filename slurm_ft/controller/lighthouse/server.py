@@ -71,7 +71,8 @@ def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: floa
     A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
     connections wait for it.
     """
-    lowered, provisional = estimate.lowered, estimate.provisional
+    lowered = estimate.lowered
+    provisional = estimate.provisional
     while True:
         threading.Event().wait(POLL_INTERVAL)
         with contextlib.suppress(OSError):  # the run folder is unavailable
@@ -119,7 +120,8 @@ def main() -> None:
     if os.environ.get("RUST_LOG", "").lower() not in ("error", "info", "debug", "trace"):
         os.environ["RUST_LOG"] = "warn"
     torchft = _load(path)
-    minimum, maximum = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
+    minimum = options.join_timeout_ms / 1000
+    maximum = options.most_join_timeout_ms / 1000
     estimate = JoinTimeout(minimum, max(minimum, maximum), options.between)
     log = Follower(options.events, max(0, log_size(options.events) - LOG_TAIL_BYTES))
     estimate.read(log)

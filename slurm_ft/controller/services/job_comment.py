@@ -56,12 +56,15 @@ class JobComment:
         if not self._job:
             return
         self._thread = IOThread("comment")
-        reported, updated_at = _incidents(state()), -math.inf
+        reported = _incidents(state())
+        updated_at = -math.inf
         while True:
-            now, new = time.monotonic(), _incidents(state())
+            now = time.monotonic()
+            new = _incidents(state())
             if now - updated_at >= (UPDATE_INTERVAL if new != reported else REFRESH_INTERVAL):
                 await self._thread.do(lambda new=new != reported: self._update(text(), new))  # type: ignore[misc]
-                reported, updated_at = new, now
+                reported = new
+                updated_at = now
             await asyncio.sleep(POLL_INTERVAL)
 
     async def end(self, text: str) -> None:

@@ -28,10 +28,13 @@ class Keepers:
     training."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
-        self._paths, self._spec, self._record = paths, spec, record
+        self._paths = paths
+        self._spec = spec
+        self._record = record
         self._enabled = spec.replica.keeper != "off"
         self.copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
-        self._launcher, self._allocation = launcher, launcher.allocation
+        self._launcher = launcher
+        self._allocation = launcher.allocation
         self._running: dict[int, Mapping[str, Any]] = {}
         self._handles: list[StepHandle] = []
         self._watching: set[asyncio.Task[None]] = set()
@@ -76,7 +79,8 @@ class Keepers:
                 shutil.rmtree(directory, ignore_errors=True)
         self._starts += 1
         for group in self._launcher.keeper_steps(hosts):
-            request, allocation = self._request(group, self._starts), self._allocation
+            request = self._request(group, self._starts)
+            allocation = self._allocation
             try:
                 handles = launch_service_step(request, allocation) if allocation else launch_local_keepers(request)
             except LaunchError as error:

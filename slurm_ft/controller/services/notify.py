@@ -36,7 +36,8 @@ MAX_MESSAGE_LENGTH = 1000
 
 def notice(event: Event, before: RunState) -> tuple[str, str] | None:
     """Returns the kind and message of an event's notification, or None. `before` is the state before the event."""
-    data, replica = event.data, event.replica
+    data = event.data
+    replica = event.replica
     match event.kind:
         case Kind.STEP_ENDING if data["then"] == State.FAILED:
             duplicate = replica is not None and before.replicas[replica].then is State.FAILED
@@ -63,7 +64,9 @@ class Notifier:
 
     def __init__(self, command: str, paths: RunPaths, name: str, timeout: float = Policy.on_event_timeout) -> None:
         self._timeout = timeout
-        self._command, self._paths, self._name = command, paths, name
+        self._command = command
+        self._paths = paths
+        self._name = name
         self._pending: deque[bytes] = deque(maxlen=MAX_PENDING)
         self._task: asyncio.Task[None] | None = None
 

@@ -42,7 +42,10 @@ class SpareWatch:
     """Runs the health check on idle spare nodes. One that fails is not used for recovery until it passes again."""
 
     def __init__(self, spec: RunSpec, launcher: Launcher, state: Callable[[], RunState], record: Record) -> None:
-        self._spec, self._launcher, self._state, self._record = spec.host, launcher, state, record
+        self._spec = spec.host
+        self._launcher = launcher
+        self._state = state
+        self._record = record
         self._keeper = spec.replica.keeper  # keepers run on spare nodes too
 
     async def run(self) -> None:
@@ -81,7 +84,10 @@ class ReturnWatch:
     def __init__(
         self, allocation: Allocation | None, clock: Clock, state: Callable[[], RunState], record: Record
     ) -> None:
-        self._allocation, self._clock, self._state, self._record = allocation, clock, state, record
+        self._allocation = allocation
+        self._clock = clock
+        self._state = state
+        self._record = record
         self._probes: dict[str, tuple[int, float]] = {}
 
     async def run(self) -> None:
@@ -114,7 +120,8 @@ class ReturnWatch:
                     self._record(Kind.HOST_REMOVED, host=host)
 
     async def _probe_host(self, host: str) -> None:
-        argv, environ = probe_argv(self._allocation, host), step_environment(os.environ, "")
+        argv = probe_argv(self._allocation, host)
+        environ = step_environment(os.environ, "")
         if await check_host(argv, environ, PROBE_SECONDS):
             self._probes[host] = (self._probes.get(host, (0, 0.0))[0] + 1, self._clock())
         else:

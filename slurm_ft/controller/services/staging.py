@@ -87,8 +87,12 @@ class Staging:
         note: Callable[[str], None],
         changed: Callable[[], None],
     ) -> None:
-        self._paths, self._spec, self._copy, self._allocation = paths, spec, copy, allocation
-        self._note, self._changed = note, changed
+        self._paths = paths
+        self._spec = spec
+        self._copy = copy
+        self._allocation = allocation
+        self._note = note
+        self._changed = changed
         self._holders: StepHandle | None = None
         self._exit: asyncio.Future[Ended] | None = None
         self.busy = bool(copy)
@@ -97,7 +101,8 @@ class Staging:
         """Returns once staging has succeeded or failed on each node."""
         if not self.busy:
             return
-        began, timeout = time.monotonic(), self._spec.policy.staging_timeout
+        began = time.monotonic()
+        timeout = self._spec.policy.staging_timeout
         try:
             async with asyncio.timeout(timeout):
                 archive = await self._pack()
@@ -110,7 +115,8 @@ class Staging:
             for why in dict.fromkeys(missing.values()):
                 without = [host for host, reason in missing.items() if reason == why]
                 self._note(f"{NO_COPY} {', '.join(without) if len(without) < len(hosts) else 'any node'}: {why}")
-            seconds, size = time.monotonic() - began, archive.size / 1e9
+            seconds = time.monotonic() - began
+            size = archive.size / 1e9
             if len(missing) < len(hosts):
                 self._note(f"the Python environment ({size:.1f} GB) is on the nodes' local disks after {seconds:.1f} s")
         finally:
@@ -151,7 +157,8 @@ class Staging:
         self, holders: StepHandle, hosts: tuple[str, ...], log: Path, offset: int
     ) -> dict[str, str]:
         """Polls the holders' log from byte `offset`. Returns the error of each node that failed or was too slow."""
-        began, deadline = time.monotonic(), float("inf")
+        began = time.monotonic()
+        deadline = float("inf")
         self._exit = asyncio.ensure_future(holders.wait())
         while True:
             ended = self._exit.done()

@@ -50,7 +50,10 @@ class Standbys:
 
     def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, send: Send, spawn: Spawn) -> None:
         """`send` sends a command to the agent with the given connection name."""
-        self._paths, self._launcher, self._send, self._spawn = paths, launcher, send, spawn
+        self._paths = paths
+        self._launcher = launcher
+        self._send = send
+        self._spawn = spawn
         self._mode = _standby_hosts(spec)
         self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
         self._ready: dict[str, bytes] = {}

@@ -83,7 +83,8 @@ class Api:
             raise UsageError(f"cannot load the Kubernetes configuration: {error}", hint) from None
         self.namespace = namespace or default
         self._connections = kubernetes.client.ApiClient(self._settings).rest_client.pool_manager
-        self._network_errors, self._timeout = (urllib3.exceptions.HTTPError, OSError), urllib3.Timeout
+        self._network_errors = (urllib3.exceptions.HTTPError, OSError)
+        self._timeout = urllib3.Timeout
 
     def create(self, manifest: Manifest) -> Manifest:
         """Creates an object and returns the server's version. Raises Refused with status 409 if it exists."""
@@ -219,9 +220,11 @@ class Api:
     def _raise_for_status(self, response: Any, error_body: bytes, action: str, name: str) -> NoReturn:
         try:
             status = json.loads(error_body)
-            message, reason = str(status.get("message", "")), status.get("reason")
+            message = str(status.get("message", ""))
+            reason = status.get("reason")
         except (ValueError, AttributeError):
-            message, reason = error_body.decode(errors="replace"), None
+            message = error_body.decode(errors="replace")
+            reason = None
         if (response.status == 409 and reason != "AlreadyExists") or "status unknown for quota" in message:
             raise Conflict(f"cannot {action} yet: {shorten(message)}")
         if response.status in RETRYABLE_STATUSES:

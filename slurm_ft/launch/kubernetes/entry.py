@@ -63,7 +63,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))  # PID 1 ignores it by default
     path, first, *others = sys.argv[1], *split_commands(sys.argv[2:])
     copy_keys()
-    out, copier = None, None
+    out = None
+    copier = None
     if path:
         source, out = os.pipe()
         copier = threading.Thread(target=tee_output, args=(source, path), daemon=True)

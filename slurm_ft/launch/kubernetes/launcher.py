@@ -35,7 +35,8 @@ class KubernetesLauncher:
     can_probe_hosts = False  # a pod's address disappears with it, and the API server reports its exit
 
     def __init__(self, spec: RunSpec, session: Session) -> None:
-        self._spec, self.run = spec, session.job_id
+        self._spec = spec
+        self.run = session.job_id
         self.api = Api()
         self._template = read_json(Path(SECRET_DIR, POD_FILE))
         self.pods = PodCache(self.api, f"{RUN}={self.run}")
@@ -49,7 +50,8 @@ class KubernetesLauncher:
 
     def launch(self, request: Request) -> KubernetesStep:
         """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
-        manifests, nodes = self._manifests(request), self.avoided_nodes()
+        manifests = self._manifests(request)
+        nodes = self.avoided_nodes()
         strict = request.hosts not in self._without_room
         self._without_room.discard(request.hosts)
         for manifest in manifests:

@@ -22,7 +22,9 @@ Manifest = dict[str, Any]
 
 APP_NAME = "slurm-ft"
 """The name of the slurm-ft container, and of the ServiceAccount, Role and RoleBinding that all runs share."""
-RUN, STEP, HOST = "slurm-ft/run", "slurm-ft/step", "slurm-ft/host"
+RUN = "slurm-ft/run"
+STEP = "slurm-ft/step"
+HOST = "slurm-ft/host"
 """The keys of the labels that identify a pod's run, job step and logical node."""
 HEAD = "head"
 """The value of the STEP label on head pods."""
@@ -30,17 +32,17 @@ EPOCH = "slurm-ft/epoch"
 """The key of the label with the lease epoch of a replacement head. The Job's own pods do not have it."""
 MAY_EXIT = "slurm-ft/may-exit"
 """The key of the label that the controller puts on an evicted pod once it no longer needs the pod's ranks."""
-JOB_UID, SECRET_UID = "JOB_UID", "RUN_SECRET_UID"
+JOB_UID = "JOB_UID"
+SECRET_UID = "RUN_SECRET_UID"
 """The environment variables with the UIDs of the Job and the Secret, which own the run's pods."""
-POD_NAME, NODE_NAME = "RUN_POD_NAME", "RUN_NODE_NAME"
+POD_NAME = "RUN_POD_NAME"
+NODE_NAME = "RUN_NODE_NAME"
 """The environment variables with the names of the pod and its node."""
-POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
-    "pod.json",
-    "head.json",
-    "run.json",
-    "slurm_ft.tar.bz2",
-    "requirements.txt",
-)
+POD_FILE = "pod.json"
+HEAD_FILE = "head.json"
+SPEC_FILE = "run.json"
+PACKAGE_FILE = "slurm_ft.tar.bz2"
+REQUIREMENTS_FILE = "requirements.txt"
 KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a killed or evicted head, which the Job replaces. Any other exit code ends the Job."""
 BASIC_RESOURCES = ("cpu", "memory", "ephemeral-storage")
@@ -178,7 +180,8 @@ def head_pod(options: PodOptions, run: str, account: str) -> Manifest:
     Those containers would keep the Job from finishing. Init containers stay, because they may prepare a volume.
     """
     pod = base_pod(options, run, account)
-    spec, main = pod["spec"], container(pod)
+    spec = pod["spec"]
+    main = container(pod)
     spec["containers"] = [main]
     spec.pop("resources", None)
     spec.pop("resourceClaims", None)

@@ -27,7 +27,8 @@ class PodCache:
     """The last known state of the pods that match `selector`. Callbacks run in the creator's event loop."""
 
     def __init__(self, api: Api, selector: str) -> None:
-        self._api, self._selector = api, selector
+        self._api = api
+        self._selector = selector
         self._loop = asyncio.get_running_loop()
         self._pods: dict[str, Manifest] = {}
         self._created_at: dict[str, float] = {}

@@ -29,7 +29,8 @@ def pending_reason(pod: Pod) -> str:
             return _unscheduled_reason(name, condition.get("message", ""), condition.get("reason", ""))
     for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
         waiting = container.get("state", {}).get("waiting") or {}
-        reason, message = waiting.get("reason", ""), shorten(waiting.get("message", ""))
+        reason = waiting.get("reason", "")
+        message = shorten(waiting.get("message", ""))
         if reason in IMAGE_ERRORS:
             return f"the image `{container['image']}` of pod {name} cannot be pulled: {message or reason}"
         if reason in CONFIG_ERRORS:
@@ -86,7 +87,8 @@ def exit_status(pod: Pod) -> tuple[int, str] | None:
     where = f" on {node}" if (node := node_of(pod)) else ""
     name = f"pod {pod['metadata']['name']}{where}"
     if ended := _terminated(pod):
-        code, reason = int(ended.get("exitCode", 1)), ended.get("reason", "")
+        code = int(ended.get("exitCode", 1))
+        reason = ended.get("reason", "")
         why = "" if reason in ("", "Error", "Completed") else f" ({reason})"
         return code, f"{name} exited with code {code}{why}{_status_suffix(status)}"
     if status.get("phase") not in ("Succeeded", "Failed"):

@@ -40,9 +40,12 @@ class KubernetesStep(CoupledStep):
         on_no_room: Callable[[], None] | None = None,
     ) -> None:
         """If `on_no_room` is given, it is called and the job step ends when a pod stays unschedulable."""
-        self._on_no_room, self._unschedulable_since = on_no_room, math.inf
+        self._on_no_room = on_no_room
+        self._unschedulable_since = math.inf
         self._eviction: Ended | None = None
-        self._api, self._pods, self._note = api, pods, note
+        self._api = api
+        self._pods = pods
+        self._note = note
         self._manifests = {str(manifest["metadata"]["name"]): manifest for manifest in manifests}
         self._changed = asyncio.Event()
         self._cancelled = False

@@ -72,7 +72,8 @@ class LocalStep(CoupledStep):
     def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
         self.pid = pid or leader.pid
         self._marker = _step_marker(request)
-        self._request, self._leader = request, leader
+        self._request = request
+        self._leader = leader
 
     async def wait(self) -> Ended:
         code = await self._wait_coupled(self._request, self._leader, AGENT_DIED, signal.SIGQUIT)

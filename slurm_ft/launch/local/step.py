@@ -19,7 +19,8 @@ _PR_SET_PDEATHSIG = 1
 def main() -> int:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the agents' exit codes
     split = sys.argv.index("--")
-    hosts, command = sys.argv[1:split], sys.argv[split + 1 :]
+    hosts = sys.argv[1:split]
+    command = sys.argv[split + 1 :]
     libc = ctypes.CDLL(None)
     leader = os.getpid()
 

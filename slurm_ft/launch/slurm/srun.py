@@ -54,7 +54,8 @@ class SrunLauncher:
     can_probe_hosts = True
 
     def __init__(self, allocation: Allocation, staging_dir: str = "") -> None:
-        self.allocation, self._staging_dir = allocation, staging_dir
+        self.allocation = allocation
+        self._staging_dir = staging_dir
         self._listing = StepListing(allocation.slurm_id)
         self.note: Callable[[str], None] = print
 
@@ -108,7 +109,8 @@ class StepListing:
         """
         async with self._lock:
             if time.monotonic() - self._queried_at > max_age:
-                self._ids, self._queried_at = await asyncio.to_thread(self._query), time.monotonic()
+                self._ids = await asyncio.to_thread(self._query)
+                self._queried_at = time.monotonic()
         return None if self._ids is None else self._ids.get(name, [])
 
     def _query(self) -> dict[str, list[str]] | None:

@@ -83,7 +83,8 @@ def helper_argv(
 
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
-    options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(staging_dir, request.agent_argv())
+    options = (*allocation.gpus, *COUPLED_TASKS)
+    argv = start_argv(staging_dir, request.agent_argv())
     if len(request.hosts) > 1:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
         options = (*allocation.gpus, "--exact", *INDEPENDENT_TASKS, "--unbuffered", "--no-kill")
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
@@ -143,5 +144,6 @@ def site_allocation(environ: Mapping[str, str]) -> Allocation:
 
 def array_task(environ: Mapping[str, str]) -> str:
     """Returns the array task ID, such as `100_1`, or '' outside a job array."""
-    array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
+    array = environ.get("SLURM_ARRAY_JOB_ID")
+    task = environ.get("SLURM_ARRAY_TASK_ID")
     return f"{array}_{task}" if array and task else ""

@@ -40,7 +40,8 @@ DIGEST = "sha256"
 BLOCK = 1 << 20
 MAX_SHEBANG_BYTES = 127
 """The longest `#!` line that all Linux versions support."""
-LEASE_POLL_INTERVAL, PROCESS_POLL_INTERVAL = 10.0, 0.2
+LEASE_POLL_INTERVAL = 10.0
+PROCESS_POLL_INTERVAL = 0.2
 """Seconds between checks of the run's lease, and between checks for processes that still use the copy."""
 STALE_ARCHIVE_AGE = 3600.0
 """Seconds after which a broadcast archive counts as abandoned and is deleted."""
@@ -106,7 +107,8 @@ def unpack(archive: Path, into: Path, sha256: str) -> None:
     digest = hashlib.sha256()
     descriptor = memfd_create("tar-stderr")
     with open(archive, "rb") as source, open(descriptor, "rb") as stderr:
-        size, free = os.fstat(source.fileno()).st_size, shutil.disk_usage(into).free
+        size = os.fstat(source.fileno()).st_size
+        free = shutil.disk_usage(into).free
         if free < size:
             raise StagingError(f"{into.parent.parent} has {_gb(free)} free, but the environment needs {_gb(size)}")
         argv = ["tar", "--extract", "--no-same-owner", f"--directory={into}"]
@@ -160,7 +162,8 @@ def remove_stale(copy: Path) -> None:
 
 def find_processes(text: str) -> list[int]:
     """Returns the PIDs of other processes whose command line or environment contains `text`."""
-    name, pids = os.fsencode(text), []
+    name = os.fsencode(text)
+    pids = []
     for process in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
             pid = int(process.name) if process.name.isdigit() else os.getpid()

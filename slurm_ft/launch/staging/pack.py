@@ -233,7 +233,8 @@ class _HashingWriter:
     """Writes to a file and computes the SHA-256 of the data."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self.digest = file, hashlib.sha256()
+        self._file = file
+        self.digest = hashlib.sha256()
 
     def write(self, data: bytes) -> int:
         self.digest.update(data)
@@ -261,11 +262,14 @@ def _add(archive: tarfile.TarFile, item: Item, data: bytes) -> None:
 
 def _header(item: Item, size: int) -> tarfile.TarInfo:
     header = tarfile.TarInfo(item.path.lstrip("/"))
-    header.mode, header.mtime = stat.S_IMODE(item.mode) | stat.S_IRUSR | stat.S_IWUSR, item.mtime
+    header.mode = stat.S_IMODE(item.mode) | stat.S_IRUSR | stat.S_IWUSR
+    header.mtime = item.mtime
     if stat.S_ISLNK(item.mode):
-        header.type, header.linkname = tarfile.SYMTYPE, item.target
+        header.type = tarfile.SYMTYPE
+        header.linkname = item.target
     elif stat.S_ISDIR(item.mode):
-        header.type, header.mode = tarfile.DIRTYPE, header.mode | stat.S_IXUSR
+        header.type = tarfile.DIRTYPE
+        header.mode = header.mode | stat.S_IXUSR
     else:
         header.size = size
     return header

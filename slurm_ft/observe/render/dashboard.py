@@ -56,7 +56,8 @@ class PageCache:
     """The latest rendering of a run's page, shared by all connections."""
 
     def __init__(self, paths: RunPaths) -> None:
-        self._paths, self._lock = paths, threading.Lock()
+        self._paths = paths
+        self._lock = threading.Lock()
         self._ledger, self._log = read(paths)
         self._rendered: object = None
         self._next = 0.0
@@ -73,7 +74,8 @@ class PageCache:
                 self._ledger.catch_up(self._log)
                 self.values = page.compute(self._paths, self._ledger, self._log.damaged, time.time())
                 self.content = page.content(self.values, self.version + 1)
-                self._rendered, self.version = fingerprint, self.version + 1
+                self._rendered = fingerprint
+                self.version = self.version + 1
                 self._next = time.monotonic() + max(POLL_SECONDS, PAUSE_FACTOR * (time.monotonic() - start))
             return self.version
 
@@ -93,7 +95,8 @@ class Dashboard(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(self, paths: RunPaths, port: int = 0) -> None:
-        self.token, self.session_key = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
+        self.token = secrets.token_urlsafe(24)
+        self.session_key = secrets.token_urlsafe(24)
         # Cookies are not scoped by port, so each dashboard needs its own cookie name.
         self.cookie = f"slurm-ft-{hashlib.sha256(self.token.encode()).hexdigest()[:12]}={self.session_key}"
         self.closed = threading.Event()
@@ -134,7 +137,8 @@ class Dashboard(ThreadingHTTPServer):
 
 class Handler(BaseHTTPRequestHandler):
     server: Dashboard
-    server_version, sys_version = "slurm-ft", ""
+    server_version = "slurm-ft"
+    sys_version = ""
     timeout = 60.0
 
     def do_GET(self) -> None:
@@ -178,7 +182,8 @@ class Handler(BaseHTTPRequestHandler):
     # --- routes ------------- --------------------------------------------------------------------------------
 
     def _page(self) -> None:
-        cache, nonce = self.server.cache, secrets.token_urlsafe(16)
+        cache = self.server.cache
+        nonce = secrets.token_urlsafe(16)
         cache.refresh()
         content = page.document(cache.values, cache.content, nonce)
         self._send(HTTPStatus.OK, content, "text/html", {"Content-Security-Policy": POLICY.format(nonce)})
@@ -191,7 +196,8 @@ class Handler(BaseHTTPRequestHandler):
             version = str(self.server.cache.refresh())
             if version != seen or time.monotonic() - sent_at > KEEPALIVE_SECONDS:
                 self.wfile.write(f"data: {version}\n\n".encode() if version != seen else b":\n\n")
-                seen, sent_at = version, time.monotonic()
+                seen = version
+                sent_at = time.monotonic()
 
     def _log(self, replica: int, attempt: int, rank: int) -> None:
         content = tail(self.server.paths, self.server.paths.rank_log(replica, attempt, rank))
@@ -209,9 +215,12 @@ class Handler(BaseHTTPRequestHandler):
         content_type: str = "text/plain",
         headers: dict[str, str] | None = None,
     ) -> None:
-        body, headers = content.encode() if isinstance(content, str) else content, dict(headers or {})
+        body = content.encode() if isinstance(content, str) else content
+        headers = dict(headers or {})
         if "gzip" in self.headers.get("Accept-Encoding", "") and len(body) > 1000:
-            body, headers["Content-Encoding"] = gzip.compress(body, 4), "gzip"  # tunnels may be slow
+            # tunnels may be slow
+            body = gzip.compress(body, 4)
+            headers["Content-Encoding"] = "gzip"
         self._send_headers(status, content_type, {**headers, "Content-Length": str(len(body))})
         self.wfile.write(body)
 

@@ -62,8 +62,11 @@ class Run:
             yield event
 
     def _record_replica(self, replica: int, event: Event) -> None:
-        data, step, loss = event.data, get_int(event.data, "step"), get_float(event.data, "loss")
-        attempt, quorum = get_int(data, "attempt") or 1, get_int(data, "quorum_id")
+        data = event.data
+        step = get_int(event.data, "step")
+        loss = get_float(event.data, "loss")
+        attempt = get_int(data, "attempt") or 1
+        quorum = get_int(data, "quorum_id")
         if event.kind is Kind.COMMIT and step is not None:
             self._commit(replica, event, step, None if replica in self._healed else loss)
             self._healed.discard(replica)
@@ -100,10 +103,12 @@ def participants(run: Run) -> Points:
         for begin, end in _spans(session):
             changes[begin] += 1
             changes[end] -= 1
-        active, gap = 0, [BREAK] if points else []
+        active = 0
+        gap = [BREAK] if points else []
         for t in sorted(t for t in changes if t <= last):
             points += gap if active == 0 else [(t, active)]
-            active, gap = active + changes[t], []
+            active = active + changes[t]
+            gap = []
             points.append((t, active))
         points += [(last, active)] if active else []
     began = run.ledger.began or 0.0
@@ -206,7 +211,8 @@ class Recovery:
 def recovery(run: Run) -> Recovery:
     """Returns a typical recovery of the run. Raises UsageError if there was none."""
     incident = _median_incident(run)
-    start, end = _timeline_start(run, incident), 1.3 * _recovery_time(incident)
+    start = _timeline_start(run, incident)
+    end = 1.3 * _recovery_time(incident)
     near = [
         (replicas, batch, [batch.at(step)[0] - incident.failed for step in range(batch.first, batch.last + 1)])
         for votes in run.votes
@@ -214,7 +220,8 @@ def recovery(run: Run) -> Recovery:
         if batch.committed and incident.failed + start <= batch.ended and batch.began <= incident.failed + end
     ]
     commits: dict[int, list[float]] = defaultdict(list)
-    seen, members = dict[int, float](), defaultdict[int, set[int]](set)
+    seen = dict[int, float]()
+    members = defaultdict[int, set[int]](set)
     for replicas, batch, times in near:
         for replica in replicas:
             commits[replica] += [t for t in times if start <= t <= end]

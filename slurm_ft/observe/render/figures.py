@@ -50,7 +50,8 @@ def _draw_participants(axes: Axes, runs: Sequence[Run]) -> None:
     times = [t for t, _ in points if not math.isnan(t)] + failures
     counts = [count for _, count in points if not math.isnan(count)]
     complete = counts.index(max(counts))  # ignore the ramp-up at the start
-    low, top = min(counts[complete:]) - 0.5, max(counts) + 0.5
+    low = min(counts[complete:]) - 0.5
+    top = max(counts) + 0.5
     _, seconds, unit = next(row for row in UNITS if max(times) <= row[0])
     _line(axes, [(t / seconds, count) for t, count in points], "black")
     if failures:
@@ -88,11 +89,13 @@ def _draw_recovery(axes: Axes, runs: Sequence[Run]) -> None:
     """Draws one row per recovery stage, followed by rows for the quorums and the replicas' commits."""
     (run,) = runs
     timeline = recovery(run)
-    incident, width = timeline.incident, timeline.end - timeline.start
+    incident = timeline.incident
+    width = timeline.end - timeline.start
     stages = sorted(
         (incident.stages[name], index, name) for index, name in enumerate(STAGES) if name in incident.stages
     )
-    names, before = [name for _, _, name in stages], 0.0
+    names = [name for _, _, name in stages]
+    before = 0.0
     for row, (t, _, _) in enumerate(stages):
         axes.barh(row, t - before, left=before, height=0.6, color="0.35")
         axes.text(t + 0.01 * width, row, text.short(t), va="center")
@@ -111,7 +114,8 @@ def _draw_recovery(axes: Axes, runs: Sequence[Run]) -> None:
         axes.hlines([row, row], [timeline.start, downtime[1]], [downtime[0], timeline.end], color="0.65", linewidth=0.6)
         axes.vlines(times, row - 0.3, row + 0.3, color="black", linewidth=0.8)
     if timeline.donor is not None and "healed" in incident.stages:
-        t, arrow = incident.stages["healed"], {"arrowstyle": "->", "linewidth": 0.8}
+        t = incident.stages["healed"]
+        arrow = {"arrowstyle": "->", "linewidth": 0.8}
         axes.annotate("", (t, row_of[incident.replica]), (t, row_of[timeline.donor]), arrowprops=arrow)
     names += [*rows.values(), *([f"{others} others"] if others else [])]
     axes.axvline(0.0, color="black", linewidth=0.6, linestyle=":", zorder=0)

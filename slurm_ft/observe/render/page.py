@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 MAX_INCIDENTS = 300
 VISIBLE_ROWS = 20
 """The number of table rows that are visible before the user expands the table."""
-TRACEBACKS, MAX_TRACEBACK_CHARS = 20, 4000
+TRACEBACKS = 20
+MAX_TRACEBACK_CHARS = 4000
 """The number of incidents whose traceback is included, and the characters to keep from the end of each."""
 
 
@@ -74,14 +75,16 @@ def bars(data: Report, axis: Axis) -> list[Bar]:
 
 
 def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
-    parts, at = [], 0.0
+    parts = []
+    at = 0.0
     stages = {
         name: t for name, t in incident.stages.items() if name != "progressed" or "committed" not in incident.stages
     }
     for name, seconds in sorted(stages.items(), key=itemgetter(1)):
         if name not in PHASES:
             continue
-        begin, end = min(100.0, 100 * at / scale), min(100.0, 100 * seconds / scale)
+        begin = min(100.0, 100 * at / scale)
+        end = min(100.0, 100 * seconds / scale)
         parts.append((PHASES[name], round(begin, 2), round(end - begin, 2), f"{name} after {span(seconds)}"))
         at = max(at, seconds)
     duration = incident.recovery_seconds
@@ -143,7 +146,8 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     data = report.of_ledger(ledger, paths, damaged)
     if data.snapshot.ended is None:
         data = replace(data, snapshot=with_newest(data.snapshot, paths))
-    alive, snapshot = liveness.is_alive(paths, data.snapshot, now), data.snapshot
+    alive = liveness.is_alive(paths, data.snapshot, now)
+    snapshot = data.snapshot
     job_state = "" if snapshot.started is not None else describe_job(paths, snapshot)
     data = replace(data, training=training.summarize(ledger, snapshot, alive))
     axis = Axis(ledger.began or 0.0, max(snapshot.t or 0.0, ledger.began or 0.0))

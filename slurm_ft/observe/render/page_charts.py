@@ -64,7 +64,8 @@ def participants(ledger: Ledger) -> list[tuple[float, int]]:
         if began is not None and (ended is None or ended > began):
             changes[began] += 1
             changes[session.last if ended is None else ended] -= 1 if ended is not None else 0
-    count, points = 0, []
+    count = 0
+    points = []
     for t in sorted(changes):
         count += changes[t]
         points.append((t, count))
@@ -86,7 +87,8 @@ def participants_chart(changes: Sequence[tuple[float, int]], axis: Axis, total: 
     for x, values in columns.items():
         visible = values if len(values) < 4 else [min(values), max(values), values[-1]]
         path.append(f"H{x:g}" + "".join(f"V{y(value):g}" for value in visible))
-    line, step = "".join(path) + f"H{COLUMNS}", math.ceil((total - base) / 4)
+    line = "".join(path) + f"H{COLUMNS}"
+    step = math.ceil((total - base) / 4)
     return Chart(
         line, "" if base else f"{line}V100H0Z", [(y(value), str(value)) for value in range(total, base - 1, -step)]
     )
@@ -108,7 +110,8 @@ def loss_chart(ledger: Ledger, axis: Axis) -> Chart | None:
         return None
     low, high = _y_range([loss for _, loss in points])
     begins = [session.started for session in ledger.sessions[1:]]
-    path, before = list[str](), -math.inf
+    path = list[str]()
+    before = -math.inf
     for t, loss in points:
         new = not path or any(before < begin <= t for begin in begins)  # leave a gap between jobs
         path.append(f"{'M' if new else 'L'}{axis.x(t):g} {100 * (high - loss) / (high - low):.1f}" + "h0" * new)
@@ -119,7 +122,9 @@ def loss_chart(ledger: Ledger, axis: Axis) -> Chart | None:
 def _y_range(values: Sequence[float]) -> tuple[float, float]:
     """Returns the y-axis range for `values`. Rare spikes are clipped at the top."""
     ranked = sorted(values)
-    low, p97, high = ranked[0], ranked[int(0.97 * (len(ranked) - 1))], ranked[-1]
+    low = ranked[0]
+    p97 = ranked[int(0.97 * (len(ranked) - 1))]
+    high = ranked[-1]
     high = min(high, low + 4 * (p97 - low)) if p97 > low else high
     margin = 0.06 * (high - low) or abs(high) * 0.1 or 1.0
     return low - margin, high + margin

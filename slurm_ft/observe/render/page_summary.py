@@ -30,8 +30,10 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     def answer(level: str, headline: str, detail: str = "") -> Answer:
         return Answer("Is the run healthy?", headline, detail, level)
 
-    snapshot, why = data.snapshot, data.end_reason
-    state, rows = snapshot.state(alive).partition(":")[0], snapshot.replicas
+    snapshot = data.snapshot
+    why = data.end_reason
+    state = snapshot.state(alive).partition(":")[0]
+    rows = snapshot.replicas
     if state == "WAITING":
         return answer("warn", "It has not started", job_state)
     if state == "DEAD":
@@ -97,11 +99,14 @@ def _outcome(incident: Incident) -> str:
 
 
 def failure_cost(data: Report) -> Answer:
-    question, goodput = "What did failures cost?", data.goodput
+    question = "What did failures cost?"
+    goodput = data.goodput
     if goodput.percent is None:
         return Answer(question, "Not known yet", "training has not started")
     lost = {name: getattr(goodput, name) for name in report.SHARES if name != "useful"}
-    cost, total, largest = 100 - goodput.percent, sum(lost.values()), max(lost, key=lost.__getitem__)
+    cost = 100 - goodput.percent
+    total = sum(lost.values())
+    largest = max(lost, key=lost.__getitem__)
     headline = f"{cost:.1f} % of the training time" if cost >= 0.05 else "Almost nothing"
     detail = (
         f"{span(total)}, summed over all replicas; most of it: {PARTS[largest]}"

@@ -45,13 +45,15 @@ def sparkline(points: Sequence[tuple[int, float]], cells: int) -> str:
     """Draws (training step, value) points in at most `cells` characters, with spaces where data is missing."""
     if not points or cells < 1:
         return ""
-    first, last = min(points)[0], max(points)[0]
+    first = min(points)[0]
+    last = max(points)[0]
     buckets: list[list[float]] = [[] for _ in range(min(cells, last - first + 1))]
     for step, value in points:
         buckets[(step - first) * len(buckets) // (last - first + 1)].append(value)
     means = [sum(bucket) / len(bucket) if bucket else None for bucket in buckets]
     known = [mean for mean in means if mean is not None]
-    low, high = min(known), max(known)
+    low = min(known)
+    high = max(known)
     scale = (len(BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(" " if mean is None else BARS[round((mean - low) * scale)] for mean in means)
 
@@ -129,7 +131,9 @@ class Detail(Screen[None]):
 
     def __init__(self, title: str, fill: Callable[[Detail], None]) -> None:
         super().__init__()
-        self._heading, self._fill, self.dismissed = title, fill, threading.Event()
+        self._heading = title
+        self._fill = fill
+        self.dismissed = threading.Event()
 
     def compose(self) -> ComposeResult:
         yield Static(Text(self._heading, no_wrap=True), classes="title")
@@ -203,7 +207,8 @@ class Top(App[None]):
     def __init__(self, watch: Watch) -> None:
         super().__init__(ansi_color=True)  # the terminal's own colors, or none with NO_COLOR
         self.theme = "ansi-dark"
-        self._watch, self._quitting = watch, threading.Event()
+        self._watch = watch
+        self._quitting = threading.Event()
         self._rows: list[tuple[str, ...]] = []
         self._widths: list[int] = []
 
@@ -270,7 +275,8 @@ class Top(App[None]):
                 table.add_column(Text(name), width=width)
             table.add_rows([Text() for _ in COLUMNS] for _ in rows)
             table.move_cursor(row=selected)
-            self._rows, self._widths = [("",) * len(COLUMNS)] * len(rows), widths
+            self._rows = [("",) * len(COLUMNS)] * len(rows)
+            self._widths = widths
         for index, (row, before) in enumerate(zip(rows, self._rows, strict=True)):
             for column, cell in enumerate(row):
                 if cell != before[column]:

@@ -98,11 +98,14 @@ class Watch:
     """Reads a run folder incrementally. Thread-safe."""
 
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
-        self.paths, self._now = paths, now
+        self.paths = paths
+        self._now = now
         self._policy, _ = runs.policy_of(paths)
         self._trend = Trend()
         self._log: event_log.Follower | None = None
-        self._queried_at, self._ends, self._queue = -math.inf, math.inf, ""
+        self._queried_at = -math.inf
+        self._ends = math.inf
+        self._queue = ""
         self._lock = threading.Lock()
 
     def poll(self) -> View:
@@ -153,7 +156,8 @@ class Watch:
         """Updates the job's remaining time or pending reason, at most once per QUERY_INTERVAL."""
         if snapshot.ended is not None or now - self._queried_at < QUERY_INTERVAL:
             return
-        self._queried_at, self._queue = now, ""
+        self._queried_at = now
+        self._queue = ""
         if snapshot.started is None:
             self._queue = describe_job(self.paths, snapshot)
         elif job := job_of(self.paths, snapshot):

@@ -38,10 +38,13 @@ def is_command(line: str) -> bool:
 def split_line(line: str) -> list[str]:
     """Splits the text after `#SBATCH` into arguments. Raises ValueError for an unmatched quote."""
     args: list[str] = []
-    arg, quote, escaped = "", "", False
+    arg = ""
+    quote = ""
+    escaped = False
     for char in line:
         if escaped:
-            arg, escaped = arg + char, False
+            arg = arg + char
+            escaped = False
         elif char == "\\":
             escaped = True
         elif quote:
@@ -90,7 +93,8 @@ def expand_abbreviation(name: str) -> str:
 def _parse_short_options(letters: str, rest: Iterator[str]) -> dict[str, str]:
     options: dict[str, str] = {}
     while letters:
-        name, letters = SHORT.get(letters[0], letters[0]), letters[1:]
+        name = SHORT.get(letters[0], letters[0])
+        letters = letters[1:]
         if name in NO_VALUE:
             options[name] = ""
             continue
@@ -114,7 +118,8 @@ def gpus_per_node(options: Mapping[str, str]) -> int | None:
     per_node = _count_gpus(options.get("gpus-per-node", "")) or _count_gpus(options.get("gres", ""), "gpu")
     if per_node is not None:
         return per_node
-    nodes, total = options.get("nodes", "1"), _count_gpus(options.get("gpus", ""))
+    nodes = options.get("nodes", "1")
+    total = _count_gpus(options.get("gpus", ""))
     if total is not None:
         return total // max(1, int(nodes)) if nodes.isdigit() and total % max(1, int(nodes)) == 0 else None
     per_task = _count_gpus(options.get("gpus-per-task", "")) or _count_gpus(options.get("tres-per-task", ""), "gpu")
@@ -124,7 +129,8 @@ def gpus_per_node(options: Mapping[str, str]) -> int | None:
 
 def tasks_per_node(options: Mapping[str, str]) -> str:
     """Returns the number of tasks that srun would start per node, or '' if the options do not specify it."""
-    tasks, nodes = options.get("ntasks", ""), options.get("nodes", "1")
+    tasks = options.get("ntasks", "")
+    nodes = options.get("nodes", "1")
     if tasks.isdigit() and nodes.isdigit() and int(nodes):
         return str(max(1, int(tasks) // int(nodes)))
     return options.get("ntasks-per-node", "")
@@ -132,7 +138,8 @@ def tasks_per_node(options: Mapping[str, str]) -> str:
 
 def uneven_gpus(options: Mapping[str, str]) -> str:
     """Returns a message if --gpus does not divide evenly among the nodes; else ''."""
-    total, nodes = _count_gpus(options.get("gpus", "")), options.get("nodes", "")
+    total = _count_gpus(options.get("gpus", ""))
+    nodes = options.get("nodes", "")
     if total is None or not nodes.isdigit() or not int(nodes) or total % int(nodes) == 0:
         return ""
     return f"--gpus={options['gpus']} on {nodes} nodes gives some nodes more GPUs than others"

@@ -70,7 +70,9 @@ def is_valid(text: str) -> bool:
 
 def commands(text: str, inherited: Mapping[str, str] | None = None) -> list[Command]:
     """Returns a script's commands in order, except those in command substitutions and here-documents."""
-    source, variables, result = text.encode(errors="replace"), dict(inherited or {}), []
+    source = text.encode(errors="replace")
+    variables = dict(inherited or {})
+    result = []
     pending = [_parse(source)]
     while pending:
         node = pending.pop()
@@ -89,7 +91,8 @@ def _text(node: Node) -> str:
 
 
 def _assign(node: Node, variables: dict[str, str]) -> None:
-    name, value = _text(node.children[0]), node.child_by_field_name("value")
+    name = _text(node.children[0])
+    value = node.child_by_field_name("value")
     previous = variables.get(name, "") if node.children[1].type == "+=" else ""
     variables[name] = (previous + (_value(value, variables) if value else ""))[:MAX_VALUE_LENGTH]
 
@@ -120,7 +123,8 @@ def _string_value(node: Node, variables: Mapping[str, str]) -> str:
     def literal(start: int, end: int) -> str:
         return re.sub(r'\\(?:\n|([$`"\\]))', r"\1", (node.text or b"")[start:end].decode(errors="replace"))
 
-    parts, position = [], 1
+    parts = []
+    position = 1
     for child in node.named_children:
         if child.type != "string_content":
             parts += [literal(position, child.start_byte - node.start_byte), _value(child, variables)]
@@ -129,7 +133,8 @@ def _string_value(node: Node, variables: Mapping[str, str]) -> str:
 
 
 def _fields(node: Node, variables: Mapping[str, str]) -> list[str]:
-    text, value = _text(node), _value(node, variables)
+    text = _text(node)
+    value = _value(node, variables)
     return [value] if re.search("[\"'\\\\]", text) and "[@]" not in text else value.split()
 
 
@@ -153,7 +158,8 @@ def _has_input(node: Node) -> bool:
 
 
 def _command(node: Node, source: bytes, variables: Mapping[str, str]) -> Command | None:
-    words, prefixes = [*node.children_by_field_name("name"), *node.children_by_field_name("argument")], []
+    words = [*node.children_by_field_name("name"), *node.children_by_field_name("argument")]
+    prefixes = []
     while len(words) > 1 and (_text(words[0]) in _PREFIXES or re.match(r"\w+=", _text(words[0]))):
         if _text(words[1]).startswith("-"):
             break
@@ -163,7 +169,8 @@ def _command(node: Node, source: bytes, variables: Mapping[str, str]) -> Command
         argv = tuple(" ".join(argv).split())
     if not argv:
         return None
-    start, end = source.rfind(b"\n", 0, node.start_byte) + 1, node.end_byte
+    start = source.rfind(b"\n", 0, node.start_byte) + 1
+    end = node.end_byte
     while source[:start].endswith(b"\\\n") and b"#" not in source[:start].splitlines()[-1]:
         start = source.rfind(b"\n", 0, start - 1) + 1
     end += len(re.split(rb"(?<!\\)\n", source[end:], maxsplit=1)[0])

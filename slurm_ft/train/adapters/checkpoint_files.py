@@ -17,7 +17,8 @@ TRAINER_STATE = "trainer_state.json"
 def is_truncated(file: Path) -> bool:
     """Returns whether a file of torch.save or safetensors ends early. Reads only its header or its end."""
     with file.open("rb") as stream:
-        start, size = stream.read(8), file.stat().st_size
+        start = stream.read(8)
+        size = file.stat().st_size
         if len(start) < 8:
             return True
         if file.suffix != ".safetensors":

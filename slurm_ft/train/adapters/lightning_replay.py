@@ -107,14 +107,16 @@ class LightningReplay:
         self._loop.load_state_dict(state[1])
 
     def _checkpoint_hooks(self, name: str) -> list[Callable[[State], None]]:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         callbacks = [callback for callback in trainer.callbacks if self._overrides(callback, name)]
         hooks: list[Any] = [functools.partial(getattr(callback, name), trainer, module) for callback in callbacks]
         return hooks + ([getattr(module, name)] if self._overrides(module, name) else [])
 
     def _standard_entries(self) -> State:
         """Returns what hooks expect in a checkpoint, without a collective."""
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         parameters = {name: parameter.detach() for name, parameter in module.named_parameters(remove_duplicate=False)}
         return {
             "state_dict": parameters | module_buffers(module),
@@ -124,7 +126,8 @@ class LightningReplay:
 
     def _hook_state(self) -> State:
         """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint, and the monitored metrics."""
-        trainer, standard = self._trainer, self._standard_entries()
+        trainer = self._trainer
+        standard = self._standard_entries()
         checkpoint = standard | {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
@@ -147,7 +150,8 @@ class LightningReplay:
     # The loop
 
     def begin_batch(self) -> None:
-        loop, position = self._loop, self.position
+        loop = self._loop
+        position = self.position
         is_first_after_resume = self.adapter.must_skip_data
         self.adapter.must_skip_data = False
         if position.restored:
@@ -183,7 +187,8 @@ class LightningReplay:
 
     def end_batch(self, outputs: Any, hooks: patches.BatchEndHooks) -> None:
         """Runs the `on_train_batch_end` hooks, except those that had finished before the failure."""
-        session, trainer = self.session, self._trainer
+        session = self.session
+        trainer = self._trainer
         replayed = session.replaying
         if trainer.global_step == self._step and not replayed:  # gradients are being accumulated
             for hook in hooks:
@@ -209,7 +214,9 @@ class LightningReplay:
     @contextlib.contextmanager
     def swapping(self, callback: Any) -> Iterator[None]:
         """Wraps the exchange of trained and averaged weights before and after a validation."""
-        jit, modules, index = self.session.jit, self._sources.modules, 1 + self.averaging.index(callback)
+        jit = self.session.jit
+        modules = self._sources.modules
+        index = 1 + self.averaging.index(callback)
         with jit.rearranging() if jit else contextlib.nullcontext():
             yield
             modules[0], modules[index] = modules[index], modules[0]

@@ -215,7 +215,8 @@ class Session:
             self._use_checkpoints(why, MORE_CHECKPOINTS)
         elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
             self.jit = JitStore(sources, self.catalog, wrappers, strict=False)
-        checkpoint, stage = self._jit_checkpoint, None
+        checkpoint = self._jit_checkpoint
+        stage = None
         self._jit_checkpoint = None
         if checkpoint and not self.jit:
             self.catalog.reject(checkpoint, "the training state is no longer replicated")

@@ -59,7 +59,8 @@ def _find_checkpoint(session: Session, output_dir: str, requested: Any) -> Check
         files.set_torn_aside(folder)
     path = requested
     if requested is True or (requested and Path(requested).resolve() in map(Path.resolve, torn)):
-        path, requested = last, not torn
+        path = last
+        requested = not torn
     step = files.trainer_step(path) if path else None
     asked = Checkpoint(step, str(path)) if step is not None else Checkpoint(0, "") if requested else None
     own = session.newest_checkpoint(lambda path: files.trainer_step(path) is not None)

@@ -110,7 +110,8 @@ class TrainerReplay:
         }
 
     def _load_counters(self, saved: State) -> None:
-        state, control = self._trainer.state, self._trainer.control
+        state = self._trainer.state
+        control = self._trainer.control
         vars(state).update(saved["state"])
         vars(control).update(saved["flags"])
         control.should_training_stop = saved["stopped_early"] or state.global_step >= state.max_steps

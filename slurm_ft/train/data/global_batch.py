@@ -88,7 +88,10 @@ class GlobalBatchLoader:
             raise UsageError(f"rank {self._rank} is not one of {self._ranks} ranks: pass both `rank` and `ranks`")
         if reserved := sorted(RESERVED_OPTIONS & options.keys()):
             raise UsageError(f"GlobalBatchLoader chooses the examples itself: remove {', '.join(reserved)}")
-        self._sync, self._batch_size, self._wanted, self._seed = optimizer.sync, batch_size, global_batch_size, seed
+        self._sync = optimizer.sync
+        self._batch_size = batch_size
+        self._wanted = global_batch_size
+        self._seed = seed
         self._replicas = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1"))
         self._member = int(os.environ.get(env.REPLICA_GROUP_ID, "0")), self._replicas
         self._order = Order(len(data), seed, shuffle)
@@ -108,7 +111,8 @@ class GlobalBatchLoader:
         return int(self._sync.data().get(KEY, {}).get("size", self._batch_size * self._ranks * self._replicas))
 
     def _slots(self) -> int:
-        size, unit = self.global_batch_size, self._batch_size * self._ranks
+        size = self.global_batch_size
+        unit = self._batch_size * self._ranks
         if not isinstance(size, int) or size < 1 or size % unit:
             raise UsageError(
                 f"the global batch of {size!r} cannot be divided among {self._ranks} ranks per replica in batches "
@@ -128,7 +132,9 @@ class GlobalBatchLoader:
         return range(self._member[0], self._slots(), self._member[1])
 
     def _forecast(self, slots: Sequence[int]) -> Iterator[int]:
-        start, size, usual = self._start(), self.global_batch_size, self._usual_share()
+        start = self._start()
+        size = self.global_batch_size
+        usual = self._usual_share()
         yield from (start + self._offset(slot) for slot in slots)
         for later in itertools.count(start + size, size) if usual else ():
             yield from (later + self._offset(slot) for slot in usual)
@@ -141,7 +147,9 @@ class GlobalBatchLoader:
         sync.current_step()  # applies a peer's small state before the first pass
         self._buffers = sync.state.buffers = StepBuffers(sync.state.model)
         self._drop()
-        self._nonfinite, self._rejections, self.trained = False, 0, []
+        self._nonfinite = False
+        self._rejections = 0
+        self.trained = []
         share = self._usual_share()
         if not self._warm and (sync.manager.joining or not share):
             share = range(1)  # compiles the model, and defines the variables of the script's loop
@@ -159,13 +167,16 @@ class GlobalBatchLoader:
         sync.conclude(committed)
 
     def _drop(self) -> None:
-        self._held, self._buffers.after = set(), self._buffers.before
+        self._held = set()
+        self._buffers.after = self._buffers.before
         self._sync.clear_gradients()
 
     def _compute(self, slots: Sequence[int]) -> Iterator[Any]:
-        sync, buffers = self._sync, self._buffers
+        sync = self._sync
+        buffers = self._buffers
         for number, slot in enumerate(slots):
-            batch, last = self._batches.load(self._forecast(slots[number:])), slot == slots[-1]
+            batch = self._batches.load(self._forecast(slots[number:]))
+            last = slot == slots[-1]
             seed_all(self._seed, "compute", self._start() + self._offset(slot), device=sync.state.device)
             sync.expect_backward(last)
             with contextlib.nullcontext() if last else sync.ddp.no_sync():
@@ -177,7 +188,8 @@ class GlobalBatchLoader:
 
     def _commit(self) -> Generator[Any, None, bool]:
         """Retries the step until it commits. Gives up only if the scripts of all members are at another step."""
-        sync, culprit = self._sync, False
+        sync = self._sync
+        culprit = False
         while True:
             step = sync.current_step()
             if not sync.join():
@@ -195,7 +207,8 @@ class GlobalBatchLoader:
             progress.report_retry()
             self._rejections += sync.rejected
             if sync.nonfinite:
-                self._nonfinite, culprit = True, culprit or sync.culprit
+                self._nonfinite = True
+                culprit = culprit or sync.culprit
                 self._drop()
         size = self.global_batch_size
         sync.state.data = sync.state.data | {KEY: {"position": start + size, "size": size}}
@@ -218,7 +231,8 @@ class GlobalBatchLoader:
 
     def _take_over(self) -> Generator[Any, None, bool]:
         """Finds out which slots a new quorum lacks, and computes a share of them. Returns False if nobody can."""
-        sync, slots = self._sync, self._slots()
+        sync = self._sync
+        slots = self._slots()
         ability = takeover.UNABLE if sync.jumped else takeover.LAST_RESORT if self._nonfinite else takeover.ABLE
         own = [ability, self._rejections, *(slot in self._held for slot in range(slots))]
         rows = sum_across(sync.manager, sync.table(own)).long().tolist()
@@ -239,7 +253,9 @@ class GlobalBatchLoader:
 
     def _reduce(self) -> State:
         """Sums the gradients, and returns the buffers that the step's first micro-batch has changed."""
-        sync, buffers, device = self._sync, self._buffers, self._sync.state.device
+        sync = self._sync
+        buffers = self._buffers
+        device = self._sync.state.device
         changed = sync.reduce(len(self._held), flags=buffers.changed(device))
         if not sync.failed and sync.batches != self._slots():
             sync.manager.reject("the global batch is incomplete")

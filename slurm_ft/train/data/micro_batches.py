@@ -30,7 +30,9 @@ class Order:
     """The dataset indices of all epochs in a row. A batch may span two epochs, so no example is dropped."""
 
     def __init__(self, examples: int, seed: int, shuffle: bool) -> None:
-        self._examples, self._seed, self._shuffle = examples, seed, shuffle
+        self._examples = examples
+        self._seed = seed
+        self._shuffle = shuffle
         self._epochs: dict[int, torch.Tensor] = {}
 
     def indices(self, position: int, count: int) -> list[int]:
@@ -53,7 +55,9 @@ class _SeededBatches:
     """A dataset of whole micro-batches, whose random augmentation does not depend on the worker that loads them."""
 
     def __init__(self, data: Any, seed: int, collate: Callable[[Any], Any]) -> None:
-        self._data, self._seed, self._collate = data, seed, collate
+        self._data = data
+        self._seed = seed
+        self._collate = collate
 
     def __getitem__(self, key: tuple[int, list[int]]) -> Any:
         position, indices = key
@@ -79,7 +83,9 @@ class MicroBatches:
     """A DataLoader that prefetches along a forecast of positions, and starts over when the forecast turns out wrong."""
 
     def __init__(self, data: Any, order: Order, size: int, seed: int, options: dict[str, Any]) -> None:
-        self._order, self._size, self._sampler = order, size, _Keys()
+        self._order = order
+        self._size = size
+        self._sampler = _Keys()
         dataset = _SeededBatches(data, seed, options.pop("collate_fn", None) or default_collate)
         options.setdefault("persistent_workers", bool(options.get("num_workers")))
         self._loader = DataLoader(dataset, batch_size=None, sampler=self._sampler, collate_fn=_unchanged, **options)

@@ -45,7 +45,10 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         seed: int = 0,
         environ: Mapping[str, str] = os.environ,
     ) -> None:
-        self._examples, self._batch_size, self._optimizer, self._seed = len(data), batch_size, optimizer, seed
+        self._examples = len(data)
+        self._batch_size = batch_size
+        self._optimizer = optimizer
+        self._seed = seed
         ranks = int(environ.get("WORLD_SIZE", "1"))
         self._global_rank = int(environ.get(env.REPLICA_GROUP_ID, "0")) * ranks + int(environ.get("RANK", "0"))
         self._global_ranks = int(environ.get(env.NUM_REPLICA_GROUPS, "1")) * ranks
@@ -53,11 +56,13 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         if not self._steps:
             needed = f"{self._global_ranks} ranks with batches of {batch_size} need {batch_size * self._global_ranks}"
             raise UsageError(f"{self._examples} examples are too few for a step: {needed}")
-        self._epoch, self._order = -1, torch.empty(0, dtype=torch.long)
+        self._epoch = -1
+        self._order = torch.empty(0, dtype=torch.long)
         self._key = f"sampler of {self._examples}"
         self._next = 0  # the number of the next batch that the script receives
         self._taken = 0  # batches since the last step
-        self._first_taken, self._later_taken = 0, set[int]()
+        self._first_taken = 0
+        self._later_taken = set[int]()
         self._seeks = 0
         self._target: int | None = None
         self._routed = False
@@ -82,15 +87,21 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         Args:
             start: Returns a new iterator over the loader.
         """
-        self._taken, self._first_taken, self._later_taken, self._target = 0, 0, set(), None
+        self._taken = 0
+        self._first_taken = 0
+        self._later_taken = set()
+        self._target = None
         while True:
-            self._next, seeks, self._routed = self._target or self._resume_at(), self._seeks, True
+            self._next = self._target or self._resume_at()
+            seeks = self._seeks
+            self._routed = True
             try:
                 batches = start()
             finally:
                 self._routed = False
             while seeks == self._seeks and (self._sync or self._next >= self._optimizer.current_step()):
-                self._next, self._taken = self._next + 1, self._taken + 1
+                self._next = self._next + 1
+                self._taken = self._taken + 1
                 yield next(batches)
 
     def position(self) -> dict[str, int]:
@@ -105,7 +116,8 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         """Starts counting the batches of the next step. Called by the optimizer."""
         if self._first_taken and self._taken:
             self._later_taken.add(self._taken)
-        self._first_taken, self._taken = self._first_taken or self._taken, 0
+        self._first_taken = self._first_taken or self._taken
+        self._taken = 0
 
     def seek(self, positions: Mapping[str, int]) -> None:
         """Continues at the position that the optimizer has loaded. Called by the optimizer.
@@ -113,7 +125,8 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         Args:
             positions: A peer's positions within the current step, which take precedence.
         """
-        self._seeks, self._target = self._seeks + 1, positions.get(self._key)
+        self._seeks = self._seeks + 1
+        self._target = positions.get(self._key)
         self.end_step()
 
     def batch(self, step: int) -> list[int]:
@@ -121,7 +134,8 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         epoch, number = divmod(step, self._steps)
         if epoch != self._epoch:
             generator = torch.Generator().manual_seed(self._seed + epoch)
-            self._epoch, self._order = epoch, torch.randperm(self._examples, generator=generator)
+            self._epoch = epoch
+            self._order = torch.randperm(self._examples, generator=generator)
         first = (number * self._global_ranks + self._global_rank) * self._batch_size
         batch: list[int] = self._order[first : first + self._batch_size].tolist()
         return batch

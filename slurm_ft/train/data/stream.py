@@ -39,7 +39,8 @@ class StreamLoader:
             raise UsageError("StreamLoader needs a loader with a state: use torchdata's StatefulDataLoader")
         if not hasattr(optimizer, "sync") or optimizer.sync.stream is not None:
             raise UsageError("StreamLoader needs a ReplicatedOptimizer of its own: mix several streams in the dataset")
-        self._loader, self._sync = loader, optimizer.sync
+        self._loader = loader
+        self._sync = optimizer.sync
         self._sync.stream = self
         self._rank = os.environ.get("RANK", "0")
         self._key = f"stream {os.environ.get(env.REPLICA_GROUP_ID, '0')}.{self._rank}"

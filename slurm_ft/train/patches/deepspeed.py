@@ -32,7 +32,8 @@ class EngineOptimizer:
     """The optimizer inside a ZeRO optimizer. Its parameters are the float32 partitions."""
 
     def __init__(self, engine: Any) -> None:
-        self._zero, self._inner = engine.optimizer, getattr(engine.optimizer, "optimizer", engine.optimizer)
+        self._zero = engine.optimizer
+        self._inner = getattr(engine.optimizer, "optimizer", engine.optimizer)
 
     @property
     def state(self) -> Any:

@@ -15,7 +15,9 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Calls `callback(module)` after one module is executed. A find_spec() without an import does not trigger it."""
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
-        self._module_name, self._callback, self._searching = name, callback, False
+        self._module_name = name
+        self._callback = callback
+        self._searching = False
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
         if fullname != self._module_name or self._searching:
@@ -26,7 +28,8 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         finally:
             self._searching = False
         if spec is not None and spec.loader is not None:
-            self._loader, spec.loader = spec.loader, self
+            self._loader = spec.loader
+            spec.loader = self
         return spec
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:

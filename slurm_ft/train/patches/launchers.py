@@ -82,7 +82,8 @@ def patch_torchrun(api: ModuleType, start: Start) -> None:
                 return original(config, entrypoint, args, *more, **named)
             argv = [sys.executable if run_path else entrypoint, *map(str, args)]
             name = "torchrun" if _accelerate_ignored is None else "accelerate"
-            nodes, ignored = (config.min_nodes, config.max_nodes), _torchrun_ignored(config)
+            nodes = (config.min_nodes, config.max_nodes)
+            ignored = _torchrun_ignored(config)
             start(Launch(name, config.nproc_per_node, nodes, lambda env: _torchrun_worker(config, argv, env), ignored))
             return {}
 
@@ -117,7 +118,8 @@ def _torchrun_worker(config: Any, argv: Sequence[str], environment: dict[str, st
         environment.update(LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=device)
     prefix = ()
     if getattr(config, "numa_options", None):
-        binding, name = importlib.import_module("torch.numa.binding"), "maybe_wrap_command_args_with_numa_binding"
+        binding = importlib.import_module("torch.numa.binding")
+        name = "maybe_wrap_command_args_with_numa_binding"
         bind = getattr(binding, name, None) or getattr(binding, f"_{name}")
         prefix = bind((), gpu_index=local_rank, numa_options=config.numa_options)
     return Worker([arg.replace("${local_rank}", str(local_rank)) for arg in argv], environment, prefix)
@@ -153,7 +155,8 @@ def patch_accelerate(utils: ModuleType, start: Start) -> None:
             if not _enabled():
                 return original(args)
             _skip_rendezvous(args)
-            mpi, args.mpirun_hostfile = getattr(args, "mpirun_hostfile", None), None
+            mpi = getattr(args, "mpirun_hostfile", None)
+            args.mpirun_hostfile = None
             argv, variables = original(args)
             os.environ.update(variables)
 
@@ -172,7 +175,9 @@ def _skip_rendezvous(args: Any, ignored: Sequence[str] = ()) -> None:
     """Sets placeholders that pass accelerate's checks. The ranks get the replica's values."""
     global _accelerate_ignored
     _accelerate_ignored = list(ignored)
-    args.machine_rank, args.main_process_ip, args.main_process_port = 0, "127.0.0.1", 0
+    args.machine_rank = 0
+    args.main_process_ip = "127.0.0.1"
+    args.main_process_port = 0
 
 
 # --- deepspeed -------------------------------------------------------------------------------------------------------
@@ -210,8 +215,10 @@ def _deepspeed_launch(runner: ModuleType, args: Any) -> Launch:
     direct = remote and args.launcher.lower() != "pdsh"  # srun or mpirun would start the script, without --local_rank
 
     def worker(environment: dict[str, str]) -> Worker:
-        local_rank, count = int(environment["LOCAL_RANK"]), int(environment["LOCAL_WORLD_SIZE"])
-        node, node_count = environment["GROUP_RANK"], environment["GROUP_WORLD_SIZE"]
+        local_rank = int(environment["LOCAL_RANK"])
+        count = int(environment["LOCAL_WORLD_SIZE"])
+        node = environment["GROUP_RANK"]
+        node_count = environment["GROUP_WORLD_SIZE"]
         environment.update(CROSS_RANK=node, CROSS_SIZE=node_count, LOCAL_SIZE=str(count))
         if not direct and count == len(devices):
             environment.update(dict.fromkeys(_mask_variables(accelerator), ",".join(map(str, devices))))

@@ -196,7 +196,8 @@ class FitLoop:
     """The counters and the data fetcher of a Trainer's fit loop."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._loop = trainer, trainer.fit_loop
+        self._trainer = trainer
+        self._loop = trainer.fit_loop
 
     @property
     def loaders(self) -> list[Any]:
@@ -218,7 +219,8 @@ class FitLoop:
 
     def load_state_dict(self, state: State) -> None:
         """Loads the counters without Lightning's restart logic, which skips hooks and validations."""
-        loop, epoch = self._loop, self._loop.epoch_loop
+        loop = self._loop
+        epoch = self._loop.epoch_loop
         loop.load_state_dict(state)
         self._trainer.should_stop = state["should_stop"]
         for inner in (loop, epoch, epoch.val_loop, epoch.automatic_optimization, epoch.manual_optimization):

@@ -78,8 +78,10 @@ def _series(version: str | None) -> tuple[int, int] | None:
 
 def titan_conflict() -> tuple[str, str] | None:
     """Returns a message and a hint if the installed torch is too old for the installed torchtitan."""
-    torch, titan = find_version("torch"), find_version("torchtitan")
-    series, needed = _series(torch), MIN_TORCH_FOR_TITAN.get(_series(titan) or (0, 0))
+    torch = find_version("torch")
+    titan = find_version("torchtitan")
+    series = _series(torch)
+    needed = MIN_TORCH_FOR_TITAN.get(_series(titan) or (0, 0))
     if series is None or needed is None or series >= needed:
         return None
     fitting = [f"{major}.{minor}" for (major, minor), oldest in MIN_TORCH_FOR_TITAN.items() if series >= oldest]

@@ -79,7 +79,8 @@ class DeferredWriter(ReplacingWriter):
         self._keys = [f"slurm_ft/written/{key}/{rank}" for rank in range(ranks)]
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[Any]]:
-        self._plan, self._staged = plan, _Staged({})
+        self._plan = plan
+        self._staged = _Staged({})
         for item in plan.items:
             data = planner.resolve_data(item)
             self._staged.data[item.index] = data.detach().to("cpu", copy=True) if torch.is_tensor(data) else data

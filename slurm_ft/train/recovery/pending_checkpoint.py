@@ -20,7 +20,11 @@ class PendingCheckpoint:
     """
 
     def __init__(self, id: str, step: int, own: bool, final: bool, removable: bool) -> None:
-        self.id, self.step, self.own, self.final, self.removable = id, step, own, final, removable
+        self.id = id
+        self.step = step
+        self.own = own
+        self.final = final
+        self.removable = removable
         self.writes: dict[str, Future[bool]] = {}
         self.overwritten = False
         self.all_ranks = True  # False if only the ranks that accept requests take part

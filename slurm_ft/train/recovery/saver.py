@@ -39,7 +39,9 @@ class Saver:
     """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica."""
 
     def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
-        self._rank, self._ranks, self._connect_store = rank, ranks, store or replica_store
+        self._rank = rank
+        self._ranks = ranks
+        self._connect_store = store or replica_store
         self._requested = self._periodic = ""  # the ids of the newest requests, set by the listening thread
         self._done: set[str] = set()
         self._current: PendingCheckpoint | None = None  # the request that the script is answering
@@ -60,7 +62,8 @@ class Saver:
         retention."""
         channel = progress.channel()
         if channel is not None and (not self._registered or every or keep):
-            self._registered, self.every_steps = True, interval_steps(every)
+            self._registered = True
+            self.every_steps = interval_steps(every)
             progress.COMMANDS["save"] = self.receive_request
             pause.announce(pause.CHECKPOINT)
             channel.send("can_save", every=every, keep=keep)
@@ -109,7 +112,8 @@ class Saver:
 
     def _by_step(self, step: int) -> str:
         """Returns a request id if a multiple of the step interval has been reached since the last call."""
-        before, self._step = max(0, step - 1) if self._step is None else self._step, step
+        before = max(0, step - 1) if self._step is None else self._step
+        self._step = step
         if not self.every_steps or step // self.every_steps <= before // self.every_steps:
             return ""
         return f"step-{step}.{self._polls}"
@@ -155,7 +159,9 @@ class Saver:
             return ""
         if self._target is None or self._polls < self._target[1]:
             return ""
-        id, self._target, self._count = self._target[0], None, self._count + 1
+        id = self._target[0]
+        self._target = None
+        self._count = self._count + 1
         return id
 
     @property
@@ -215,18 +221,22 @@ class Saver:
 
     def answer(self, step: int, path: str, wrote: bool, error: str, final: bool = False) -> None:
         """Ends the request being answered, or reports a checkpoint of the script's own."""
-        pending, self._current = self._current, None
+        pending = self._current
+        self._current = None
         if pending is None:
-            pending, last = self._open(step, final=final), self._last_own
+            pending = self._open(step, final=final)
+            last = self._last_own
             if last and (last.step == step or absolute(path) in last.writes):
                 if not final and (not path or absolute(path) in last.writes):
                     return  # reported already
                 pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
             if final and wrote and not pending.writes:
                 pending.announce()  # the run fails if another rank dies before it has reported its part
-        pending.step, pending.final = int(step), pending.final or final
+        pending.step = int(step)
+        pending.final = pending.final or final
         if not error and not pending.writes and self._diverged():
-            error, pending.overwritten = NOT_FINITE, True
+            error = NOT_FINITE
+            pending.overwritten = True
         pending.finish(path, wrote, error)
         if not error:
             pause.hold(pending.id, pending.step)
@@ -236,12 +246,14 @@ class Saver:
         if self.callback is None or not self.due(step):
             return
         try:
-            path, error = self.callback(step), ""
+            path = self.callback(step)
+            error = ""
         except (KeyboardInterrupt, SystemExit, GeneratorExit):
             raise
         except BaseException as failure:  # torch's CheckpointException is no Exception
             traceback.print_exc()  # a failed checkpoint must not stop training
-            path, error = None, describe(failure)
+            path = None
+            error = describe(failure)
         if self._current is not None:  # unless the callback has called saved()
             self.answer(step, os.fspath(path) if isinstance(path, (str, os.PathLike)) else "", not error, error)
 

@@ -24,9 +24,11 @@ class AbortRelay:
     def __init__(self, store: Any, size: int, abort: Callable[[], None]) -> None:
         self.lock = threading.RLock()
         """Held during an abort, so that it cannot hit the group of the next quorum."""
-        self._store, self._abort = store, abort
+        self._store = store
+        self._abort = abort
         self._interval = max(MIN_INTERVAL, size / POLLS_PER_SECOND)
-        self._closed, self._failed = threading.Event(), False
+        self._closed = threading.Event()
+        self._failed = False
         self._thread = threading.Thread(target=self._run, name="slurm-ft abort relay", daemon=True)
         atexit.register(self._join)  # a thread that returns from torch during finalization crashes the process
         self._thread.start()

@@ -74,7 +74,8 @@ class FencedClient(ClientProxy):
 
     def __init__(self, client: Any, majority: int, ranks: int) -> None:
         super().__init__(client)
-        self._majority, self._ranks = majority, ranks
+        self._majority = majority
+        self._ranks = ranks
         self._confirmed: int | None = None
         self.lineage = 0
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
@@ -111,7 +112,8 @@ def refusal(quorum: Quorum, step: int, timeout: float) -> str:
     if channel is None:  # a process forked from the rank has no agent to ask
         return ""
     progress.COMMANDS["confirmed"] = _on_reply
-    request, deadline = uuid.uuid4().hex, time.monotonic() + timeout
+    request = uuid.uuid4().hex
+    deadline = time.monotonic() + timeout
     replies = _replies[request] = queue.SimpleQueue()
     try:
         while time.monotonic() < deadline:

@@ -63,7 +63,8 @@ def _sync_early_after_restart(sync: Any) -> None:
     if int(os.environ.get(env.ATTEMPT) or 1) == 1:
         return
     view = SyncView(sync)
-    hook, first_step = view.step_hook, True
+    hook = view.step_hook
+    first_step = True
 
     def after_step(*hook_args: Any) -> None:
         nonlocal first_step
@@ -141,9 +142,11 @@ class _RetryingHook:
 
     def _step_with_retries(self, *hook_args: Any) -> None:
         manager = self._sync.manager
-        view, syncs_before = ManagerView(manager), manager.syncs
+        view = ManagerView(manager)
+        syncs_before = manager.syncs
         self._hook(*hook_args)
-        failures, limit = view.commit_failures, view.max_retries
+        failures = view.commit_failures
+        limit = view.max_retries
         try:
             for _ in range(MAX_TRIES - 1):
                 if manager.syncs == syncs_before or manager.committed:
@@ -154,7 +157,8 @@ class _RetryingHook:
                 view.max_retries = None  # the limit counts sync steps, not these retries
                 self._retry(*hook_args)
         finally:
-            self._uncommitted, view.max_retries = None, limit
+            self._uncommitted = None
+            view.max_retries = limit
         if manager.committed:
             manager.required_members = frozenset()
         elif manager.syncs > syncs_before:

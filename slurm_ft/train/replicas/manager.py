@@ -301,9 +301,11 @@ class Manager(ManagerBase):
         view = self._view
         if self.interval is None and view.ranks_per_replica > 1:
             view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
-        self.interval, self.computes_before_quorum = interval, True
+        self.interval = interval
+        self.computes_before_quorum = True
         protection.update(local_steps=True)
-        self._guard, self.checks_gradients = IntervalGuard(interval), False
+        self._guard = IntervalGuard(interval)
+        self.checks_gradients = False
         if self._directory is not None:
             transport = self._directory.transport
             transport.local_tensors = interval.local_tensors
@@ -344,7 +346,8 @@ class Manager(ManagerBase):
         assert self._joiner is not None
         first = self._view.quorum_future is None
         if self._may_heal and first and not self.computes_before_quorum and self._joiner.needs_warm_up():
-            self.warming_up, self._view.participants = True, 1
+            self.warming_up = True
+            self._view.participants = 1
             self._view.quorum_future = Future[None]()
             self._view.quorum_future.set_result(None)
             super().report_error(RuntimeError("this training step is a warm-up"))
@@ -407,7 +410,9 @@ class Manager(ManagerBase):
         self._gradients.reset()
         if self._guard is not None:
             self._guard.check()
-        self._may_heal, self.warming_up, self._weight = allow_heal, False, None
+        self._may_heal = allow_heal
+        self.warming_up = False
+        self._weight = None
         with self._timer.waiting():
             if self.joining:
                 self._join()
@@ -417,7 +422,8 @@ class Manager(ManagerBase):
                 self._watchdog.reset()
             if self._provider is not None and self._directory is not None:
                 self._provider.started = True
-                own, peers = self._provider.interval_seconds, self._joiner.peer_interval if self._joiner else 0.0
+                own = self._provider.interval_seconds
+                peers = self._joiner.peer_interval if self._joiner else 0.0
                 if not self.computes_before_quorum:
                     self._provider.offer()
                     self._directory.transport.overlap = peers or own
@@ -510,7 +516,9 @@ class Manager(ManagerBase):
 
     def _after_vote(self) -> None:
         if self.committed:
-            self.contributes, self.catching_up, self._outdated_weights = True, False, False
+            self.contributes = True
+            self.catching_up = False
+            self._outdated_weights = False
         if self._watchdog is not None:
             self._watchdog.on_vote(self.committed)
         if self._provider is not None:
@@ -566,12 +574,14 @@ class Manager(ManagerBase):
         torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
         is behind never heals.
         """
-        quorum, may_heal = self.last_quorum, self._may_heal
+        quorum = self.last_quorum
+        may_heal = self._may_heal
         self._may_heal = False  # check once per quorum, because a commit advances the step
         if quorum is None or not may_heal or self.errored() is not None:
             return
         if self.current_step() != quorum.max_step:
-            step, quorum_step = self.current_step(), quorum.max_step
+            step = self.current_step()
+            quorum_step = quorum.max_step
             raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum_step}")
         if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")

@@ -26,7 +26,8 @@ MAX_NONFINITE_INTERVALS = 5
 
 
 def warn_nonfinite(step: int | None) -> None:
-    replica, node = os.environ.get(env.REPLICA_GROUP_ID, "0"), os.environ.get(env.HOST, socket.gethostname())
+    replica = os.environ.get(env.REPLICA_GROUP_ID, "0")
+    node = os.environ.get(env.HOST, socket.gethostname())
     message = f"step {step} is rejected: replica {replica} on {node} has a non-finite gradient"
     print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
 
@@ -64,7 +65,8 @@ class GradientGuard:
     ) -> None:
         """Takes the arguments of an all-reduce before it starts. Scalars are taken for metrics, which may be NaN."""
         summed = any(reduce_op == operation for operation in (dist.ReduceOp.AVG, dist.ReduceOp.SUM))
-        self._step, shard = step, local_shard(tensor)
+        self._step = step
+        shard = local_shard(tensor)
         if summed and shard.is_floating_point() and shard.ndim and shard.numel() and not shard.is_sparse:
             self._finite.append(finite := extremes(shard).isfinite().all())
             if self._step == self._failed_step:
@@ -72,7 +74,8 @@ class GradientGuard:
 
     def accepts(self, participating: bool, sum_across: Callable[[torch.Tensor], Any]) -> bool:
         """Returns whether the step may commit. This is a collective across replicas, if anything has been added."""
-        flags, self._finite = self._finite, []
+        flags = self._finite
+        self._finite = []
         if not flags:
             return True
         device = flags[0].device

@@ -41,7 +41,8 @@ class Reductions:
     def __init__(self, group: Any) -> None:
         while isinstance(inner_group(group), ProcessGroup):
             group = inner_group(group)
-        self._owner, self._current = group, _Group()
+        self._owner = group
+        self._current = _Group()
         wrap_work(group, lambda work: AbortableWork(work, self._current))
 
     def begin(self) -> None:
@@ -72,7 +73,8 @@ class AbortableWork(Work):  # type: ignore[misc]
 
     def __init__(self, work: Work, group: _Group) -> None:
         super().__init__()
-        self._work, self._group = work, group
+        self._work = work
+        self._group = group
         group.works.add(self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:

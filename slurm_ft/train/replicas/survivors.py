@@ -62,14 +62,16 @@ class WatchedManager:
     def on_quorum(self, members: Iterable[str]) -> None:
         """Records a new quorum. Blocks while an abort of the previous one is running."""
         with self._lock:
-            self.members, self.aborted = frozenset(members), False
+            self.members = frozenset(members)
+            self.aborted = False
             for member in self.members:
                 lost.pop(member, None)
 
     def configure(self, configure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls the process group's `configure`, and records the connections that it opens."""
         with self._lock:
-            self._preexisting, self._connections = frozenset(open_connections()), frozenset()
+            self._preexisting = frozenset(open_connections())
+            self._connections = frozenset()
             if self.reductions is not None:
                 self.reductions.begin()
         _configuring.watched = self
@@ -78,7 +80,8 @@ class WatchedManager:
         finally:
             _configuring.watched = None
             with self._lock:
-                self._connections, self._preexisting = frozenset(open_connections()) - self._preexisting, None
+                self._connections = frozenset(open_connections()) - self._preexisting
+                self._preexisting = None
                 if self.aborted and not is_gloo(self._group):  # the group may have formed just before the abort
                     self._abort_locked()
 

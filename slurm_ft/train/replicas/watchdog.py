@@ -72,7 +72,9 @@ class StallLimit:
     def on_vote(self, committed: bool) -> None:
         if committed:
             self._waits.append(0.0 if self._may_compile else self._longest)
-            self._known, self._new, self._expired = self._known | self._new, set(), 0.0
+            self._known = self._known | self._new
+            self._new = set()
+            self._expired = 0.0
         self._longest = 0.0
 
 
@@ -86,7 +88,8 @@ class Watchdog:
 
     def __init__(self, manager: Manager, watched: survivors.WatchedManager) -> None:
         view = ManagerView(manager)
-        self._owner, self._watched = weakref.ref(manager), watched
+        self._owner = weakref.ref(manager)
+        self._watched = watched
         self._timeout_seconds = default_timeouts().get("collective") or view.timeouts["process_group"]
         self.limit = StallLimit(self._timeout_seconds)
         self._gloo = survivors.is_gloo(view.process_group)
@@ -162,7 +165,8 @@ class Watchdog:
         return True
 
     def _data_flows(self) -> bool:
-        before, self._traffic = self._traffic, self._watched.traffic()
+        before = self._traffic
+        self._traffic = self._watched.traffic()
         return self._traffic - before > MIN_BYTES
 
     def _state_flows(self, manager: Manager) -> bool:

@@ -17,7 +17,8 @@ def own_address(environ: Mapping[str, str]) -> str:
         address of the route to MASTER_ADDR, or the hostname if there is no route.
     """
     master = environ.get("MASTER_ADDR") or socket.gethostname()
-    rank, local = int(environ.get("RANK", "0")), int(environ.get("LOCAL_WORLD_SIZE", "1"))
+    rank = int(environ.get("RANK", "0"))
+    local = int(environ.get("LOCAL_WORLD_SIZE", "1"))
     if rank < max(local, 1):
         return master
     try:

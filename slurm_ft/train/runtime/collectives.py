@@ -88,7 +88,9 @@ class ByteExchange:
     """Gathers bytes from all ranks, usually in one collective. The result stays on the device until it is needed."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._capacity, self._count = device, 0, 0
+        self._device = device
+        self._capacity = 0
+        self._count = 0
 
     def __call__(self, payload: bytes) -> torch.Tensor:
         """Returns one row per rank, for `unpack`. Waits for the device, so all earlier collectives have finished."""

@@ -43,7 +43,8 @@ def _tcp_bytes(descriptor: int) -> int:
 
 
 def _sum_over(inodes: Iterable[str], function: Callable[[int], int]) -> int:
-    wanted, count = set(inodes), 0
+    wanted = set(inodes)
+    count = 0
     for inode, descriptor in open_connections().items():
         if inode not in wanted:
             continue

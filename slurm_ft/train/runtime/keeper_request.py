@@ -18,7 +18,8 @@ def request_keeper() -> str:
     Returns:
         The path of its socket. Empty outside a run, with `--keeper off`, or if the keeper does not start.
     """
-    path, agent = os.environ.get(env.KEEPER, ""), progress.channel()
+    path = os.environ.get(env.KEEPER, "")
+    agent = progress.channel()
     if path or agent is None:
         return path
     replies: queue.SimpleQueue[str] = queue.SimpleQueue()

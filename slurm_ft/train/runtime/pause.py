@@ -15,7 +15,9 @@ from typing import Any
 from slurm_ft.train.runtime import progress
 
 # The values of core.move_state.Method, which needs a newer Python than ranks do.
-PEERS, CHECKPOINT, SNAPSHOT = "peers", "checkpoint", "snapshot"
+PEERS = "peers"
+CHECKPOINT = "checkpoint"
+SNAPSHOT = "snapshot"
 POLL_INTERVAL = 0.05
 
 _command: Mapping[str, Any] = {"id": "", "method": "", "number": 0}

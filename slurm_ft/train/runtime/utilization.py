@@ -27,7 +27,9 @@ MAX_OVERHEAD = 0.001
 """The fraction of time that measuring may take."""
 MIN_TRAFFIC = 0.1
 """Links with less than this fraction of the busiest link's bytes are ignored."""
-ACKED, BUSY, LIMITED = 120, 168, 176
+ACKED = 120
+BUSY = 168
+LIMITED = 176
 """Offsets of tcpi_bytes_acked, tcpi_busy_time and tcpi_rwnd_limited in `struct tcp_info`. The times are in
 microseconds."""
 
@@ -41,7 +43,8 @@ class WorkTimer(Generic[M]):
     """
 
     def __init__(self, timestamp: Callable[[], M], elapsed: Callable[[M, M], float]) -> None:
-        self._timestamp, self._elapsed = timestamp, elapsed
+        self._timestamp = timestamp
+        self._elapsed = elapsed
         self._start: M | None = None
         self._spans: list[tuple[M, M]] = []
 
@@ -66,7 +69,8 @@ class WorkTimer(Generic[M]):
     def next(self) -> float:
         """Returns the measured seconds and starts the next measurement."""
         self.pause()
-        spans, self._spans = self._spans, []
+        spans = self._spans
+        self._spans = []
         self._start = self._timestamp()
         return sum(self._elapsed(*span) for span in spans)
 
@@ -97,14 +101,16 @@ class Meter:
 
     def _start_period(self) -> None:
         cpu_start = time.thread_time()  # CPU time, so that other load on the node does not count
-        self._start, self._work = (time.monotonic(), runnable_seconds(), links()), 0.0
+        self._start = (time.monotonic(), runnable_seconds(), links())
+        self._work = 0.0
         self._interval = max(REPORT_INTERVAL, (time.thread_time() - cpu_start) / MAX_OVERHEAD)
 
     def _report_if_due(self, seconds: dict[str, float]) -> None:
         if self._start is None:
             self._start_period()
             return
-        (since, ran, before), now = self._start, time.monotonic()
+        (since, ran, before) = self._start
+        now = time.monotonic()
         if now - since < self._interval:
             return
         self._start_period()
@@ -146,11 +152,13 @@ def links() -> dict[str, Link]:
 def _link(connection: socket.socket) -> Link | None:
     if connection.family not in (socket.AF_INET, socket.AF_INET6) or connection.type != socket.SOCK_STREAM:
         return None
-    source, destination = connection.getsockname()[0], connection.getpeername()[0]
+    source = connection.getsockname()[0]
+    destination = connection.getpeername()[0]
     if source == destination:
         return None
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LIMITED + 8)
-    (acked,), (busy, limited) = struct.unpack_from("Q", info, ACKED), struct.unpack_from("2Q", info, BUSY)
+    (acked,) = struct.unpack_from("Q", info, ACKED)
+    (busy, limited) = struct.unpack_from("2Q", info, BUSY)
     return f"{source}>{destination}", max(0, busy - limited) / 1e6, acked
 
 

@@ -93,7 +93,8 @@ def signs(torch: Any, device: Any) -> Any:
 
 def fingerprint(torch: Any, tensors: Iterable[Any], signs: Any) -> Any:
     """Returns a tensor with the overall norm of `tensors`, followed by their SUMS signed sums."""
-    folded, squares = torch.zeros_like(signs[0]), torch.zeros_like(signs[0, 0])
+    folded = torch.zeros_like(signs[0])
+    squares = torch.zeros_like(signs[0, 0])
     for tensor in tensors:
         flat = tensor.detach().reshape(-1)
         aligned = flat.numel() // FOLD * FOLD
@@ -157,7 +158,8 @@ class WeightMonitor(logging.Handler):
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if self._torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
             return
-        vote, self._vote = self._vote, None
+        vote = self._vote
+        self._vote = None
         try:
             optimizers.add(optimizer)
             if not self._training:
@@ -167,7 +169,8 @@ class WeightMonitor(logging.Handler):
             elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
                 self._sample(vote, [p for group in optimizer.param_groups for p in group["params"]])
         except Exception:  # an unsupported tensor type disables fingerprints and must not stop training
-            self._enabled, self._pending = False, None
+            self._enabled = False
+            self._pending = None
 
     def _count(self, optimizer: Any) -> None:
         """Reports once that the program is training, with the size of its default process group."""

@@ -118,7 +118,9 @@ class ChunkedTensors:
 
     def _parts(self, chunk: int) -> tuple[list[memoryview], list[tuple[torch.Tensor, torch.Tensor]]]:
         """Returns a chunk's host buffers, and a (staging slice, GPU slice) pair for each part that is on a GPU."""
-        views, staged, used = [], [], 0
+        views = []
+        staged = []
+        used = 0
         for index, start, size in self.extents(chunk):
             view = self._views[index]
             if view is None:
@@ -126,7 +128,9 @@ class ChunkedTensors:
                 # Not reshape: a tensor of one element is contiguous with any stride, and would keep it.
                 on_device = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)[start : start + size]
                 staged.append((self._stage.bytes[used : used + size], on_device))
-                view, start, used = self._stage.view, used, used + size
+                view = self._stage.view
+                start = used
+                used = used + size
             views.append(view[start : start + size])
         return views, staged
 
@@ -134,7 +138,8 @@ class ChunkedTensors:
         """Returns the parts of a chunk as (index in `memory`, byte offset, size)."""
         if not 0 <= chunk < self.chunks:
             raise IndexError(f"there is no chunk {chunk} in {self.chunks}")
-        first, last = chunk * self.chunk_bytes, min((chunk + 1) * self.chunk_bytes, self.bytes)
+        first = chunk * self.chunk_bytes
+        last = min((chunk + 1) * self.chunk_bytes, self.bytes)
         return list(self._between(first, last))
 
     def _between(self, first: int, last: int) -> Iterator[tuple[int, int, int]]:

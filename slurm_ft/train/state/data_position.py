@@ -53,7 +53,9 @@ class DataPosition:
 
     def start_epoch(self, loaders: Sequence[Any], fetched: int = 0) -> None:
         """Precedes `iter()` on the loaders."""
-        self._loaders, self.fetched, self._marks = loaders, fetched, []
+        self._loaders = loaders
+        self.fetched = fetched
+        self._marks = []
         self._start = {
             "rng": random_states(),
             "generators": [generator.get_state() for generator in data_loader.generators(loaders)],
@@ -67,7 +69,9 @@ class DataPosition:
         if self.fetched and is_stateful(self._loaders):  # copied, because a loader may return objects that it changes
             mark["loaders"] = tensor_bytes.pack(*tensor_bytes.split([each.state_dict() for each in self._loaders]))
         batch = next_batch()
-        self.fetched, self._marks, self._digest = self.fetched + 1, [*self._marks[-1:], mark], _digest(batch)
+        self.fetched = self.fetched + 1
+        self._marks = [*self._marks[-1:], mark]
+        self._digest = _digest(batch)
         if self._expected not in (None, self._digest):
             warn(
                 "data_position",
@@ -89,7 +93,8 @@ class DataPosition:
 
         `start()` returns a new iterator over the loaders, which fetches `ahead` batches in advance.
         """
-        state, self.restored = self.restored, {}
+        state = self.restored
+        self.restored = {}
         marks = state["marks"]
 
         def reset() -> None:
@@ -109,7 +114,8 @@ class DataPosition:
             with data_loader.fixed_order(loaders, start):
                 for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True):
                     loader.load_state_dict(saved)
-                iterator, repeated = start(), marks[ahead:-1]
+                iterator = start()
+                repeated = marks[ahead:-1]
         else:
             iterator = skip(loaders, start_as_before, marks[0]["fetched"], state["start"]["workers"])
             repeated = marks[:-1]
@@ -117,8 +123,12 @@ class DataPosition:
             load_random_states(mark["rng"])
             next(iterator, None)
         load_random_states(marks[-1]["rng"])
-        self._loaders, self._start, self._marks = loaders, state["start"], marks[:-1]
-        self.epoch, self.fetched, self._expected = state["epoch"], state["fetched"] - 1, state["digest"]
+        self._loaders = loaders
+        self._start = state["start"]
+        self._marks = marks[:-1]
+        self.epoch = state["epoch"]
+        self.fetched = state["fetched"] - 1
+        self._expected = state["digest"]
         return iterator
 
 
@@ -141,7 +151,8 @@ def skip(
         data_loader.set_workers(loader, running)  # starting them draws a random number, which changes the shuffle
     if sampler is not None:
         sampler.skip = batches - 1  # the loop below must receive one batch to learn how many were dropped
-    iterator, received = start(), 0
+    iterator = start()
+    received = 0
     while received + (sampler.dropped if sampler is not None else 0) < batches:
         next(iterator, None)
         received += 1
@@ -152,7 +163,8 @@ class _SkippingSampler:
     """A batch sampler that once drops its first `skip` batches, except those that can be loaded within `seconds`."""
 
     def __init__(self, inner: Any, seconds: float) -> None:
-        self._inner, self._seconds = inner, seconds
+        self._inner = inner
+        self._seconds = seconds
         self.skip = self.dropped = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -167,7 +179,9 @@ class _SkippingSampler:
         return self._batches(iter(self._inner))
 
     def _batches(self, inner: Iterator[Any]) -> Iterator[Any]:
-        skip, self.skip, started = self.skip, 0, time.monotonic()
+        skip = self.skip
+        self.skip = 0
+        started = time.monotonic()
         for index, batch in enumerate(inner):
             if index < skip and (self.dropped or self._too_slow(time.monotonic() - started, index / skip)):
                 self.dropped += 1

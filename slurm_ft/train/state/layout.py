@@ -74,7 +74,9 @@ class MemoryLayout(NamedTuple):
 
 def plan(tensors: Mapping[str, torch.Tensor], sharded: Iterable[str] = ()) -> MemoryLayout:
     """Returns a layout that stores the tensors consecutively."""
-    shards, entries, offset = set(sharded), [], 0
+    shards = set(sharded)
+    entries = []
+    offset = 0
     for name, tensor in tensors.items():
         shape = tuple(tensor.shape)
         stride = dense_stride(shape, tuple(tensor.stride()))
@@ -102,7 +104,8 @@ def dense_stride(shape: Sequence[int], stride: Sequence[int]) -> tuple[int, ...]
 
 
 def _row_major(shape: Sequence[int]) -> tuple[int, ...]:
-    steps, step = [], 1
+    steps = []
+    step = 1
     for size in reversed(shape):
         steps.append(step)
         step *= max(size, 1)

@@ -22,7 +22,8 @@ def find_sources(
     tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
 ) -> Sources:
     """Returns the sources of a training, including the state that its wrappers hold."""
-    parts, inner = dict(extra), []
+    parts = dict(extra)
+    inner = []
     engines = [module for module in modules if deepspeed.is_engine(module) and module.optimizer is not None]
     for index, engine in enumerate(engines):
         parts[f"deepspeed.{index}"] = deepspeed.EngineState(engine)

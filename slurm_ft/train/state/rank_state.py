@@ -13,8 +13,12 @@ from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.sources import BUFFER, Sources
 
 Items = dict[str, bytes]
-RNG, GROUPS, DATA, ERROR = "rng", "groups", "data", "error"
-EXTRA, LARGE = "extra.", "large."
+RNG = "rng"
+GROUPS = "groups"
+DATA = "data"
+ERROR = "error"
+EXTRA = "extra."
+LARGE = "large."
 """Name prefixes for the state of an `extra` object, and for a sample of one that is too large to copy at each step."""
 MAX_BYTES = 1 << 20
 """The limit for all buffers together, and for the floating-point tensors of one `extra` object. Anything beyond it
@@ -23,7 +27,8 @@ counts as replicated, like the parameters."""
 
 class RankState:
     def __init__(self, sources: Sources) -> None:
-        self._sources, self._device = sources, sources.device()
+        self._sources = sources
+        self._device = sources.device()
         self._buffer_names: list[str] = []
         total = 0
         buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
@@ -59,9 +64,11 @@ class RankState:
     def _capture_buffers(self) -> Items:
         views = {name: tensor_bytes.as_bytes(buffer).to(self._device) for name, buffer in self._buffers().items()}
         raw = torch.cat(list(views.values())).cpu().numpy().tobytes() if views else b""
-        items, offset = {}, 0
+        items = {}
+        offset = 0
         for name, view in views.items():
-            items[name], offset = raw[offset : offset + len(view)], offset + len(view)
+            items[name] = raw[offset : offset + len(view)]
+            offset = offset + len(view)
         return items
 
     def large(self, items: Items) -> dict[str, Any]:

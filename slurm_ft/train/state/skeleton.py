@@ -98,7 +98,8 @@ def flatten(state: Any, omit: Iterable[torch.Tensor] = ()) -> tuple[Skeleton, li
 
 def _reuse_or_allocate(payload: dict[str, Any], own: Any) -> torch.Tensor:
     """Returns `own` if it matches the description, and otherwise a new tensor."""
-    dtype, shape = _DTYPES.get(payload["dtype"]), tuple(payload["shape"])
+    dtype = _DTYPES.get(payload["dtype"])
+    shape = tuple(payload["shape"])
     if dtype is None or any(not isinstance(size, int) or size < 0 for size in shape):
         raise TransportError(f"the peer sent a tensor with an invalid dtype or shape: {payload['dtype']} {shape}")
     if isinstance(own, torch.Tensor) and own.dtype == dtype and tuple(own.shape) == shape and _is_writable(own):

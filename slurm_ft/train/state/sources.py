@@ -46,8 +46,10 @@ class Sources:
         tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
         extra: Mapping[str, Stateful] | None = None,
     ) -> None:
-        self.modules, self.optimizers = list(modules), list(optimizers)
-        self.extra_tensors, self.extra = tensors, dict(extra or {})
+        self.modules = list(modules)
+        self.optimizers = list(optimizers)
+        self.extra_tensors = tensors
+        self.extra = dict(extra or {})
         self.position = DataPosition()
         self.frozen: set[int] = set()
         """The IDs of parameters that never change, and that the script loads again after a restart."""

@@ -12,7 +12,8 @@ import torch
 from slurm_ft.train.state.layout import dense_stride
 from slurm_ft.train.state.shards import local
 
-SAMPLED_TENSORS, SAMPLED_BYTES = 12, 256
+SAMPLED_TENSORS = 12
+SAMPLED_BYTES = 256
 
 
 def is_dense(tensor: torch.Tensor) -> bool:

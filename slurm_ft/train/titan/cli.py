@@ -68,7 +68,8 @@ class _ShortLog(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         text = record.getMessage()
         if record.levelno == logging.INFO and "\n" in text:
-            record.msg, record.args = text.partition("\n")[0] + " ...", ()
+            record.msg = text.partition("\n")[0] + " ..."
+            record.args = ()
         return not any(noise in text for noise in self.NOISE)
 
 

@@ -218,7 +218,9 @@ def _adjust_to_cpu(config: Any) -> None:
 
 def _check(config: Any, info: RankInfo) -> None:
     """Raises UsageError for a config that cannot train on this run's ranks."""
-    training, parallelism, tolerance = config.training, config.parallelism, config.fault_tolerance
+    training = config.training
+    parallelism = config.parallelism
+    tolerance = config.fault_tolerance
     if tolerance.semi_sync_method == "diloco":
         check_schedule(tolerance.sync_steps, tolerance.num_fragments)
     if tolerance.constant_batch:

@@ -33,7 +33,8 @@ class ConstantBatchStep(PerStep):
 
     def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
         super().__init__(trainer, manager, local)
-        self._data, config = cast(SlotLoader, trainer.dataloader), trainer.config
+        self._data = cast(SlotLoader, trainer.dataloader)
+        config = trainer.config
         self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage
         unit = upstream.seq_len(config) if upstream.BATCH_UNIT == "sequences" else 1
         self._slot_tokens = upstream.local_batch(config) * unit * trainer.data_parallel[1]
@@ -44,13 +45,16 @@ class ConstantBatchStep(PerStep):
         self._compute_slots(batches, {min(self._data.share, default=0)})
 
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
-        data, workers = self._data, self._workers()
+        data = self._data
+        workers = self._workers()
         usual = [takeover.Member(takeover.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
         shares = dict(zip(workers, takeover.assign(usual, data.slots) or (), strict=True))
         # The hook reduces after each pass, so all members need the same number of them.
         self._overlapping = self._may_overlap and len({len(share) for share in shares.values()}) == 1
         share: set[int] | None = shares.get(self._trainer.info.replica, set())
-        data.share, self._held, rejections = set(data.usual_share(self._trainer.info.replica)), set(), 0
+        data.share = set(data.usual_share(self._trainer.info.replica))
+        self._held = set()
+        rejections = 0
         while share is not None:
             if not self._held <= share:
                 self._drop()
@@ -92,7 +96,8 @@ class ConstantBatchStep(PerStep):
 
     def _reassign(self) -> set[int] | None:
         """Returns this replica's share once the missing slots are divided, or None if the step has failed."""
-        quorum, slots = self._manager.last_quorum, self._data.slots
+        quorum = self._manager.last_quorum
+        slots = self._data.slots
         ability = takeover.LAST_RESORT if self._nonfinite_step == self._trainer.step else takeover.ABLE
         table = [[0.0] * (1 + slots)] * quorum.replica_world_size
         table[quorum.replica_rank] = [ability, *self._held_flags()]
@@ -103,7 +108,8 @@ class ConstantBatchStep(PerStep):
         return shares[int(quorum.replica_rank)] if shares else None
 
     def _conclude(self, totals: Totals) -> None:
-        local, step = self._local, self._trainer.step
+        local = self._local
+        step = self._trainer.step
         if not totals.weight:
             report_exact_data(skipped_step=step)
             local.count_nonfinite(blame=False)

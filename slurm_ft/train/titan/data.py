@@ -92,7 +92,10 @@ class ReplicaLoader:
     """The batch that was read last."""
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
-        self._build, self._name, self._replica, self._replicas = build, name, replica, replicas
+        self._build = build
+        self._name = name
+        self._replica = replica
+        self._replicas = replicas
         self._readers: dict[int, _ShardReader] = {}
         self.start_at([0] * replicas)
 
@@ -168,7 +171,8 @@ class ReplicaLoader:
         layout = Layout(len(state["positions"]), tuple(state["offsets"]))
         if layout != self._layout or state["positions"][self._replica] != self._committed[self._replica]:
             self._readers.clear()
-        self._layout, self._committed = layout, list(state["positions"])
+        self._layout = layout
+        self._committed = list(state["positions"])
         if layout.replicas != self._replicas:
             self._redistribute()
         self.rewind()
@@ -176,7 +180,8 @@ class ReplicaLoader:
     def _redistribute(self) -> None:
         """Continues each shard after the last batch that any replica has taken from it."""
         old = self._layout
-        offsets, trained = list(old.offsets), 0
+        offsets = list(old.offsets)
+        trained = 0
         newest: dict[int, Snapshot] = {}
         for replica in range(old.replicas):
             count, snapshots = self._position_of(replica)
@@ -205,14 +210,17 @@ class SlotLoader(ReplicaLoader):
     """
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
-        self.configured_slots, self.slot_batches = 0, 1
-        self._job_replica, self._job_replicas = replica, replicas
+        self.configured_slots = 0
+        self.slot_batches = 1
+        self._job_replica = replica
+        self._job_replicas = replicas
         self.share: set[int] = set()
         self._selected: deque[tuple[int, int]] = deque()
         super().__init__(build, name, 0, replicas)
 
     def configure(self, slots: int, slot_batches: int) -> None:
-        self.configured_slots, self.slot_batches = slots, slot_batches
+        self.configured_slots = slots
+        self.slot_batches = slot_batches
         self.share = set(self.usual_share(self._job_replica))
 
     @property
@@ -238,7 +246,9 @@ class SlotLoader(ReplicaLoader):
 
     def _plan(self, starts: list[int]) -> tuple[list[tuple[int, int]], list[int]]:
         """Returns the shard and first batch of each slot of the step that begins at `starts`, and where it ends."""
-        ends, slots, turn = list(starts), [], sum(starts) // self.slot_batches
+        ends = list(starts)
+        slots = []
+        turn = sum(starts) // self.slot_batches
         for shard in sorted((turn + number) % len(starts) for number in range(self.slots)):
             slots.append((shard, ends[shard]))
             ends[shard] += self.slot_batches

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-DATA, MOMENTUM = "dataloader", "outer_momentum"
+DATA = "dataloader"
+MOMENTUM = "outer_momentum"
 
 
 def _keys(path: str) -> Collection[str]:

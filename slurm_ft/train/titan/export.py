@@ -38,7 +38,8 @@ def complete(folder: Path, config: Any, tokenizer: Any) -> None:
 
 def _llama(model: Any, seq_len: int) -> dict[str, Any]:
     layer = model.layers[0]
-    attention, rope = layer.attention, layer.attention.rope
+    attention = layer.attention
+    rope = layer.attention.rope
     scalings = {
         "none": None,
         "llama": {

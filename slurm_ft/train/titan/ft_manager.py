@@ -54,7 +54,8 @@ class FTManager(FTManagerBase):
 
     def __init__(self, config: Config) -> None:
         super().__init__(self._create_manager(config) if config.enable else None)
-        self.group_size, self.replica_id = config.group_size, config.replica_id
+        self.group_size = config.group_size
+        self.replica_id = config.replica_id
 
     def _create_manager(self, config: Config) -> SyncManager:
         if config.process_group not in self._GROUPS:

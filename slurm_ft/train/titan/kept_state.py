@@ -48,7 +48,8 @@ class KeptState:
         return restored.source != "none"
 
     def _watch(self) -> None:
-        trainer, kept = self._trainer, self.kept
+        trainer = self._trainer
+        kept = self.kept
         optimizers = trainer.optimizers
         optimizers.register_step_pre_hook(lambda *_: kept.begin())
         prepend_step_post_hook(optimizers, lambda *_: self._after_inner_step())
@@ -102,7 +103,9 @@ class _TrainerPart:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
-        trainer.step, trainer.ntokens_seen = state["step"], state["tokens"]
-        trainer.committed_step, trainer.step_offset = state["committed"], state["first"]
+        trainer.step = state["step"]
+        trainer.ntokens_seen = state["tokens"]
+        trainer.committed_step = state["committed"]
+        trainer.step_offset = state["first"]
         trainer.dataloader.load_state_dict(state["loader"])
         trainer.dataloader.count = state["batches"]

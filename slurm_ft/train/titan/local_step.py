@@ -28,10 +28,12 @@ class LocalStep:
     """
 
     def __init__(self, trainer: Trainer, train_step: Callable[[Iterator[Any]], None]) -> None:
-        self._trainer, self._split = trainer, SplitStep(trainer, train_step)
+        self._trainer = trainer
+        self._split = SplitStep(trainer, train_step)
         self._model = torch.nn.ModuleList(trainer.model_parts)
         self._buffers = StepBuffers(self._model)
-        self.culprit, self.streak = False, 0
+        self.culprit = False
+        self.streak = 0
 
     @property
     def expert_counts(self) -> list[torch.Tensor]:
@@ -39,7 +41,8 @@ class LocalStep:
 
     def begin(self) -> None:
         self._split.begin()
-        self._buffers.before, self._tokens = self._buffers.copy(), self._trainer.ntokens_seen
+        self._buffers.before = self._buffers.copy()
+        self._tokens = self._trainer.ntokens_seen
         self._clear()
 
     def _clear(self) -> None:
@@ -64,7 +67,8 @@ class LocalStep:
 
     def is_finite(self, gradients: list[torch.Tensor] | None = None) -> bool:
         """Returns whether the passes were finite in all ranks. `gradients` stands in for those of the parameters."""
-        trainer, loss_is_finite = self._trainer, all_finite(self.loss)
+        trainer = self._trainer
+        loss_is_finite = all_finite(self.loss)
         if gradients is None:
             gradients = [parameter.grad for parameter in parameters_of(trainer.optimizers)]
         finite = loss_is_finite and all_finite(gradients) and all_finite(self._buffers.live(), allow_inf=True)

@@ -62,9 +62,11 @@ class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
     attempt."""
 
     def __init__(self, folder: Path, tag: str | None) -> None:
-        self._folder, self._prefix = folder, f"{tag}/" if tag else ""
+        self._folder = folder
+        self._prefix = f"{tag}/" if tag else ""
         self._writer: SummaryWriter | None = None
-        self._last_step, self._logged_names = -math.inf, set[str]()
+        self._last_step = -math.inf
+        self._logged_names = set[str]()
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         repeated = step < self._last_step or (step == self._last_step and not self._logged_names.isdisjoint(metrics))

@@ -44,7 +44,9 @@ class PerStep:
     """Each replica trains its own batches. One with a non-finite gradient is left out of the average."""
 
     def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
-        self._trainer, self._manager, self._local = trainer, manager, local
+        self._trainer = trainer
+        self._manager = manager
+        self._local = local
         self._parameters = parameters_of(trainer.optimizers)
         self._last_members: list[int] = []
         self._steady_quorum: int | None = None
@@ -62,10 +64,13 @@ class PerStep:
 
     def train(self, batches: Iterator[Any]) -> None:
         """Tries one training step. The trainer repeats it on the same data unless it commits."""
-        manager, local = self._manager, self._local
+        manager = self._manager
+        local = self._local
         manager.start_quorum()
         local.begin()
-        self._weight, self._own_extremes, totals = 0.0, [], None
+        self._weight = 0.0
+        self._own_extremes = []
+        totals = None
         self._overlapping = self._saw_nonfinite = False
         if manager.warming_up:
             self._warm_up(batches)
@@ -73,7 +78,8 @@ class PerStep:
             totals = self._compute(batches)
         if totals and totals.weight:
             self._reduce(totals)
-        manager.contributes, self._steady_quorum = bool(self._weight), None
+        manager.contributes = bool(self._weight)
+        self._steady_quorum = None
         if not manager.should_commit():
             local.discard()
             return
@@ -105,7 +111,8 @@ class PerStep:
 
     def _workers(self) -> list[int]:
         """Returns the members that compute. One that is being healed does so only if its peers have waited for it."""
-        members, trainer = self._members, self._trainer
+        members = self._members
+        trainer = self._trainer
         if not self._heals:
             return members
         known = set(json.loads(trainer.from_rank_0(lambda: self._last_members)))  # ranks may have different donors
@@ -179,7 +186,8 @@ class PerStep:
 
     def _reduce(self, totals: Totals) -> None:
         """Leaves the weighted average in the gradients, and the sum in the token counts of MoE experts."""
-        manager, device = self._manager, self._trainer.device
+        manager = self._manager
+        device = self._trainer.device
         gradients = [
             _gradient(parameter) for parameter, used in zip(self._parameters, totals.used, strict=True) if used
         ]

@@ -53,7 +53,8 @@ def stage(state: State) -> State:
 def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -> None:
     """Loads a state that `capture` returned. Raises UsageError if it belongs to another model."""
     user = state["user"]
-    own, saved = trainer.peer_state.state_dict(), user["titan"]
+    own = trainer.peer_state.state_dict()
+    saved = user["titan"]
     if [*map(_shapes, saved["model"])] != [*map(_shapes, model_state(trainer.model_parts))]:
         raise UsageError(
             f"the checkpoint in {folder} belongs to another model or parallelism",
@@ -97,7 +98,8 @@ def _groups(state: State) -> list[list[Any]]:
 
 
 def _restore_fragment(fragment: Any, saved: State | None) -> None:
-    shared, outer = fragment.original_parameters, fragment.outer_optimizer
+    shared = fragment.original_parameters
+    outer = fragment.outer_optimizer
     if saved is None or _shapes(saved["original_parameters"]) != _shapes(shared):
         logger.warning("the checkpoint has another --mode or --fragments; DiLoCo's outer momentum starts at zero")
         fragment.save_parameters()

@@ -68,7 +68,10 @@ class PeerState:
     def __init__(
         self, parts: list[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer], schedules: Any, trainer: Any
     ) -> None:
-        self._parts, self._optimizers, self._schedules, self._trainer = parts, optimizers, schedules, trainer
+        self._parts = parts
+        self._optimizers = optimizers
+        self._schedules = schedules
+        self._trainer = trainer
 
     def state_dict(self) -> State:
         model = model_state(self._parts)

@@ -58,7 +58,9 @@ class Storage:
     """The checkpoints of one rank. All ranks of a replica call each method together."""
 
     def __init__(self, trainer: Trainer) -> None:
-        self._trainer, self._config, self._info = trainer, trainer.config.checkpoint, trainer.info
+        self._trainer = trainer
+        self._config = trainer.config.checkpoint
+        self._info = trainer.info
         self._saver = request_saver()
         self._dcp_folder = os.path.join(trainer.config.dump_folder, self._config.folder)
         if "://" in self._config.folder:
@@ -122,7 +124,8 @@ class Storage:
 
     def load(self, point: ResumePoint) -> bool:
         """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
-        trainer, folder = self._trainer, Path(point.path)
+        trainer = self._trainer
+        folder = Path(point.path)
         excluded = self._excluded(point)
         if not point.path and not self._config.enable:
             return False
@@ -150,7 +153,8 @@ class Storage:
 
     def _checkpointer(self, **changes: Any) -> Checkpointer:
         """Returns an enabled checkpointer, for a config that has its own turned off."""
-        trainer, adapter = self._trainer, self._trainer.config.model_spec.state_dict_adapter
+        trainer = self._trainer
+        adapter = self._trainer.config.model_spec.state_dict_adapter
         return Checkpointer(
             dataclasses.replace(self._config, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
             dataloader=trainer.dataloader,
@@ -166,8 +170,11 @@ class Storage:
 
     def save_if_due(self, steps: range) -> None:
         """Saves if the controller has requested it, or if a checkpoint interval ended within the committed `steps`."""
-        trainer, config, saver = self._trainer, self._config, self._saver
-        (request, is_writer), every = self._assignment(), interval_steps()
+        trainer = self._trainer
+        config = self._config
+        saver = self._saver
+        (request, is_writer) = self._assignment()
+        every = interval_steps()
         if not is_writer:
             if request:
                 self._begin(request)(wrote=False)
@@ -179,7 +186,8 @@ class Storage:
             return
         report_phase("checkpoint")
         self.wait()
-        finish, state = self._begin(request), saves.capture(trainer)
+        finish = self._begin(request)
+        state = saves.capture(trainer)
         if trainer.on_any_rank(not all_finite(state)):
             logger.error("step %d is not saved: %s", trainer.step, NOT_FINITE)
             finish(wrote=False, error=NOT_FINITE)
@@ -202,7 +210,8 @@ class Storage:
 
     def _assignment(self) -> tuple[str, bool]:
         """Returns the request to answer after this commit, or "", and whether this replica is the one that writes."""
-        manager, saver = self._trainer.manager, self._saver
+        manager = self._trainer.manager
+        saver = self._saver
         if manager is None:
             return self._request(), True
         if manager.agreement.request:
@@ -233,13 +242,15 @@ class Storage:
 
     def _start_dcp(self) -> Callable[[], str]:
         """Starts torchtitan's checkpoint. The returned function waits for it, and returns its path or raises."""
-        checkpointer, step = self._trainer.checkpointer, self._trainer.step
+        checkpointer = self._trainer.checkpointer
+        step = self._trainer.step
         error: BaseException | None = None
         try:
             checkpointer.save(step)
         except (OSError, CheckpointException) as failure:
             error = failure
-        future, checkpointer.save_future = checkpointer.save_future, None
+        future = checkpointer.save_future
+        checkpointer.save_future = None
 
         def result() -> str:
             if error is not None:
@@ -284,7 +295,8 @@ class Storage:
 
     def _write_final(self) -> None:
         trainer = self._trainer
-        finish, state = self._begin(self._request(), final=True), saves.capture(trainer)
+        finish = self._begin(self._request(), final=True)
+        state = saves.capture(trainer)
         if trainer.on_any_rank(not all_finite(state)):
             finish(wrote=False, error=NOT_FINITE)
             raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
@@ -317,8 +329,10 @@ def _complete(writes: list[Callable[[], str]], finish: Callable[..., None]) -> N
     """Runs all writes, and reports the result of the last one."""
     for write in writes:
         try:
-            path, error = write(), ""
+            path = write()
+            error = ""
         except (Exception, CheckpointException) as failure:  # a failed checkpoint does not end the training
-            path, error = "", describe(failure)
+            path = ""
+            error = describe(failure)
             logger.error("the checkpoint failed: %s", error)
     finish(path, wrote=not error, error=error)

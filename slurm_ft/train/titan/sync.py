@@ -43,7 +43,8 @@ class SyncManager(ft.Manager):
     """What the replicas of the last commit have agreed on a requested checkpoint."""
 
     def attach(self, trainer: Trainer) -> None:
-        self._trainer, self._key = trainer, transport_key()
+        self._trainer = trainer
+        self._key = transport_key()
         self.register_state_dict_fn("data", trainer.dataloader.load_state_dict, trainer.dataloader.state_dict)
 
     def on_healed(self) -> None:
@@ -82,7 +83,8 @@ class SyncManager(ft.Manager):
     def _gather(self, message: bytes) -> dict[int, bytes]:
         """Returns the message of each replica in the quorum. Sums stand in for an all-gather, which torchft does not
         guard. Messages are signed, because loader states are pickles and the process group is not authenticated."""
-        tolerance, device = self._trainer.config.fault_tolerance, self._trainer.device
+        tolerance = self._trainer.config.fault_tolerance
+        device = self._trainer.device
         signed = bytearray(self._sign(message) + message)
         lengths = torch.zeros(tolerance.group_size, dtype=torch.int64, device=device)
         lengths[tolerance.replica_id] = len(signed)
@@ -114,7 +116,8 @@ def _unflatten(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
 
 def connect(trainer: Trainer) -> Any:
     """Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
-    tolerance, parts = trainer.config.fault_tolerance, trainer.model_parts
+    tolerance = trainer.config.fault_tolerance
+    parts = trainer.model_parts
     if trainer.manager is None or tolerance.semi_sync_method is None:
         return contextlib.nullcontext()
     sync = maybe_semi_sync_training(
@@ -136,7 +139,8 @@ def connect(trainer: Trainer) -> Any:
 def _split(trainer: Trainer, model: torch.nn.Module, tolerance: Any, layers: int) -> list[torch.nn.Module]:
     """Returns DiLoCo's fragments, which together hold every trainable parameter of this rank."""
     trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    count, split = tolerance.num_fragments, trainer.config.model_spec.fragment_fn
+    count = tolerance.num_fragments
+    split = trainer.config.model_spec.fragment_fn
     if count == 1:
         return [model]
     if split is None or trainer.parallel_dims.pp_enabled:  # a split by layer would leave a stage with empty fragments

@@ -44,7 +44,9 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
             local_batch_size, seq_len = upstream.batch_shape(arguments)
         except ValueError as failure:
             raise UsageError(str(failure), "set the size with --batch-size") from None
-        self._seed, self._rank, self._ranks = config.seed, dp_rank, dp_world_size
+        self._seed = config.seed
+        self._rank = dp_rank
+        self._ranks = dp_world_size
         self._batch_size = local_batch_size
         tokens = read_tokens(Path(config.dataset_path or "."), tokenizer)
         count = (len(tokens) - 1) // seq_len
@@ -57,13 +59,15 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
         self._labels = tokens[1 : count * seq_len + 1].view(count, seq_len)
         self._positions = torch.arange(seq_len).expand(local_batch_size, seq_len)
         self._number = 0
-        self._epoch, self._order = -1, torch.empty(0, dtype=torch.long)
+        self._epoch = -1
+        self._order = torch.empty(0, dtype=torch.long)
 
     def _window(self, sample: int) -> int:
         epoch, index = divmod(sample, len(self._inputs))
         if epoch != self._epoch:
             generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
-            self._epoch, self._order = epoch, torch.randperm(len(self._inputs), generator=generator)
+            self._epoch = epoch
+            self._order = torch.randperm(len(self._inputs), generator=generator)
         return int(self._order[index])
 
     def batch(self, number: int) -> Any:

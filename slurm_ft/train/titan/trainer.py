@@ -83,7 +83,8 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
         arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
 
         def shard(index: int, shards: int) -> Any:
-            rank, ranks = index * dp_world_size + dp_rank, shards * dp_world_size
+            rank = index * dp_world_size + dp_rank
+            ranks = shards * dp_world_size
             return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
         name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
@@ -131,7 +132,8 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
 
     def _build(self, config: Config) -> None:
         """Builds the stock trainer with this replica's share of the data and of the global batch."""
-        tolerance, training = config.fault_tolerance, config.training
+        tolerance = config.fault_tolerance
+        training = config.training
         replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
         constant = tolerance.enable and tolerance.constant_batch
         data = config.dataloader = _ReplicaData(
@@ -165,7 +167,8 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         stock: Callable[[Any], None] = super().train_step
         if self.manager is None:
             return stock
-        tolerance, local = self.config.fault_tolerance, LocalStep(self, stock)
+        tolerance = self.config.fault_tolerance
+        local = LocalStep(self, stock)
         if tolerance.semi_sync_method is not None:
             return local.train
         return (ConstantBatchStep if tolerance.constant_batch else PerStep)(self, self.manager, local).train
@@ -450,12 +453,14 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         self._last_loss = None
         # Attributes the next commit to this training step.
         report(self.step, total_steps=self.config.training.steps)
-        self._early, began = None, time.monotonic()
+        self._early = None
+        began = time.monotonic()
         self._run_step(data_iterator)
         self._sync_if_last()
         self._sync_if_asked(time.monotonic() - began)
         heals = self.heal_count()
-        healed, self.heals_seen = heals > self.heals_seen, heals
+        healed = heals > self.heals_seen
+        self.heals_seen = heals
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
         report(self.step, None if healed or self._late else self._last_loss, self._tokens(), "train")
 

@@ -11,7 +11,8 @@ from slurm_ft.train import last_save, on_save, report
 
 folder = Path(sys.argv[1])
 torch.distributed.init_process_group("gloo")
-rank, step = torch.distributed.get_rank(), 0
+rank = torch.distributed.get_rank()
+step = 0
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters())

@@ -16,7 +16,8 @@ def save(step):
 
 on_save(save)
 last = None if "--ignore" in sys.argv else last_save()
-step, steps = int(Path(last.path).read_text()) if last else 0, int(sys.argv[2])
+step = int(Path(last.path).read_text()) if last else 0
+steps = int(sys.argv[2])
 print(f"from step {step} of {os.environ['NUM_REPLICA_GROUPS']} replicas", flush=True)
 while not steps or step < steps:
     step += 1

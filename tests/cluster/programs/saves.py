@@ -12,8 +12,10 @@ from pathlib import Path
 
 from slurm_ft.train import last_save, on_save, report
 
-ledger, steps = Path(sys.argv[1]), int(sys.argv[2])
-replica, attempt = os.environ["SLURM_FT_REPLICA"], os.environ["SLURM_FT_ATTEMPT"]
+ledger = Path(sys.argv[1])
+steps = int(sys.argv[2])
+replica = os.environ["SLURM_FT_REPLICA"]
+attempt = os.environ["SLURM_FT_ATTEMPT"]
 
 
 def save(step: int) -> str:

@@ -15,7 +15,8 @@ import torch
 from torch import nn
 from torchft import Manager, Optimizer, ProcessGroupGloo
 
-STEPS, FOLDER = int(sys.argv[1]), Path(sys.argv[3])
+STEPS = int(sys.argv[1])
+FOLDER = Path(sys.argv[3])
 TIMEOUT = float(sys.argv[2].split(",")[int(os.environ["REPLICA_GROUP_ID"])])
 
 torch.manual_seed(0)

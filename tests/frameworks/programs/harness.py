@@ -17,15 +17,20 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-STEPS_PER_EPOCH, MICRO_BATCHES = 6, 2
-VOCABULARY, LENGTH = 32, 8
+RANK = int(os.environ["RANK"])
+WORLD = int(os.environ["WORLD_SIZE"])
+STEPS_PER_EPOCH = 6
+MICRO_BATCHES = 2
+VOCABULARY = 32
+LENGTH = 8
 
 
 class Training:
     """The training in progress. `done()` returns its number of completed steps."""
 
-    folder, faults, done = Path(), (), int
+    folder = Path()
+    faults = ()
+    done = int
 
 
 def log(kind, **fields):
@@ -74,8 +79,10 @@ def save(*args, original=torch.save, **kwargs):
 class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.embed, self.head = torch.nn.Embedding(VOCABULARY, 16), torch.nn.Linear(16, VOCABULARY)
-        self.norm, self.drop = torch.nn.BatchNorm1d(LENGTH), torch.nn.Dropout(0.1)
+        self.embed = torch.nn.Embedding(VOCABULARY, 16)
+        self.head = torch.nn.Linear(16, VOCABULARY)
+        self.norm = torch.nn.BatchNorm1d(LENGTH)
+        self.drop = torch.nn.Dropout(0.1)
         self.drop.register_forward_hook(after_forward)
 
     def forward(self, input_ids, labels):
@@ -88,7 +95,8 @@ class Data(torch.utils.data.Dataset):
 
     def __init__(self, steps=STEPS_PER_EPOCH, augment=True):
         shape = steps * 2 * MICRO_BATCHES * WORLD, LENGTH
-        self.rows, self.augment = torch.randint(VOCABULARY, shape, generator=torch.Generator().manual_seed(1)), augment
+        self.rows = torch.randint(VOCABULARY, shape, generator=torch.Generator().manual_seed(1))
+        self.augment = augment
 
     def __len__(self):
         return len(self.rows)
@@ -122,7 +130,9 @@ def main(train):
             if (folder / "finished").exists():
                 continue
             folder.mkdir(parents=True, exist_ok=True)
-            Training.folder, Training.faults, Training.done = folder, faults if variant == "protected" else (), int
+            Training.folder = folder
+            Training.faults = faults if variant == "protected" else ()
+            Training.done = int
             os.environ["SLURM_FT_ADAPTERS"] = str(int(variant == "protected"))
             torch.manual_seed(0)
             random.seed(0)

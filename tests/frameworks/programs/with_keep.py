@@ -16,9 +16,12 @@ import harness  # isort: skip (it patches torch, which would keep later imports 
 def train(folder, wrapper, stage=0, **options):
     if not dist.is_initialized():
         dist.init_process_group("gloo")
-    model, data = harness.Net(), harness.Data(3)
+    model = harness.Net()
+    data = harness.Data(3)
     sampler = DistributedSampler(data)
-    loader, accumulate, backward = DataLoader(data, 2, sampler=sampler), contextlib.nullcontext, torch.Tensor.backward
+    loader = DataLoader(data, 2, sampler=sampler)
+    accumulate = contextlib.nullcontext
+    backward = torch.Tensor.backward
     if wrapper in ("ddp", "zero", "fsdp"):
         model = fully_shard(model) if wrapper == "fsdp" else DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
@@ -28,7 +31,8 @@ def train(folder, wrapper, stage=0, **options):
     if wrapper == "accelerate":
         accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
         model, optimizer, schedule, loader = accelerator.prepare(model, optimizer, schedule, DataLoader(data, 2, True))
-        accumulate, backward = accelerator.accumulate, accelerator.backward
+        accumulate = accelerator.accumulate
+        backward = accelerator.backward
     if wrapper == "deepspeed":
         import deepspeed
 

@@ -37,7 +37,8 @@ class WithHooks(Model):
 
     def __init__(self):
         super().__init__()
-        self.average, self.updates = torch.nn.Parameter(torch.zeros(harness.VOCABULARY), requires_grad=False), 0
+        self.average = torch.nn.Parameter(torch.zeros(harness.VOCABULARY), requires_grad=False)
+        self.updates = 0
 
     def on_train_batch_end(self, outputs, batch, index):
         if index % 2:

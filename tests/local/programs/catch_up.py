@@ -19,7 +19,8 @@ from slurm_ft.train import report
 from slurm_ft.train.replicas.healing.catch_up import joiner
 from slurm_ft.train.replicas.healing.transport import Fetch, PeerTransport
 
-MODE, FOLDER = sys.argv[1], Path(os.environ["RUN_TEST"])
+MODE = sys.argv[1]
+FOLDER = Path(os.environ["RUN_TEST"])
 REPLICA, ATTEMPT, RANK = (int(os.environ[name]) for name in ("SLURM_FT_REPLICA", "SLURM_FT_ATTEMPT", "RANK"))
 GROUP_TIMEOUT = 6
 joiner.MIN_OVERLAP = float(os.environ.get("MIN_OVERLAP", 0))
@@ -75,14 +76,16 @@ if MODE == "diloco":
 elif MODE == "localsgd":
     torchft.local_sgd.LocalSGD(manager, model, inner, 4).__enter__()
 else:
-    net, optimizer = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, inner)
+    net = torchft.DistributedDataParallel(manager, model)
+    optimizer = torchft.Optimizer(manager, inner)
 trained = {}
 inner.register_step_pre_hook(lambda *_: trained.clear())
 start_quorum = manager.start_quorum
 manager.start_quorum = lambda: (trained.update(before=digest(model.parameters())), start_quorum())
 
 for step in range(1, 10**6):
-    syncs, heals = manager.syncs, manager.heals
+    syncs = manager.syncs
+    heals = manager.heals
     optimizer.zero_grad()
     hold("compile")
     time.sleep(0.15)
@@ -92,5 +95,6 @@ for step in range(1, 10**6):
     moments = digest(value for state in inner.state.values() for value in state.values())
     kind = "step" if manager.syncs == syncs else "commit" if manager.committed else "failed"
     trained["overlap"] = transport.overlap
-    weights, healed = digest(model.parameters()), manager.heals > heals
+    weights = digest(model.parameters())
+    healed = manager.heals > heals
     trace(kind, sync_step=manager.current_step(), weights=weights, moments=moments, healed=healed, **trained)

@@ -13,7 +13,8 @@ from slurm_ft.train import last_save, on_save, progress, report, saved
 from slurm_ft.train.recovery.saver import saver
 
 MODE = sys.argv[1]
-REPLICA, RANK = os.environ["SLURM_FT_REPLICA"], os.environ["RANK"]
+REPLICA = os.environ["SLURM_FT_REPLICA"]
+RANK = os.environ["RANK"]
 
 
 def write(step):

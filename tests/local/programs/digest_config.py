@@ -32,7 +32,8 @@ def _maybe_die(where: str) -> None:
 
 def small() -> Any:
     config = config_registry.llama3_debugmodel()
-    config.training.seq_len, config.training.local_batch_size = 16, 1
+    config.training.seq_len = 16
+    config.training.local_batch_size = 1
     return config
 
 
@@ -70,8 +71,10 @@ def _digest_and_close(trainer: Any) -> None:
 Trainer.close = _digest_and_close  # type: ignore[method-assign]
 
 
-_loop, _forward = Trainer._loop, Trainer.forward_backward_step
-_start_quorum, _should_commit = ft.Manager.start_quorum, ft.Manager.should_commit
+_loop = Trainer._loop
+_forward = Trainer.forward_backward_step
+_start_quorum = ft.Manager.start_quorum
+_should_commit = ft.Manager.should_commit
 
 
 def _loop_with_kills(trainer: Any, *arguments: Any) -> bool:

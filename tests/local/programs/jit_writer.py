@@ -12,9 +12,12 @@ from pathlib import Path
 
 from slurm_ft.train import progress
 
-folder, attempt, rank = Path(sys.argv[1]), os.environ["SLURM_FT_ATTEMPT"], os.environ["RANK"]
+folder = Path(sys.argv[1])
+attempt = os.environ["SLURM_FT_ATTEMPT"]
+rank = os.environ["RANK"]
 checkpoint = Path(os.environ["SLURM_FT_JIT_DIR"], "step-last", "step")
-agent, updating = progress.channel(), threading.Lock()
+agent = progress.channel()
+updating = threading.Lock()
 
 
 def write(command=None):

@@ -11,16 +11,19 @@ from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train.progress import report
 from slurm_ft.train.runtime.keeper_request import request_keeper
 
-path, rank = request_keeper(), int(os.environ["RANK"])
+path = request_keeper()
+rank = int(os.environ["RANK"])
 if not path:
     print("no keeper")
     sys.exit()
-keeper, name = KeeperClient.connect(path), f"0-{rank}.snapshot"
+keeper = KeeperClient.connect(path)
+name = f"0-{rank}.snapshot"
 if entry := keeper.get(name, claim=True, wait=10, both=True):
     file = layout.SnapshotFile(entry.descriptors[0])
     print(os.pread(file.descriptor, 7, file.slot_at(file.commit_word)).decode(), "from", entry.neighbor or "here")
 else:
-    parts, record = layout.Parts.of(b"[]", layout.PAGE, layout.SLOTS), b'{"step": 8}'
+    parts = layout.Parts.of(b"[]", layout.PAGE, layout.SLOTS)
+    record = b'{"step": 8}'
     memory = keeper.make(parts.data + layout.SLOTS * layout.PAGE)
     os.pwrite(memory, layout.HEADER.pack(layout.MAGIC, layout.FORMAT, layout.COPIES, *parts), 0)
     os.pwrite(memory, b"shard %d" % rank, layout.SnapshotFile(memory).slot_at(1))

@@ -25,7 +25,8 @@ import slurm_ft.train.runtime.weights
 
 slurm_ft.train.runtime.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
 CONTROL_DIR = Path(os.environ["RUN_TEST"])
-REPLICA, RANK = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
+REPLICA = int(os.environ["REPLICA_GROUP_ID"])
+RANK = int(os.environ["RANK"])
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=float, default=float("inf"))

@@ -30,9 +30,12 @@ def small() -> Any:
     for layer in config.model_spec.model.layers:
         layer.attention.inner_attention = ScaledDotProductAttention.Config()
     config.hf_assets_path = str(Path(slurm_ft.train.__file__).with_name("assets"))
-    config.dataloader.dataset_path, config.dump_folder = str(FOLDER / "data"), str(FOLDER / "outputs")
-    config.training.seq_len, config.training.local_batch_size = 16, 1
-    config.training.mixed_precision_param, config.training.disable_cuda_graphs = "float32", True
+    config.dataloader.dataset_path = str(FOLDER / "data")
+    config.dump_folder = str(FOLDER / "outputs")
+    config.training.seq_len = 16
+    config.training.local_batch_size = 1
+    config.training.mixed_precision_param = "float32"
+    config.training.disable_cuda_graphs = True
     config.activation_checkpoint = None
     config.comm.trace_buf_size = 0
     config.profiler.enable_profiling = config.validator.enable = False
@@ -48,7 +51,8 @@ def close(trainer: Any) -> None:
 
 
 if __name__ == "__main__":
-    _close, FaultTolerantTrainer.close = FaultTolerantTrainer.close, close
+    _close = FaultTolerantTrainer.close
+    FaultTolerantTrainer.close = close
     flags = [f"--fault_tolerance.{name}" for name in ("replica_id", "group_size")]
     numbers = os.environ["REPLICA_GROUP_ID"], os.environ["NUM_REPLICA_GROUPS"]
     sys.argv[1:1] = ["--module", "titan_experiment", "--config", "small", flags[0], numbers[0], flags[1], numbers[1]]

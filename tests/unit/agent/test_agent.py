@@ -481,7 +481,8 @@ def test_agent_survives_time_limit_signals(tmp_path: Path, number: signal.Signal
 
 
 def test_injection_waits_for_the_zygote_to_fork(tmp_path: Path) -> None:
-    packages, gate = tmp_path / "packages", tmp_path / "gate"
+    packages = tmp_path / "packages"
+    gate = tmp_path / "gate"
     packages.mkdir()
     os.mkfifo(gate)
     (packages / "tokenizers.py").write_text(f"open({str(gate)!r}).read()")

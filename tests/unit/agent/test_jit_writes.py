@@ -25,7 +25,9 @@ DONE = {"state": "done", "step": 7, "error": ""}
     ],
 )
 def test_wait(monkeypatch, before, script, seconds, error):
-    now, running, reports = 0, [0], []
+    now = 0
+    running = [0]
+    reports = []
     monkeypatch.setattr(jit, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(jit, "POLL_INTERVAL", 0)
     socket = SimpleNamespace(ranks=lambda: [0], send=lambda *_: True, drain=lambda _: None)

@@ -54,7 +54,8 @@ async def ask(address: str, *lines: str) -> list[str]:
 def test_proxy_follows_the_lighthouse_at_a_fixed_address(tmp_path: Path) -> None:
     async def scenario() -> None:
         file = tmp_path / "lighthouse"
-        first, second = await Lighthouse("first").start(), await Lighthouse("second").start()
+        first = await Lighthouse("first").start()
+        second = await Lighthouse("second").start()
         file.write_text(first.address)
         proxy = LighthouseProxy(file)
         address = await proxy.start()

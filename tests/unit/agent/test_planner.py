@@ -16,7 +16,8 @@ def wandb_run_id(folder: Path) -> str:
 
 
 def test_tracker_id_is_stable_across_jobs_and_unique_per_run(tmp_path: Path) -> None:
-    first, other = tmp_path / "1" / "my run: 7", tmp_path / "2" / "my run: 7"
+    first = tmp_path / "1" / "my run: 7"
+    other = tmp_path / "2" / "my run: 7"
     for began, folder in enumerate((first, other), 1):
         folder.mkdir(parents=True)
         lease.take(folder / "lease", Claim(1, at=began))

@@ -43,7 +43,8 @@ def with_socket(scenario: Callable[[RankSocket, Packets], Awaitable[None]]) -> N
 
 def test_commands_go_to_the_rank_and_not_its_subprocess() -> None:
     async def scenario(ranks: RankSocket, packets: Packets) -> None:
-        rank, child = connect(ranks.name), connect(ranks.name)
+        rank = connect(ranks.name)
+        child = connect(ranks.name)
         rank.settimeout(5)
         for number, connection in enumerate((rank, child), 1):
             connection.send(json.dumps({"type": "hello", "rank": 2}).encode())

@@ -209,5 +209,6 @@ def test_generators_of_preloaded_modules_are_reseeded_unless_they_have_a_seed(tm
     (tmp_path / "library.py").write_text("from random import Random\nfree, fixed = Random(), Random(1)")
     script = "from library import *\nprint(free.random(), fixed.random())"
     host = run_scenario(tmp_path, script, run_two_ranks, "library")
-    first, second = host.log(0).split(), host.log(1).split()
+    first = host.log(0).split()
+    second = host.log(1).split()
     assert first[0] != second[0] and first[1] == second[1]

@@ -37,7 +37,8 @@ def append(paths: RunPaths, *events: Event) -> None:
 
 def inject_all(paths: RunPaths, *faults: PlannedFault, after: Event | None = None) -> list[InjectionResult]:
     """Runs a campaign in which each fault kills a rank and then logs the event `after`."""
-    clock, results = Clock(), list[InjectionResult]()
+    clock = Clock()
+    results = list[InjectionResult]()
 
     def inject(fault: PlannedFault, replica: int | None, rank: int) -> str:
         if replica is not None:

@@ -80,7 +80,8 @@ def respond(paths: RunPaths, error: str = "") -> Callable[[], None]:
 
 
 def test_inject_writes_a_request_and_waits_for_the_response(paths: RunPaths) -> None:
-    time, request = FakeClock(respond(paths)), control.injection_request(1, 0, "exit:3")
+    time = FakeClock(respond(paths))
+    request = control.injection_request(1, 0, "exit:3")
     assert {name: request[name] for name in ("type", "replica", "rank", "kind")} == {
         "type": "inject", "replica": 1, "rank": 0, "kind": "exit:3",
     }  # fmt: skip

@@ -50,8 +50,11 @@ class Cluster:
 
     def __init__(self, replicas=2):
         running = tuple(Replica(n, ("a", "b"), state=State.TRAINING, attempt=1) for n in range(replicas))
-        self.state, self.now = RunState(running, collective=True), 0
-        self.events, self.asked, self.index = [], [], Index()
+        self.state = RunState(running, collective=True)
+        self.now = 0
+        self.events = []
+        self.asked = []
+        self.index = Index()
         self.collector = Collector(lambda: self.state, self.record)
         spec = RunSpec("x", ReplicaSpec(("x",)))
         self.schedule = Schedule(spec, self.index, lambda *_: self.asked.append(self.now), pytest.fail)
@@ -142,7 +145,8 @@ def test_periodic_request_neither_hides_a_stop_nor_causes_a_second_checkpoint():
 
 def test_polling_ranks_agree_on_steps_and_on_divergence(monkeypatch):
     """Only rank 0 reports steps, and only rank 1 sees the NaN."""
-    store, saves = Store(), {0: [], 1: []}
+    store = Store()
+    saves = {0: [], 1: []}
     savers = [Saver(rank, 2, lambda: store) for rank in saves]
     monkeypatch.setattr("slurm_ft.train.runtime.weights.optimizers", ())
     for step in range(103, 135):

@@ -56,7 +56,8 @@ def test_launch_waits_for_a_stalled_file_system_but_not_for_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None, held: bool
 ) -> None:
     """A launch opens the job step's log, and would block on a stalled file system."""
-    unblock, written = threading.Event(), threading.Event()
+    unblock = threading.Event()
+    written = threading.Event()
 
     def hook() -> None:
         written.set()

@@ -20,7 +20,8 @@ def test_each_report_is_logged_once_and_in_order(scenario: list[str]) -> None:
     wire: list[dict[str, Any]] = []
     outbox = Outbox(wire.append)
     log = [Event(0.0, Kind.STEP_LAUNCHED, 3, {"step": 1})]
-    controller, count = Deliveries(1), 0
+    controller = Deliveries(1)
+    count = 0
     known = True
 
     def deliver() -> bool:
@@ -46,7 +47,8 @@ def test_each_report_is_logged_once_and_in_order(scenario: list[str]) -> None:
             count += 1
             outbox.send({"type": "commit", "told": count})
         elif move == "controller dies":
-            controller, known = Deliveries(1), False
+            controller = Deliveries(1)
+            known = False
             for event in log:
                 controller.replay(event)
         if move.endswith("lose"):

@@ -29,7 +29,8 @@ class Disk:
     """Replaces os.write. When `full`, it accepts ten more bytes and then fails. It blocks while `gate` is clear."""
 
     def __init__(self) -> None:
-        self.full, self.left = False, 10
+        self.full = False
+        self.left = 10
         self.gate = threading.Event()
         self.gate.set()
         self.arrived = threading.Event()

@@ -61,7 +61,8 @@ def test_a_run_without_a_log_has_no_history(paths: RunPaths) -> None:
 
 
 def test_events_of_a_deposed_controller_are_ignored_after_the_new_epoch(paths: RunPaths) -> None:
-    log, follower = EventLog(paths.events), Follower(paths.events)
+    log = EventLog(paths.events)
+    follower = Follower(paths.events)
     for event in session("only", 1, 3):
         log.append(event)
     history = History()
@@ -82,7 +83,8 @@ class StopReading(Exception):
 def test_the_lease_is_renewed_while_a_long_log_is_read(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     claim = Claim(1, "a")
     assert take(paths.lease, claim)
-    reading, seen = threading.Event(), list[int]()
+    reading = threading.Event()
+    seen = list[int]()
 
     def slow(*_: Any) -> History:
         while not seen or (not seen[-1] and len(seen) < 3000):

@@ -72,7 +72,9 @@ def test_clearing_times_out_only_after_the_write():
 
 
 def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
-    world, handle, clock = Training(), AsyncMock(), SimpleNamespace(now=0)
+    world = Training()
+    handle = AsyncMock()
+    clock = SimpleNamespace(now=0)
 
     async def tick(*_):
         clock.now += 1
@@ -91,7 +93,8 @@ def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
 
 def test_a_group_of_job_steps_is_killed_only_after_the_write():
     async def main():
-        world, killed = Training(), asyncio.Event()
+        world = Training()
+        killed = asyncio.Event()
         survivor = SimpleNamespace(pid=1, wait=killed.wait, kill=AsyncMock(side_effect=lambda _: killed.set()))
         dead = SimpleNamespace(pid=2, wait=AsyncMock(return_value=Ended(137, "killed")), kill=AsyncMock())
         group = StepGroup({"a": survivor, "b": dead})

@@ -27,7 +27,10 @@ class Run:
     """Two training replicas, on gpu0 and gpu1, and the spare pod2."""
 
     def __init__(self):
-        spec, self.events, self.pods, self.api = RunSpec("a", ReplicaSpec(("x",))), [], {}, Mock()
+        spec = RunSpec("a", ReplicaSpec(("x",)))
+        self.events = []
+        self.pods = {}
+        self.api = Mock()
         effects = Mock(launch=lambda *_: (0, ""), hold=lambda: "")
         self.supervisor = Supervisor(spec.policy, effects, self.events.append, itertools.count(1.0).__next__)
         self.record = self.supervisor.record
@@ -70,7 +73,8 @@ def test_lost_node_is_named_and_avoided():
 
 
 def test_straggler_is_named_and_its_standby_is_not_used():
-    run, standby = Run(), StandbyRequest(PATHS, "pod2", "x")
+    run = Run()
+    standby = StandbyRequest(PATHS, "pod2", "x")
     run.add_pod("spare-x", "pod2", "gpu1")
     assert run.watch.is_usable(standby) and not run.names("delete")
     run.record(Kind.HOST_SLOW, host="pod1", what="slow")

@@ -38,13 +38,16 @@ def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.Mo
     assert lighthouse.extension_path() is None
 
 
-MINIMUM, MAXIMUM = 5.0, 480.0
+MINIMUM = 5.0
+MAXIMUM = 480.0
 
 
 def timeouts_during(intervals, steps=1, between=False, replicas=2):
     """Returns the join timeout of each Lighthouse of a run whose sync steps are these many seconds apart."""
-    estimate, now = JoinTimeout(MINIMUM, MAXIMUM, between), 0.0
-    used, provisional = [estimate.seconds], False
+    estimate = JoinTimeout(MINIMUM, MAXIMUM, between)
+    now = 0.0
+    used = [estimate.seconds]
+    provisional = False
     events = [Event(0.0, Kind.MEMBER, replica) for replica in range(replicas)]
     for step, interval in enumerate(intervals):
         events += [Event(now + second, Kind.NOTE) for second in range(int(interval))]

@@ -151,7 +151,8 @@ class Slurm:
     """Replaces subprocess.run with a Slurm that has one job."""
 
     def __init__(self, comment: str, refuses: bool = False) -> None:
-        self.comment, self.refuses = comment, refuses
+        self.comment = comment
+        self.refuses = refuses
         self.updates = 0
 
     def __call__(self, argv: Sequence[str], **_: Any) -> subprocess.CompletedProcess[bytes]:

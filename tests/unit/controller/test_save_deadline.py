@@ -29,7 +29,10 @@ class StoppingRun:
     def __init__(self, step=15, code=143, limit=None, index=None, asked="able", trained=True, **policy):
         history = History().launch(0, 0).ranks(1, 0).launch(0, 1).ranks(1, 1)
         self.events = (history.joins(2, 1).commit(3, 1, 1).progressed(3, 1) if trained else history).sorted()
-        self.t, self.step, self.policy, self.progress = 0, step, Policy(**policy), RunProgress()
+        self.t = 0
+        self.step = step
+        self.policy = Policy(**policy)
+        self.progress = RunProgress()
         self.supervisor = supervisor = Supervisor(self.policy, None, self.events.append, lambda: T0 + self.t)
         supervisor.state = Ledger(self.events).state
         spec = RunSpec("r", ReplicaSpec(("true",)), 2, policy=self.policy)
@@ -133,7 +136,8 @@ def test_program_that_got_the_save_signal_is_awaited_while_its_steps_pause():
 
 
 def test_a_just_in_time_checkpoint_ends_in_time_for_the_requeue():
-    run, cancelled = StoppingRun(code=75, limit=60), []
+    run = StoppingRun(code=75, limit=60)
+    cancelled = []
     run.deadline.stopper.cancel = cancelled.append
     run.report(Kind.JIT_STARTED)
     for seconds, expected in ((85, 0), (95, 1)):

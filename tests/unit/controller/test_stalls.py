@@ -55,7 +55,8 @@ class Training:
     def run(self, seconds, stepping=(), loss=None):
         """Replicas in `stepping` step their optimizer every 10 s. With `loss`, replica 0 calls report()."""
         for _ in range(seconds // 10):
-            self.now, self.step = self.now + 10, self.step + 1
+            self.now = self.now + 10
+            self.step = self.step + 1
             if loss is not None:
                 self.agents[0].handle_packet(0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss})
             for peer, agent in zip(self.peers, self.agents, strict=True):
@@ -72,10 +73,8 @@ class Training:
 
     @property
     def problems(self):
-        live, logged = (
-            status.from_state(self.controller.state_writer.snapshot()),
-            status.from_ledger(Ledger(self.events), self.now),
-        )
+        live = status.from_state(self.controller.state_writer.snapshot())
+        logged = status.from_ledger(Ledger(self.events), self.now)
         assert live.problems == logged.problems
         assert metrics.is_healthy(live, None) == (not live.problems)
         return list(live.problems)

@@ -23,7 +23,8 @@ class Step:
     pid = 7
 
     def __init__(self, request: Request) -> None:
-        self.request, self.over = request, asyncio.Event()
+        self.request = request
+        self.over = asyncio.Event()
 
     async def wait(self) -> Ended:
         await self.over.wait()
@@ -37,7 +38,9 @@ class World:
     """A fake launcher and channel, for a run that is training and has two spare nodes."""
 
     def __init__(self, folder: Path, hosts: int = 1, where: str = "spares") -> None:
-        self.launched, self.held, self.polls = list[Step](), "", 0
+        self.launched = list[Step]()
+        self.held = ""
+        self.polls = 0
         self.sent = list[tuple[bytes, dict[str, Any]]]()
         self.state = RunState((Replica(0, ("a",), state=State.TRAINING),), spares=("b", "c"))
         self._work = set[asyncio.Task[Any]]()

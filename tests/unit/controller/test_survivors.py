@@ -38,7 +38,8 @@ def test_no_failure_is_announced_while_stopping() -> None:
 
 def test_replay_restores_members_and_announced_failures() -> None:
     training = RunProgress()
-    started, member = _event(Kind.RANKS_STARTED, attempt=2), _event(Kind.MEMBER, attempt=2, id="r0:b")
+    started = _event(Kind.RANKS_STARTED, attempt=2)
+    member = _event(Kind.MEMBER, attempt=2, id="r0:b")
     for event in [started, _event(Kind.MEMBER, attempt=1, id="r0:late"), member]:
         training.replay(event)
     assert training.members == {0: "r0:b"}

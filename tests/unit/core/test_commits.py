@@ -71,7 +71,8 @@ def test_replicas_are_written_as_ranges(numbers: set[int]) -> None:
 
 def random_messages(seed: int) -> Iterator[tuple[int, int, Commits]]:
     """Yields (replica, sequence number, commits) for 4 replicas in random order. One fails sync step 30."""
-    rng, at = random.Random(seed), dict.fromkeys(range(4), 0)
+    rng = random.Random(seed)
+    at = dict.fromkeys(range(4), 0)
     for n in range(200):
         replica = rng.randrange(4)
         count = rng.randint(1, 5)
@@ -94,7 +95,9 @@ def random_messages(seed: int) -> Iterator[tuple[int, int, Commits]]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_log_holds_each_commit_once_whenever_it_is_written(seed: int) -> None:
-    rng, open_, log = random.Random(seed), OpenCommits(), list[Event]()
+    rng = random.Random(seed)
+    open_ = OpenCommits()
+    log = list[Event]()
     expected = set()
     for replica, n, commits in random_messages(seed):
         expected |= {(replica, step, commits.committed) for step in range(commits.first, commits.last + 1)}
@@ -110,7 +113,8 @@ def test_the_log_holds_each_commit_once_whenever_it_is_written(seed: int) -> Non
 
 @pytest.mark.parametrize("seed", range(10))
 def test_join_commits_shrinks_the_log_without_loss(seed: int) -> None:
-    rng, log = random.Random(seed), list[Event]()
+    rng = random.Random(seed)
+    log = list[Event]()
     for replica in range(3):
         log.append(Event(0.0, Kind.RANKS_STARTED, replica, {"attempt": 1}))
     for step in range(1, 400):
@@ -151,18 +155,23 @@ def test_nan_loss_survives_merging() -> None:
 
 def batched(events: list[Event]) -> list[Event]:
     """Returns the same run with all commits batched, except the first of each attempt."""
-    result, open_, begun = list[Event](), OpenCommits(), set[tuple[int | None, int]]()
+    result = list[Event]()
+    open_ = OpenCommits()
+    begun = set[tuple[int | None, int]]()
     for number, event in enumerate(events):
-        key, data = (event.replica, event.data.get("attempt", 0)), event.data
+        key = (event.replica, event.data.get("attempt", 0))
+        data = event.data
         if event.kind is Kind.COMMIT and key in begun and event.replica is not None:
             train = data["train_step"], data["train_step"]
             fields = {"committed": data["committed"], "tokens": data["tokens"], "lost": data["lost"]}
             commit = Commits(data["step"], data["step"], event.t, event.t, data["quorum_id"], train=train, **fields)
             open_.add(event.replica, number, commit)
-            groups, alone = open_.take_common() if number % 10 == 0 else [], []
+            groups = open_.take_common() if number % 10 == 0 else []
+            alone = []
         else:
             begun |= {key} if event.kind is Kind.COMMIT else set()
-            groups, alone = open_.take(event.replica if event.kind in REPLICA_LOCAL else None), [event]
+            groups = open_.take(event.replica if event.kind in REPLICA_LOCAL else None)
+            alone = [event]
         result += [Event(event.t, Kind.COMMITS, None, to_record(groups))] if groups else []
         result += alone
     return result

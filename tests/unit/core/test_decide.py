@@ -30,7 +30,8 @@ from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Replica, RunS
 from slurm_ft.core.transitions import TRANSITIONS, fold, observe
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 
-S, K = State, Kind
+S = State
+K = Kind
 POLICY = Policy()
 CRASH = Failure(100.0, "rank 0 was killed by SIGKILL", rank=0, attempt=3)
 
@@ -492,7 +493,8 @@ NEVER_UP = in_state(S.FAILED, failure=replace(CRASH, launch=True))
 NO_PROGRESS = in_state(S.FAILED, failure=CRASH)
 HAD_TRAINED = in_state(S.FAILED, failure=CRASH, ever_joined=True)
 RELAUNCH_FAILED = in_state(S.FAILED, failure=replace(CRASH, launch=True), ever_joined=True)
-DONE, STOPPED = in_state(S.DONE), in_state(S.STOPPED)
+DONE = in_state(S.DONE)
+STOPPED = in_state(S.STOPPED)
 
 
 @pytest.mark.parametrize(
@@ -558,7 +560,8 @@ START = Event(0.0, K.RUN_STARTED, None, {"replicas": [["a", "b"], ["c", "d"]], "
 def test_arbitrary_logs_never_raise_or_leave_a_final_state(log: list[Event], t: float) -> None:
     state = observe(RunState(), START)
     for event in log:
-        before, state = state, observe(state, event)
+        before = state
+        state = observe(state, event)
         actions, _ = decide(t, state, POLICY)
         assert not is_steady(state) or actions == decide(2 * t + 1.0, state, POLICY)[0], "time alone changes nothing"
         if event.kind is K.RUN_STARTED:

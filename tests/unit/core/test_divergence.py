@@ -191,7 +191,8 @@ def test_only_members_of_one_quorum_are_compared() -> None:
 
 def test_start_and_end_of_a_divergence_are_reported_once() -> None:
     comparison = Comparison()
-    known, reported = None, []
+    known = None
+    reported = []
     for step, outliers in [(0, A), (4, A), (8, B), (12, B), (16, A), (20, A)]:
         for replica, fingerprint in enumerate((A, A, outliers)):
             comparison.add(replica, message(step, fingerprint), float(step))
@@ -205,7 +206,8 @@ def test_start_and_end_of_a_divergence_are_reported_once() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_fingerprint_intervals_limit_overhead_and_align_across_ranks(seed: int) -> None:
     rng = random.Random(seed)
-    cost, step_seconds = 10 ** rng.uniform(-5, 0), 10 ** rng.uniform(-3, 2)
+    cost = 10 ** rng.uniform(-5, 0)
+    step_seconds = 10 ** rng.uniform(-3, 2)
     period = sampling_interval(cost, step_seconds)
     assert cost / (period * step_seconds) <= MAX_OVERHEAD
     other = sampling_interval(cost * 3, step_seconds)

@@ -23,7 +23,8 @@ def report_after(votes, error=TIMEOUT, seconds=20):
         for text in (error, "RuntimeError: Connection closed by peer", ABORTED) if vote == "-" and error else ():
             history.at(t, Kind.TORCHFT_ERROR, 0, error=text)
         history.commit(t, 0, number, committed=vote == "+")
-    detector, ledger = FailedVotes(), Ledger()
+    detector = FailedVotes()
+    ledger = Ledger()
     for event in history.sorted():
         detector.observe(event)
         ledger.add(event)

@@ -93,8 +93,10 @@ def test_only_replica_gets_the_longer_timeout() -> None:
 
 
 def test_checkpoint_phase_gets_the_longer_timeout() -> None:
-    writer, peer = step_times(*STEADY), step_times(*STEADY, *range(11, 400))
-    both, one = frozenset({0, 1}), frozenset({0})
+    writer = step_times(*STEADY)
+    peer = step_times(*STEADY, *range(11, 400))
+    both = frozenset({0, 1})
+    one = frozenset({0})
     assert not hanging({0: writer, 1: peer}, both, one, False, 309.0, hang_after=30.0)
     assert hanging({0: writer, 1: peer}, both, one, False, 400.0, hang_after=30.0) == {0: 390.0}
     slow = step_times(0.0, 100.0, 200.0, 300.0)
@@ -173,14 +175,16 @@ def test_zero_disables_detection() -> None:
 
 
 def test_detector_reports_the_stalled_replica() -> None:
-    detector, state = HangDetector(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING)
+    detector = HangDetector(HANG_AFTER, min_replicas=1)
+    state = run(State.TRAINING, State.TRAINING)
     detector._step_times = {0: step_times(*(t / 10 for t in range(250))), 1: step_times(0.0, 0.1, 0.2, 0.3)}
     ((number, seconds, _),) = detector.find(state, RunProgress(), 25.0, 25.0)
     assert (number, round(seconds, 1)) == (1, 24.7)
 
 
 def test_peer_waiting_for_a_quorum_counts_as_progressing() -> None:
-    detector, state = HangDetector(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING, State.RUNNING)
+    detector = HangDetector(HANG_AFTER, min_replicas=1)
+    state = run(State.TRAINING, State.TRAINING, State.RUNNING)
     detector._step_times = {0: StepTimes(0.0), 1: StepTimes(0.1)}
     for step_times in detector._step_times.values():
         step_times.moved(1.0)
@@ -230,7 +234,8 @@ def test_deadlock_restarts_the_first_replica_to_stall() -> None:
 
 
 def test_timers_reset_when_a_quorum_is_possible_again() -> None:
-    detector, late = HangDetector(HANG_AFTER, min_replicas=2), GRACE_FACTOR * HANG_AFTER + 1
+    detector = HangDetector(HANG_AFTER, min_replicas=2)
+    late = GRACE_FACTOR * HANG_AFTER + 1
     detector._step_times = {0: StepTimes(0.0)}
     assert list(detector.find(run(State.TRAINING, State.PARKED), RunProgress(), 1e5, 1e5)) == []
     both = run(State.TRAINING, State.RUNNING)
@@ -241,7 +246,8 @@ def test_timers_reset_when_a_quorum_is_possible_again() -> None:
 
 def test_rank_that_outlives_the_others_times_out() -> None:
     """This also applies to a program that reports no progress."""
-    detector, late = HangDetector(HANG_AFTER, 1), GRACE_FACTOR * HANG_AFTER + 1
+    detector = HangDetector(HANG_AFTER, 1)
+    late = GRACE_FACTOR * HANG_AFTER + 1
     replica = Replica(id=0, hosts=("h0",), ranks_per_host=3, state=State.RUNNING)
     one, two = (RunState(replicas=(replace(replica, done_ranks=frozenset(done)),)) for done in ({0}, {0, 2}))
     assert list(detector.find(RunState(replicas=(replica,)), RunProgress(), 0.0, 0.0)) == []
@@ -262,7 +268,9 @@ def test_replica_that_waits_for_the_next_quorum_does_not_hang() -> None:
 
 @pytest.mark.parametrize(("seconds", "waits", "hung"), [(2000, False, []), (4000, False, [1]), (4000, True, [])])
 def test_joining_replica_hangs_unless_it_waits_for_its_peers(seconds, waits, hung):
-    state, progress, detector = run(State.TRAINING, State.RUNNING), RunProgress(), HangDetector(300, 1)
+    state = run(State.TRAINING, State.RUNNING)
+    progress = RunProgress()
+    detector = HangDetector(300, 1)
     progress.of(1).member = "replica_1"
     detector.waits(1, 0, 8 * waits)
     assert [number for number, *_ in detector.find(replace(state, collective=True), progress, seconds, seconds)] == hung

@@ -18,7 +18,8 @@ IMPURE_METHODS = {"now", "utcnow", "today", "open", "read_text", "read_bytes", "
 
 
 def impurities(source):
-    imports, calls = [], []
+    imports = []
+    calls = []
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Import():

@@ -38,7 +38,8 @@ def failures(*items: tuple[int, str, int | None]) -> list[PastFailure]:
     return [PastFailure(float(n), replica, f"n{replica}", what, step) for n, (replica, what, step) in enumerate(items)]
 
 
-A, B = "A at x:1", "B at x:2"
+A = "A at x:1"
+B = "B at x:2"
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,8 @@ HOSTS = ("a", "b", "c", "d")
 def run(hosts: int = 1, seconds: int = SECONDS, **samples: Callable[[int], dict[str, Any]]) -> dict[str, Any]:
     """Returns the last event for each node after `seconds` of these reports. `hosts` is the nodes per replica."""
     replicas = [Replica(i, HOSTS[i * hosts : (i + 1) * hosts], 1, State.TRAINING) for i in range(len(samples) // hosts)]
-    clock, events = [0.0], list[tuple[Kind, int, dict[str, Any]]]()
+    clock = [0.0]
+    events = list[tuple[Kind, int, dict[str, Any]]]()
     state = RunState(tuple(replicas))
 
     def take(kind: Kind, replica: int, **fields: Any) -> None:
@@ -121,7 +122,8 @@ def test_straggler_and_its_recovery_are_reported() -> None:
 
 
 def test_straggler_within_a_replica_is_the_node_that_never_waits() -> None:
-    fast, slow = works(0.3, runs=0.4), works(0.9, runs=0.4)
+    fast = works(0.3, runs=0.4)
+    slow = works(0.9, runs=0.4)
     inside = {"a": fast, "b": fast, "c": slow, "d": works(0.9, runs=0.99)}
     result = run(hosts=2, **inside)
     assert {name: kind for name, (kind, *_) in result.items()} == {"d": Kind.HOST_SLOW}
@@ -133,7 +135,9 @@ def test_straggler_within_a_replica_is_the_node_that_never_waits() -> None:
 
 def test_recorded_samples_of_three_replicas() -> None:
     """Recorded under load: node2 gets 10% of a CPU until node4 replaces it, then node3 is limited to 1 Mbit/s."""
-    samples, result, hosts = Utilization(4.0), dict[str, str](), dict[int, str]()
+    samples = Utilization(4.0)
+    result = dict[str, str]()
+    hosts = dict[int, str]()
     for line in (Path(__file__).parents[2] / "recorded" / "paces.jsonl").read_text().splitlines():
         reported = json.loads(line)
         if hosts.get(reported["replica"]) != reported["host"]:

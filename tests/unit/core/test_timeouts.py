@@ -75,7 +75,8 @@ def test_encoded_defaults_round_trip_and_cover_the_variables() -> None:
 @given(hosts=st.integers(1, 5000), start=st.floats(1e9, 2e9), late=st.floats(0.0, 0.05))
 def test_heartbeats_are_aligned_and_keep_their_interval(hosts: int, start: float, late: float) -> None:
     every = timeouts.heartbeat_interval(hosts)
-    now, moments = start, set[float]()
+    now = start
+    moments = set[float]()
     for index in range(0, hosts, max(1, hosts // 50)):
         now = start + timeouts.until_heartbeat(start, every, index)
         moments.add(round(now / timeouts.HEARTBEAT_SLOT, 3) % 1)

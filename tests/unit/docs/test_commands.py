@@ -19,7 +19,8 @@ ENDS = {"|", "||", "&&", ";", ">", ">>", "#", "&"}
 def typed(path: Path) -> list[str]:
     """The lines of a page's code blocks that call slurm-ft, with continued ones joined."""
     joined = path.read_text(encoding="utf-8").replace("\\\n", " ")
-    lines, fenced = [], False
+    lines = []
+    fenced = False
     for line in joined.splitlines():
         if line.startswith("```"):
             fenced = not fenced

@@ -44,7 +44,9 @@ page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative
 
 def prose_and_code(path: Path) -> tuple[str, list[str]]:
     """A page's text without its code, and its code: blocks (fenced or indented) and `spans`."""
-    prose, code, fenced = [], [], False
+    prose = []
+    code = []
+    fenced = False
     for line in path.read_text(encoding="utf-8").splitlines():
         if line.startswith("```"):
             fenced = not fenced
@@ -167,7 +169,8 @@ def test_the_readme_names_the_two_commands_and_they_are_there() -> None:
 
 
 def test_every_page_is_reached_from_the_readme() -> None:
-    reached, left = set(), [ROOT / "README.md"]
+    reached = set()
+    left = [ROOT / "README.md"]
     while left:
         path = left.pop()
         if path in reached or path.suffix != ".md" or not path.exists():

@@ -82,7 +82,8 @@ def test_election_yields_exactly_one_head(tmp_path_factory, heads: int, works: l
     elections = [Election(index, f"node{index + 2}", TIMEOUT) for index in range(heads)]
     owners: dict[int, int] = {1: -1}
     head: int | None = None
-    beat, now = 0, 0.0
+    beat = 0
+    now = 0.0
     while now < 200.0:
         now += 0.5
         if head is not None:

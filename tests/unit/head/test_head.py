@@ -179,7 +179,8 @@ def test_controller_restarts_back_off(
 
 def failing(monkeypatch: pytest.MonkeyPatch, *fails: bool) -> None:
     """Makes each start of a child raise an I/O error or succeed, according to `fails`."""
-    left, start = list(fails), children.Child.start
+    left = list(fails)
+    start = children.Child.start
 
     def tried(child: children.Child) -> None:
         if left.pop(0):
@@ -261,7 +262,8 @@ def test_head_stops_renewing_if_the_controller_starts_too_slowly(
 
 @pytest.mark.parametrize(("needed", "seconds"), [("", 10_000), ("660", 9_400), ("50000", 5_000)])
 def test_measured_save_time_advances_the_warning(paths: RunPaths, needed: str, seconds: float) -> None:
-    subject, started = new_head(paths), time.monotonic()
+    subject = new_head(paths)
+    started = time.monotonic()
     subject._warned_at = started + 10_000
     paths.save_seconds.write_text(needed)
     assert asyncio.run(subject._until_warning(started)) == pytest.approx(seconds, abs=100)

@@ -69,7 +69,8 @@ def event(kind: Kind, **data: Any) -> Event:
 
 
 def test_sessions_without_progress_are_counted_from_the_last() -> None:
-    start, moved = event(Kind.RUN_STARTED), event(Kind.PROGRESSED)
+    start = event(Kind.RUN_STARTED)
+    moved = event(Kind.PROGRESSED)
     assert requeue.ending([start, moved, start, start], 75).idle == 2
     assert requeue.ending([start, start, moved], 75).idle == 0
     assert (
@@ -107,7 +108,9 @@ def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
     def at(t: float, kind: Kind, **data: Any) -> Event:
         return Event(t, kind, 0 if kind is not Kind.RUN_STARTED else None, data)
 
-    start, ranks, end = at(0.0, Kind.RUN_STARTED), at(1.0, Kind.RANKS_STARTED), at(5000.0, Kind.STEP_EXITED)
+    start = at(0.0, Kind.RUN_STARTED)
+    ranks = at(1.0, Kind.RANKS_STARTED)
+    end = at(5000.0, Kind.STEP_EXITED)
     assert requeue.ending([start, ranks, end], 75).idle == 0
     assert requeue.ending([start, ranks, at(60.0, Kind.STEP_EXITED)], 75).idle == 1
     waited = [start, ranks, at(2.0, Kind.MEMBER), end]  # with torchft, for peers that never came
@@ -123,7 +126,8 @@ def test_user_stop_overrides_the_time_limit_warning() -> None:
 
 class Client:
     def __init__(self, requeued: Any) -> None:
-        self.requeued, self.done = requeued, []
+        self.requeued = requeued
+        self.done = []
 
     def job(self, job_id: str) -> JobView:
         return job()

@@ -57,7 +57,8 @@ LONG = st.lists(st.text(max_size=9) | st.sampled_from(["x" * 3000, '"\\\n' * 700
 
 @given(LONG, LONG)
 def test_responses_survive_split_and_interleaved_lines(one: list[str], other: list[str]) -> None:
-    first, second = make_response("n1", *one), make_response("n2", *other)
+    first = make_response("n1", *one)
+    second = make_response("n2", *other)
     lines = [split_lines(encode_response(each)) for each in (first, second)]
     mixed = [line for both in itertools.zip_longest(*lines, fillvalue="") for line in both]
     assert decode_responses("\n".join(["srun: a word of its own", *mixed, "7"])) == [first, second]

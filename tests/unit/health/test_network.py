@@ -87,7 +87,8 @@ def test_inactive_allowed_ports_fail_but_no_infiniband_passes(
 
 
 def compiled(folder: Path, name: str, symbol: str) -> Path:
-    source, library = folder / f"{name}.c", folder / name
+    source = folder / f"{name}.c"
+    library = folder / name
     source.write_text(f"int {symbol} = 1;")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True, timeout=30)
     return library

@@ -23,7 +23,8 @@ from tests.unit.health.helpers import write_files
 def gpu_host(root: Path, gpus: int = 2, used: int = 0) -> Path:
     """A machine with AMD GPUs 0000:c1:00.0, 0000:c2:00.0 ... as the kernel shows them."""
     for number in range(gpus):
-        node, bus = f"sys/class/kfd/kfd/topology/nodes/{number}", 0xC1 + number
+        node = f"sys/class/kfd/kfd/topology/nodes/{number}"
+        bus = 0xC1 + number
         write_files(root, **{
             f"{node}/gpu_id": str(100 + number),
             f"{node}/properties": f"location_id {bus << 8}\ndomain 0\n",

@@ -49,7 +49,9 @@ class Host:
     """A simulated node with a keeper and one rank."""
 
     def __init__(self, run: RunPaths, name: str, key: bytes = KEY) -> None:
-        self.name, self.store, self.registry = name, MemoryStore(1 << 24), KeeperRegistry(run)
+        self.name = name
+        self.store = MemoryStore(1 << 24)
+        self.registry = KeeperRegistry(run)
         self.copies = Replicator(self.store, self.registry, name, "127.0.0.1", "", key)
         self.copies.listen()
 
@@ -62,7 +64,8 @@ class Host:
             os.pwrite(memory, b"[]", parts.layout_at)
             self.store.put(name, {"digest": "x"}, [memory], os.getpid())
         file = self.file(name)
-        number, record = file.commit_word + 1, json.dumps({"step": step}).encode()
+        number = file.commit_word + 1
+        record = json.dumps({"step": step}).encode()
         at = parts.record_at(number)
         os.pwrite(file.descriptor, WORD.pack(0), at)
         os.pwrite(file.descriptor, bytes([fill]) * SLOT, file.slot_at(number))
@@ -122,7 +125,8 @@ def test_spare_fetches_the_last_snapshot_of_a_failed_node(hosts: dict[str, Host]
 
 
 def test_a_waiting_rank_learns_whether_its_newest_snapshot_was_copied(hosts: dict[str, Host]) -> None:
-    host, other = hosts.pop("h0"), "0-1.snapshot"
+    host = hosts.pop("h0")
+    other = "0-1.snapshot"
 
     def status() -> int:
         os.pwrite(host.file().descriptor, WORD.pack(COPY_WANTED), COPY_STATUS_AT)
@@ -160,7 +164,8 @@ def test_interrupted_transfer_preserves_the_previous_snapshot(
     hosts["h0"].write_snapshot(16, 2)
     hosts["h0"].copies.send_new()
     monkeypatch.setattr(sending, "CHUNK_BYTES", PAGE)
-    send, sent = sending._send, []
+    send = sending._send
+    sent = []
 
     def dies(connection: sending.Connection, at: int, data: bytes) -> None:
         sent.append(at)
@@ -213,7 +218,8 @@ def test_only_chunks_that_have_changed_are_sent(hosts: dict[str, Host], monkeypa
 def test_overwritten_snapshot_is_abandoned_and_slows_the_rank(
     hosts: dict[str, Host], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host, send = hosts["h0"], sending._send
+    host = hosts["h0"]
+    send = sending._send
 
     def slow(connection: sending.Connection, at: int, data: bytes) -> None:
         if at >= host.file().parts.data and host.file().commit_word == 1:
@@ -260,7 +266,8 @@ def test_malformed_request_is_rejected_with_a_reason(hosts: dict[str, Host], mes
 
 
 def test_ranks_of_a_replica_are_copied_at_one_step() -> None:
-    ahead, behind = [SnapshotInfo(3, 24, 7), SnapshotInfo(2, 16, 6)], [SnapshotInfo(2, 16, 5), SnapshotInfo(1, 8, 4)]
+    ahead = [SnapshotInfo(3, 24, 7), SnapshotInfo(2, 16, 6)]
+    behind = [SnapshotInfo(2, 16, 5), SnapshotInfo(1, 8, 4)]
     result = latest_common_snapshots(
         {"0-0.snapshot": ahead, "0-1.snapshot": behind, "1-0.snapshot": ahead, "2-0.snapshot": []}
     )

@@ -33,7 +33,8 @@ class Keeper:
     """A keeper process for a run folder and a node name."""
 
     def __init__(self, run: Path, host: str, *options: str) -> None:
-        self.run, self.path = run, socket_path(run, host)
+        self.run = run
+        self.path = socket_path(run, host)
         argv = [sys.executable, "-m", "slurm_ft.keeper.server", f"--run-dir={run}", f"--host={host}", *options]
         self.process = subprocess.Popen(
             argv, stderr=subprocess.PIPE, text=True, preexec_fn=die_with_parent(os.getpid())
@@ -188,7 +189,8 @@ def test_descriptors_of_refused_requests_are_closed(keeper: Keeper, client: Keep
         return len(os.listdir(f"/proc/{keeper.process.pid}/fd"))
 
     client.names()  # a reply proves that the keeper has accepted this connection
-    before, descriptor = count(), client.make(1)
+    before = count()
+    descriptor = client.make(1)
     for _ in range(20):
         with pytest.raises(KeeperRefused):
             client.put("a name", {}, [descriptor] * 5)

@@ -314,7 +314,10 @@ def test_exceeded_quota_is_reported_once_and_retried(cluster: KubernetesApi, mon
 
 
 def test_immediately_closed_watch_is_retried_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    paused, over, pauses, watches = threading.Event(), threading.Event(), list[float](), list[str]()
+    paused = threading.Event()
+    over = threading.Event()
+    pauses = list[float]()
+    watches = list[str]()
 
     def sleep(seconds: float) -> None:
         pauses.append(seconds)
@@ -468,7 +471,8 @@ def test_missing_namespace_gets_a_hint(cluster: KubernetesApi) -> None:
 
 def test_quota_conflict_is_retried(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     message = 'Operation cannot be fulfilled on resourcequotas "q": the object has been modified'
-    conflicts, post = [(409, {}, {"reason": "Conflict", "message": message})] * 3, cluster._post
+    conflicts = [(409, {}, {"reason": "Conflict", "message": message})] * 3
+    post = cluster._post
     monkeypatch.setattr(cluster, "_post", lambda *request: conflicts.pop() if conflicts else post(*request))
     monkeypatch.setattr("slurm_ft.launch.kubernetes.api.CONFLICT_DELAYS", (0.0,))
     monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
@@ -487,7 +491,8 @@ def test_step_without_room_gives_up_its_exclusions(cluster: KubernetesApi, monke
     monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
 
     async def scenario() -> None:
-        api, relaxed = Api(), asyncio.Event()
+        api = Api()
+        relaxed = asyncio.Event()
         step = KubernetesStep(api, PodCache(api, ""), [_manifest("a")], print, True, relaxed.set)
         await until(lambda: cluster.objects)
         cluster.become("a", "unschedulable")
@@ -517,7 +522,8 @@ def test_secret_is_below_the_size_limit() -> None:
 
 
 def test_role_of_an_earlier_release_is_extended(cluster: KubernetesApi) -> None:
-    api, role = Api(), rbac_manifests("default")[1]
+    api = Api()
+    role = rbac_manifests("default")[1]
     api.create({**role, "rules": role["rules"][:2]})
     submit(prepare(SPEC, OPTIONS, "runs", None), api)
     assert api.get("Role", "slurm-ft")["rules"] == role["rules"]

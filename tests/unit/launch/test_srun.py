@@ -26,7 +26,8 @@ class Slurm:
     """A fake SlurmClient that records its calls. `listed=None` makes it unreachable."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, listed: dict[str, str] | None) -> None:
-        self.listed, self.calls = listed, list[str]()
+        self.listed = listed
+        self.calls = list[str]()
         self.signals: list[tuple[str, int, signal.Signals]] = []
         monkeypatch.setattr(srun, "FIRST_POLL_DELAYS", (0.0, 0.01))
 

@@ -12,7 +12,9 @@ from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.mesh.decisions import Action, Decision, Loss, RestartRecord, decide, decide_from_handler
 
 POLICY = Policy(in_place=Budget(2, 100.0), step=Budget(1, 1000.0), backoff=1.0, backoff_max=8.0)
-PROCESS, HOST, SILENT = Loss(0, 3), Loss(0), Loss(0, None, silent=True)
+PROCESS = Loss(0, 3)
+HOST = Loss(0)
+SILENT = Loss(0, None, silent=True)
 
 
 def escalate(loss: Loss, policy: Policy, spares: int, seconds: float = 1.0) -> list[Action]:
@@ -30,14 +32,18 @@ def escalate(loss: Loss, policy: Policy, spares: int, seconds: float = 1.0) -> l
 
 
 def test_recovery_escalates_through_all_levels() -> None:
-    restart, host, spare, user = Action.RESTART, Action.RESTART_HOST, Action.REPLACE, Action.PROPAGATE
+    restart = Action.RESTART
+    host = Action.RESTART_HOST
+    spare = Action.REPLACE
+    user = Action.PROPAGATE
     assert escalate(PROCESS, POLICY, 2) == [restart, restart, host, spare, restart, restart, host, user]
     assert escalate(HOST, POLICY, 0) == [host, user]
     assert escalate(SILENT, replace(POLICY, outage_timeout=0.0), 2) == [spare, spare, host, user]
 
 
 def test_restarts_on_an_unreachable_host_are_free_until_the_outage_timeout():
-    restarts, refused = [decide(0.0, SILENT, [], POLICY, 0).record(0.0, SILENT)], Loss(0, launch=True)
+    restarts = [decide(0.0, SILENT, [], POLICY, 0).record(0.0, SILENT)]
+    refused = Loss(0, launch=True)
     for now in range(100, 900, 100):
         restarts.append(decide(now, refused, restarts, POLICY, 0).record(now, refused))
     assert {restart.action for restart in restarts} == {Action.RESTART_HOST}

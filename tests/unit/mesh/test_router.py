@@ -21,7 +21,8 @@ from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshState, Process
 from slurm_ft.mesh.supervisor import Supervisor
 from slurm_ft.run_folder.paths import RunPaths
 
-HOSTS, PER_HOST = 2, 2
+HOSTS = 2
+PER_HOST = 2
 SIZE = HOSTS * PER_HOST
 
 
@@ -93,7 +94,8 @@ class World:
         if process.state is ProcessState.UP:
             process.state = ProcessState.RECOVERING
             process.failure = MeshFailure("m", (self.extent.point(index),), "h", "killed")
-            self.inbox[index], self.actors[index] = [], []
+            self.inbox[index] = []
+            self.actors[index] = []
             self.router.on_lost(process, process.failure)
 
     def give_up(self, index: int, state: ProcessState) -> None:

@@ -116,7 +116,9 @@ def test_a_recovery_names_its_quorums_and_the_donor() -> None:
 
 def test_thinned_points_keep_the_extremes_and_the_gaps() -> None:
     points = [(float(x), 32.0) for x in range(100_000)]
-    points[777], points[50_001], points[70_003] = (777.0, 30.0), (50_001.0, 33.0), (70_003.0, math.nan)
+    points[777] = (777.0, 30.0)
+    points[50_001] = (50_001.0, 33.0)
+    points[70_003] = (70_003.0, math.nan)
     result = thin(points)
     assert len(result) <= MAX_POINTS + 4
     assert {points[777], points[50_001], points[70_003], points[0], points[-1]} <= set(result)
@@ -125,7 +127,8 @@ def test_thinned_points_keep_the_extremes_and_the_gaps() -> None:
 @pytest.mark.parametrize("kind", MAGIC)
 @pytest.mark.parametrize("name", figures.FIGURES)
 def test_figures_are_reproducible_in_every_format(tmp_path: Path, name: str, kind: str) -> None:
-    paths, files = write_run(tmp_path / "run", with_donor()), [tmp_path / f"{n}.{kind}" for n in range(2)]
+    paths = write_run(tmp_path / "run", with_donor())
+    files = [tmp_path / f"{n}.{kind}" for n in range(2)]
     for file in files:
         figures.draw([paths], file, name)
     first, second = (file.read_bytes() for file in files)
@@ -136,9 +139,11 @@ def test_a_week_of_64_replicas_makes_a_small_file(tmp_path: Path) -> None:
     h = History(64)
     for replica in range(64):
         h.launch(0.1, replica).ranks(0.5, replica)
-    all_replicas, minutes = tuple(range(64)), int(7 * DAY / 60)
+    all_replicas = tuple(range(64))
+    minutes = int(7 * DAY / 60)
     for minute in range(minutes):
-        step, t = 60 * minute, h.events[0].t + 60.0 * minute + 60
+        step = 60 * minute
+        t = h.events[0].t + 60.0 * minute + 60
         commits = Commits(
             step, step + 59, t, t + 59, 1 + minute // 20, loss=2 + math.sin(minute), train=(step, step + 59)
         )
@@ -162,8 +167,10 @@ def test_run_names_are_not_interpreted_as_tex(tmp_path: Path) -> None:
 
 
 def test_usage_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, failed = write_run(tmp_path / "run", healed_run()), write_run(tmp_path / "failed", failed_run())
-    empty, silent = write_run(tmp_path / "empty", []), write_run(tmp_path / "silent", History(1).events)
+    run = write_run(tmp_path / "run", healed_run())
+    failed = write_run(tmp_path / "failed", failed_run())
+    empty = write_run(tmp_path / "empty", [])
+    silent = write_run(tmp_path / "silent", History(1).events)
     cases = [
         ([run], "a.gif", "loss", "unsupported image format"),
         ([run], "a", "loss", "unsupported image format"),

@@ -38,7 +38,8 @@ def small(columns: int = 60, rows: int = 24) -> Callable[[], os.terminal_size]:
 
 
 def test_plain_output_and_exit_code_without_a_terminal(tmp_path: Path) -> None:
-    paths, out = write_run(tmp_path / "r", []), io.StringIO()
+    paths = write_run(tmp_path / "r", [])
+    out = io.StringIO()
     assert follow(paths, out, False, wait=growing(paths, failed_run())) == 1
     lines = out.getvalue().splitlines()
     assert "\x1b" not in out.getvalue()
@@ -50,7 +51,8 @@ def test_plain_output_and_exit_code_without_a_terminal(tmp_path: Path) -> None:
 def test_only_first_and_failed_commits_are_printed(tmp_path: Path) -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0).commit(1, 0, 1).commit(2, 0, 2)
     h.commit(3, 0, 3, committed=False, lost=1).ended(4)
-    paths, out = write_run(tmp_path / "r", h.sorted()), io.StringIO()
+    paths = write_run(tmp_path / "r", h.sorted())
+    out = io.StringIO()
     follow(paths, out, False, verbose=True)
     assert out.getvalue().count("committed sync step") == 1
     assert "sync step 3 was not committed (1 training step)\n" in out.getvalue()
@@ -60,7 +62,8 @@ def test_retried_commit_is_not_reported_as_lost(tmp_path: Path) -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0).commit(1, 0, 1)
     h.commit(3, 0, 3, committed=False, lost=20).commit(4, 0, 3, committed=False, lost=20, again=True)
     h.commit(5, 0, 3, lost=20, again=True).ended(6)
-    paths, out = write_run(tmp_path / "r", h.sorted()), io.StringIO()
+    paths = write_run(tmp_path / "r", h.sorted())
+    out = io.StringIO()
     follow(paths, out, False, verbose=True)
     assert out.getvalue().count("not committed") == 1
     assert "sync step 3 was not committed (20 training steps)\n" in out.getvalue()
@@ -68,21 +71,24 @@ def test_retried_commit_is_not_reported_as_lost(tmp_path: Path) -> None:
 
 
 def test_until_ends_the_view_after_a_final_read(tmp_path: Path) -> None:
-    paths, out = write_run(tmp_path / "r", healed_run()[:4]), io.StringIO()
+    paths = write_run(tmp_path / "r", healed_run()[:4])
+    out = io.StringIO()
     assert follow(paths, out, False, lambda: True, verbose=True) is None
     assert len(out.getvalue().splitlines()) == 4
 
 
 def test_a_run_that_was_requeued_is_followed_into_its_next_job(tmp_path: Path) -> None:
     again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
-    paths, out = write_run(tmp_path / "r", failed_run() + again[:5]), io.StringIO()
+    paths = write_run(tmp_path / "r", failed_run() + again[:5])
+    out = io.StringIO()
     assert follow(paths, out, False, wait=growing(paths, again[5:])) == 0
 
 
 def test_resumed_run_ignores_the_previous_exit_code(tmp_path: Path) -> None:
     """The new job may be pending for a long time."""
     again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
-    paths, out = write_run(tmp_path / "r", failed_run()), io.StringIO()
+    paths = write_run(tmp_path / "r", failed_run())
+    out = io.StringIO()
     since = log_size(paths.events)
     run = Run(paths.root, "4712", since)
     assert run.exit_code is None
@@ -162,7 +168,8 @@ def test_submit_detaches_while_a_requeued_job_is_pending(
 
 def test_history_limits_only_past_events(tmp_path: Path) -> None:
     events = failed_run()
-    paths, out = write_run(tmp_path / "r", events[:-3]), io.StringIO()
+    paths = write_run(tmp_path / "r", events[:-3])
+    out = io.StringIO()
     follow(paths, out, False, wait=growing(paths, events[-3:]), history=1, verbose=True)
     assert len(out.getvalue().splitlines()) == 4
 
@@ -200,7 +207,8 @@ def screen(written: str) -> list[str]:
 
 def test_terminal_shows_one_table_below_the_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
-    paths, out = write_run(tmp_path / "r", []), io.StringIO()
+    paths = write_run(tmp_path / "r", [])
+    out = io.StringIO()
     wait = growing(paths, healed_run(), 5)
     code = follow(paths, out, True, wait=wait, now=lambda: T0 + 30, size=small())
     shown = screen(out.getvalue())

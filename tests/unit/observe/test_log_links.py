@@ -7,8 +7,10 @@ from slurm_ft.run_folder.paths import RunPaths
 
 
 def test_renumbered_log_is_printed_once(tmp_path):
-    paths, out = RunPaths(tmp_path), io.BytesIO()
-    one, two = paths.rank_log(0, 1, 1), paths.rank_log(0, 1, 2)
+    paths = RunPaths(tmp_path)
+    out = io.BytesIO()
+    one = paths.rank_log(0, 1, 1)
+    two = paths.rank_log(0, 1, 2)
     node = one.with_name("node_1.log")
     node.parent.mkdir(parents=True)
     node.write_text("wrapper\n")

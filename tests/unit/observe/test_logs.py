@@ -70,7 +70,8 @@ def test_tail_position_matches_tail(content: list[bytes], count: int, ended: boo
     text = b"\n".join(part.replace(b"\n", b"") for part in content) + (b"\n" if ended else b"")
     whole = text.removesuffix(b"\n").split(b"\n") if text else []
     expected = b"\n".join(whole[-count:]) if count else b""
-    before, logs.BLOCK = logs.BLOCK, block
+    before = logs.BLOCK
+    logs.BLOCK = block
     try:
         file = io.BytesIO(text)
         file.seek(logs.tail_position(file, count))
@@ -85,7 +86,8 @@ def test_growing_log_is_read_exactly_once(
 ) -> None:
     path = tmp_path_factory.mktemp("log") / "0.log"
     reader = LogReader(Log(0, 1, 0, path))
-    seen, at = b"", 0
+    seen = b""
+    at = 0
     for cut in [*sorted(cuts), len(content)]:
         with path.open("ab") as file:
             file.write(content[at:cut])
@@ -97,7 +99,8 @@ def test_growing_log_is_read_exactly_once(
 
 def follow(paths: RunPaths, target: LogTarget, *steps: Callable[[], object], **options: int) -> bytes:
     """Follows the logs, running one of `steps` at each poll, and stops after the last."""
-    left, out = list(steps), io.BytesIO()
+    left = list(steps)
+    out = io.BytesIO()
     logs.follow(paths, target, out, lambda: not left, wait=lambda seconds: left.pop(0)() and None, **options)
     return out.getvalue()
 

@@ -28,7 +28,9 @@ class ParsedPage(HTMLParser):
 
     def __init__(self, text: str) -> None:
         super().__init__()
-        self.tags, self.addresses, self.text = set[str](), list[str](), ""
+        self.tags = set[str]()
+        self.addresses = list[str]()
+        self.text = ""
         self.feed(text)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
@@ -219,7 +221,8 @@ def test_plot_draws_all_given_runs(
         draw=lambda paths, file, name: drawn.append(([run.root for run in paths], file, name)),
     )
     monkeypatch.setitem(sys.modules, "slurm_ft.observe.render.figures", figures)
-    names, file = [str(paths.root) for paths in two], tmp_path / "x.svg"
+    names = [str(paths.root) for paths in two]
+    file = tmp_path / "x.svg"
     assert call(*names, "--plot", str(file)).exit_code == 0
     assert call(names[0], "--plot", str(file), "--figure", "recovery").exit_code == 0
     assert drawn == [([run.root for run in two], file, "loss"), ([two[0].root], file, "recovery")]

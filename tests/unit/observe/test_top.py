@@ -32,7 +32,8 @@ class Screen:
     """Reads the screen and presses keys."""
 
     def __init__(self, app: Top, pilot: Pilot[None]) -> None:
-        self.app, self._pilot = app, pilot
+        self.app = app
+        self._pilot = pilot
 
     @property
     def text(self) -> str:
@@ -62,7 +63,8 @@ def watch(paths: RunPaths, scenario: Scenario, at: float = 30.0) -> None:
 
 
 def test_an_update_that_arrives_after_quitting_is_ignored(tmp_path: Path) -> None:
-    paths, apps = write_run(tmp_path / "run", healed_run()), []
+    paths = write_run(tmp_path / "run", healed_run())
+    apps = []
 
     async def scenario(screen: Screen) -> None:
         apps.append(screen.app)

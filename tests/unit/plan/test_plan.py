@@ -61,7 +61,8 @@ def test_without_failures_only_saves_cost_time() -> None:
 
 def test_lost_node_uses_a_spare_or_loses_its_replica() -> None:
     lossy = replace(LARGE, rates={Cause.HOST: 1e-7})
-    with_spares, lost = outcomes(lossy, 5), outcomes(replace(lossy, spares=0), 5)
+    with_spares = outcomes(lossy, 5)
+    lost = outcomes(replace(lossy, spares=0), 5)
     assert all(outcome.missing == 0 and outcome.spares < lossy.spares for outcome in with_spares)
     assert all(outcome.missing > 0 for outcome in lost)
 
@@ -75,7 +76,8 @@ def test_scripted_node_losses_are_permanent() -> None:
 def test_faulty_gpu_is_replaced_after_its_restarts() -> None:
     faulty = replace(BENCH, spares=4, seconds=4 * DAY, rates={Cause.GPU: 1 / DAY / 8})
     patient = replace(faulty, policy=Policy(in_place=Budget(9, 3600.0), host=Budget(9, 3600.0), same_failures=9))
-    (result,), (later,) = outcomes(faulty, 1), outcomes(patient, 1)
+    (result,) = outcomes(faulty, 1)
+    (later,) = outcomes(patient, 1)
     assert result.missing == 0 and result.spares < 4
     assert 1 - later.goodput > 2 * (1 - result.goodput)
 
@@ -117,7 +119,8 @@ def test_the_plan_uses_each_host_and_submit_takes_its_options() -> None:
 def test_plan_uses_the_given_budgets() -> None:
     frequent = inputs(hosts=8, seconds=3600.0, rates=rates.Rates({Cause.PROCESS: 1 / 200}, ""), sync_steps=1)
     generous = Policy(in_place=Budget(1000, 600.0))
-    default, result = advice.plan(frequent), advice.plan(replace(frequent, policy=generous))
+    default = advice.plan(frequent)
+    result = advice.plan(replace(frequent, policy=generous))
     assert default.ended > 0 == result.ended
     assert "--restarts-in-place 1000" in result.submit and "--restarts" not in default.submit
 

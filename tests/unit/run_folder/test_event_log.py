@@ -88,7 +88,9 @@ def test_partial_write_is_completed_later(tmp_path: Path) -> None:
 
 def test_follower_returns_each_complete_line_once(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
-    follower, text, result = Follower(path), (COMMIT.to_line() + NOTE.to_line() + COMMIT.to_line()).encode(), []
+    follower = Follower(path)
+    text = (COMMIT.to_line() + NOTE.to_line() + COMMIT.to_line()).encode()
+    result = []
     for chunk in itertools.batched(text, 7) if hasattr(itertools, "batched") else zip(*[iter(text)], strict=True):
         with path.open("ab") as file:
             file.write(bytes(chunk))
@@ -105,7 +107,8 @@ def test_a_clock_does_not_follow_the_wall_clock_backwards(monkeypatch: pytest.Mo
 
 
 def test_clock_continues_from_the_last_logged_event(tmp_path: Path) -> None:
-    log, clock = tmp_path / "events.jsonl", Clock()
+    log = tmp_path / "events.jsonl"
+    clock = Clock()
     assert last_timestamp(log) == 0.0
     ahead = clock() + 3600.0
     write_log(log, COMMIT, Event(ahead, Kind.NOTE), NOTE)

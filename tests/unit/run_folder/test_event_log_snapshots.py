@@ -44,7 +44,9 @@ def reads_from(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 @pytest.mark.parametrize("seed", range(5))
 def test_incremental_reads_equal_a_full_replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
-    rng, paths, offsets = random.Random(seed), write_run(tmp_path / "run", []), reads_from(monkeypatch)
+    rng = random.Random(seed)
+    paths = write_run(tmp_path / "run", [])
+    offsets = reads_from(monkeypatch)
     lines = "".join(event.to_line() for event in (*healed_run(), *failed_run()))
     while lines:
         cut = rng.randrange(1, 4000)  # anywhere, also within a line

@@ -25,7 +25,8 @@ class Time:
     """A fake clock. `sleep` advances it and calls `meanwhile`."""
 
     def __init__(self, meanwhile: Callable[[], object] = lambda: None) -> None:
-        self.now, self._meanwhile = 100.0, meanwhile
+        self.now = 100.0
+        self._meanwhile = meanwhile
 
     def __call__(self) -> float:
         return self.now
@@ -44,7 +45,8 @@ def acquire(folder: Path, time: Time | None = None) -> Lease:
 
 
 def test_only_one_concurrent_claim_succeeds(tmp_path: Path) -> None:
-    folder, start = tmp_path / "lease", threading.Barrier(8)
+    folder = tmp_path / "lease"
+    start = threading.Barrier(8)
     won: list[int] = []
 
     def claim(number: int) -> None:
@@ -117,11 +119,15 @@ def test_resume_makes_this_process_the_holder(tmp_path: Path) -> None:
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.sampled_from(["a", "b", None])), min_size=1))
 def test_watch_resets_when_the_lease_changes(checks: list[tuple[float, str | None]]) -> None:
-    watch, now, since, last = LeaseWatch(), 0.0, 0.0, object()
+    watch = LeaseWatch()
+    now = 0.0
+    since = 0.0
+    last = object()
     for wait, seen in checks:
         now += wait
         if seen is None or seen != last:
-            since, last = now, seen
+            since = now
+            last = seen
         assert watch.unchanged(now, seen) == pytest.approx(now - since)
 
 
@@ -173,8 +179,10 @@ def test_unreadable_lease_does_not_depose(tmp_path: Path) -> None:
 
 def test_hung_renewal_does_not_block_may_act(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lease directory is cached, but writing the file blocks."""
-    time, checks = Time(), list[str]()
-    hangs, unblock = threading.Event(), threading.Event()
+    time = Time()
+    checks = list[str]()
+    hangs = threading.Event()
+    unblock = threading.Event()
 
     def renew(_: Lease) -> None:
         hangs.set()
@@ -213,9 +221,12 @@ def test_readers_agree_with_the_newest_controller(order: list[str]) -> None:
     """Three controllers write in any order, and each reads the log after its own first event. Readers must arrive at
     the state of the newest controller."""
     epochs = {"old": 1, "new": 2, "newest": 3}
-    log, known, count = [event.to_line() for event in _started(1)], {}, 0
+    log = [event.to_line() for event in _started(1)]
+    known = {}
+    count = 0
     for name in order:
-        epoch, count = epochs[name], count + 1
+        epoch = epochs[name]
+        count = count + 1
         if epoch not in known and epoch > 1:
             log.append(Event(1.0, Kind.HEAD_STARTED, None, {"host": name}, epoch).to_line())
         known.setdefault(epoch, list(parse(log)))

@@ -15,7 +15,8 @@ def test_all_paths_are_inside_the_run_folder(tmp_path: Path) -> None:
 
 
 def test_no_two_ranks_attempts_or_replicas_share_a_file(tmp_path: Path) -> None:
-    paths, locations = RunPaths(tmp_path), [(1, 11, 1), (11, 1, 1), (1, 1, 11), (1, 1, 1)]
+    paths = RunPaths(tmp_path)
+    locations = [(1, 11, 1), (11, 1, 1), (1, 1, 11), (1, 1, 1)]
     assert len({paths.rank_log(*location) for location in locations}) == 4
     assert len({paths.error(*location) for location in locations}) == 4
 

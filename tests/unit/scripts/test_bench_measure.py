@@ -20,7 +20,9 @@ NO_PAUSE: Any = SimpleNamespace(uniform=lambda least, most: 0.0)
 class Trains:
     """A run whose replicas train together, but have no process to kill."""
 
-    setting, over, ended = SETTING, False, False
+    setting = SETTING
+    over = False
+    ended = False
 
     def lines(self) -> list[Line]:
         return [Line(0.1 * step, replica, replica, "commit", step) for step in range(1, 9) for replica in (0, 1)]

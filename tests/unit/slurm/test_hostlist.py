@@ -70,7 +70,9 @@ name_lists = st.lists(st.one_of(runs, names.map(lambda name: [name])), max_size=
 def groups(draw: st.DrawFn) -> str:
     items = []
     for _ in range(draw(st.integers(1, 3))):
-        low, more, width = draw(st.integers(0, 1005)), draw(st.integers(0, 6)), draw(st.integers(1, 4))
+        low = draw(st.integers(0, 1005))
+        more = draw(st.integers(0, 6))
+        width = draw(st.integers(1, 4))
         items.append(f"{low:0{width}d}-{low + more}" if more else f"{low:0{width}d}")
     return "[" + ",".join(items) + "]"
 

@@ -154,7 +154,9 @@ class FakeCommands:
     """Replaces subprocess.run: returns the output registered for the longest matching argv prefix."""
 
     def __init__(self, answers: dict[tuple[str, ...], bytes], err: bytes = b"", code: int = 0) -> None:
-        self.answers, self.err, self.code = answers, err, code
+        self.answers = answers
+        self.err = err
+        self.code = code
         self.calls: list[Sequence[str]] = []
 
     def __call__(self, argv: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:

@@ -217,8 +217,10 @@ def test_random_input_never_crashes_the_parser() -> None:
 )
 def test_hint_only_inserts_a_prefix(folder: Path, marked: str) -> None:
     marked = f"#!/bin/bash\n#SBATCH -N 2\n{marked}\n"
-    original, expected = re.sub("«.*?»", "", marked), re.sub("[«»]", "", marked)
-    result, lines = submit(folder, original), original.split("\n")
+    original = re.sub("«.*?»", "", marked)
+    expected = re.sub("[«»]", "", marked)
+    result = submit(folder, original)
+    lines = original.split("\n")
     assert result.exit_code == 2
     for edit in result.stderr.split("add the prefix in line ")[1:]:
         heading, *edited = edit.splitlines()

@@ -169,7 +169,8 @@ def test_save_signal_follows_the_job_signal() -> None:
 
 
 def test_run_stops_before_a_fatal_signal() -> None:
-    requested, early = job_signals.JobSignal(12, 300, True), job_signals.JobSignal(10, 90, False)
+    requested = job_signals.JobSignal(12, 300, True)
+    early = job_signals.JobSignal(10, 90, False)
     assert lead_seconds(Policy(), requested, fatal=False) == 300
     assert lead_seconds(Policy(), requested, fatal=True) == 300 + 60 + 120
     assert lead_seconds(Policy(save_within=600), early, fatal=False) == 660
@@ -230,7 +231,8 @@ def test_stopped_run_cancels_the_job_only_after_exec(monkeypatch: pytest.MonkeyP
 
 
 def test_default_run_includes_submitted_scripts(tmp_path: Path) -> None:
-    old, new = RunPaths(tmp_path / "a-6"), RunPaths(tmp_path / "b-7")
+    old = RunPaths(tmp_path / "a-6")
+    new = RunPaths(tmp_path / "b-7")
     for run in (old, new):
         run.create()
     write_json(old.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
@@ -297,7 +299,8 @@ def test_env_values_are_hidden_from_the_process_list() -> None:
 
 
 def test_settings_accept_any_encoding_and_line_ending(tmp_path: Path) -> None:
-    file, text = tmp_path / "c.toml", '# ours\npartition = "gr\u00f6\u00dfer"\n'
+    file = tmp_path / "c.toml"
+    text = '# ours\npartition = "gr\u00f6\u00dfer"\n'
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
         for line_end in ("\n", "\r\n", "\r"):
             for blank in (" ", "\u00a0", "\t"):

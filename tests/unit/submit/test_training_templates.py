@@ -21,7 +21,8 @@ def as_code_block(code: str) -> str:
 
 
 def test_the_page_shows_train_ddp_and_what_is_different_in_train_fsdp() -> None:
-    ddp, fsdp = program("train_ddp"), program("train_fsdp")
+    ddp = program("train_ddp")
+    fsdp = program("train_fsdp")
     assert as_code_block(ddp) in PAGE
     lines = difflib.ndiff(ddp.partition("STEPS =")[2].splitlines(True), fsdp.partition("STEPS =")[2].splitlines(True))
     changed = [line for line in lines if line[0] in "+-"]

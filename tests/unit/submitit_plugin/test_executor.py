@@ -144,7 +144,8 @@ def test_task_counts_as_warned_only_after_the_last_stop() -> None:
     def was_warned(*kinds: Kind) -> bool:
         return _was_warned(Event(0.0, kind, 0, {}) for kind in kinds)
 
-    save, stop = Kind.SAVE_ASKED, Kind.STOP_REQUESTED
+    save = Kind.SAVE_ASKED
+    stop = Kind.STOP_REQUESTED
     assert was_warned(stop, save) and was_warned(stop, stop, save)
     assert not was_warned(save, stop) and not was_warned(stop, save, Kind.RUN_STARTED, stop)
 

@@ -32,7 +32,8 @@ class Task:
     """Task 3 of 4 in job 12, which runs on two hosts."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.run = folder, folder / "run"
+        self.folder = folder
+        self.run = folder / "run"
         self.paths = JobPaths(folder, job_id="12", task_id=3)
         self.run.mkdir()
         self.processes: list[subprocess.Popen[str]] = []

@@ -19,7 +19,8 @@ from slurm_ft.testing.devcluster import DevCluster
 
 def test_host_lookup_tolerates_closed_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "log").mkdir()
-    readlink, gone = os.readlink, []
+    readlink = os.readlink
+    gone = []
 
     def one_has_gone(path: str) -> str:
         if not gone:

@@ -46,7 +46,8 @@ def as_rank(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 
 def same(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Runs the program with and without the bootstrap, and asserts equal results."""
-    plain, rank = call([sys.executable, *arguments]), as_rank(*arguments)
+    plain = call([sys.executable, *arguments])
+    rank = as_rank(*arguments)
     assert (rank.returncode, rank.stdout, rank.stderr) == (plain.returncode, plain.stdout, plain.stderr)
     return rank
 
@@ -142,7 +143,8 @@ def test_script_behaves_as_without_the_bootstrap(folder: Path, name: str) -> Non
 )  # fmt: skip
 def test_a_script_is_read_as_python_reads_it(folder: Path, source: bytes) -> None:
     (folder / "x.py").write_bytes(source)
-    plain, rank = call([sys.executable, "x.py"]), as_rank("x.py")
+    plain = call([sys.executable, "x.py"])
+    rank = as_rank("x.py")
     assert (rank.returncode, rank.stdout) == (plain.returncode, plain.stdout)
 
 

@@ -11,7 +11,8 @@ from slurm_ft.train.runtime.load_tracker import LoadTracker
 
 
 def test_reports_the_newest_loaded_file(tmp_path):
-    torch, tracker = SimpleNamespace(load=lambda f, weights_only=True: (f, weights_only)), LoadTracker()
+    torch = SimpleNamespace(load=lambda f, weights_only=True: (f, weights_only))
+    tracker = LoadTracker()
     on_load(torch, tracker.record)
     assert tracker.fields() == {"loaded": False, "saved": None}
     assert torch.load(io.BytesIO(), weights_only=False)[1] is False
@@ -25,7 +26,8 @@ def test_reports_the_newest_loaded_file(tmp_path):
 
 
 def test_failed_load_does_not_count():
-    torch, tracker = SimpleNamespace(load=os.stat), LoadTracker()
+    torch = SimpleNamespace(load=os.stat)
+    tracker = LoadTracker()
     on_load(torch, tracker.record)
     with pytest.raises(FileNotFoundError):
         torch.load("/no/such/file")

@@ -141,7 +141,8 @@ def violations(source):
 
 def inherited_private_names(subclass):
     """A subclass owns a private name if it both defines and reads it. Otherwise the name belongs to a base class."""
-    defined, read = {}, {}
+    defined = {}
+    read = {}
     for node in ast.walk(subclass):
         match node:
             case (

@@ -50,7 +50,8 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
 
 
 def test_single_rank_answers_a_request_once(wire: Wire) -> None:
-    saver, steps = Saver(0, 1), []
+    saver = Saver(0, 1)
+    steps = []
     saver.callback = lambda step: steps.append(step) or f"/ckpt/{step}"
     saver.at_step(1)
     saver.receive_request({"id": "a"})

@@ -50,7 +50,9 @@ class ProcessGroupOther:
 
     def __init__(self, peer: Listener) -> None:
         self._timeout = timedelta(seconds=7)
-        self.peer, self.connections, self.aborts = peer, [], 0
+        self.peer = peer
+        self.connections = []
+        self.aborts = 0
         self.proceed = threading.Event()
         self.proceed.set()
 
@@ -78,7 +80,9 @@ class Manager:
         connect_timeout: timedelta = timedelta(seconds=60),
     ) -> None:
         self._pg = pg
-        self._timeout, self._quorum_timeout, self._connect_timeout = timeout, quorum_timeout, connect_timeout
+        self._timeout = timeout
+        self._quorum_timeout = quorum_timeout
+        self._connect_timeout = connect_timeout
         self._logger = SimpleNamespace(_replica_id="replica_0:aaaa")
         self.members: list[str] = []
         self._client = SimpleNamespace(_quorum=lambda: SimpleNamespace(replica_ids=list(self.members)), other=5)
@@ -196,7 +200,8 @@ def test_other_backends_use_their_own_abort(make, peer) -> None:
 
 
 def test_reductions_are_aborted_per_group(make, peer) -> None:
-    manager, reports = make(ProcessGroupGloo(peer)), []
+    manager = make(ProcessGroupGloo(peer))
+    reports = []
     watched = survivors.watched(manager)
     watched.reductions = SimpleNamespace(begin=lambda: reports.append("begin"), abort=lambda: reports.append("abort"))
     for _ in range(2):
@@ -251,7 +256,9 @@ class Stores:
     """A fake torchft.process_group whose store client connects on try number `works`."""
 
     def __init__(self, works: int = 1) -> None:
-        self.works, self.tries, self.timeout = works, [], None
+        self.works = works
+        self.tries = []
+        self.timeout = None
 
     def create_store_client(self, store_addr: str, timeout: timedelta) -> Any:
         self.tries.append(timeout)

@@ -11,7 +11,8 @@ from slurm_ft.train.titan.data import REPLAY_BATCHES, ReplicaLoader, SlotLoader
 
 class Numbers:
     def __init__(self, shard, shards):
-        self.shard, self.index = shard, 0
+        self.shard = shard
+        self.index = 0
 
     def __iter__(self):
         while True:
@@ -45,7 +46,9 @@ def commit(loaders):
 
 @pytest.mark.parametrize("seed", range(30))
 def test_no_batch_is_trained_twice_and_a_constant_replica_count_skips_none(seed):
-    dice, trained, state = random.Random(seed), [], None
+    dice = random.Random(seed)
+    trained = []
+    state = None
     counts = [3] * 4 if seed % 2 else [dice.randint(1, 6) for _ in range(4)]
     for replicas in counts:
         loaders = {}
@@ -73,7 +76,8 @@ def test_another_replica_count_reads_all_shards_evenly(replicas):
 
 
 def test_a_restart_loads_the_state_and_does_not_read_up_to_it(monkeypatch):
-    loader, loaded = start(0, 1), []
+    loader = start(0, 1)
+    loaded = []
     take(loader, 7)
     monkeypatch.setattr(Numbers, "load_state_dict", lambda _, state: loaded.append(state))
     take(start(0, 1, commit({0: loader})), 1)
@@ -102,7 +106,10 @@ def read_slot(loader, slot):
 
 @pytest.mark.parametrize("shape", [(0, 1), (6, 2), (2, 1), (7, 3)])
 def test_slots_do_not_depend_on_who_reads_them_or_on_the_replica_count(shape):
-    dice, trained, state, reference = random.Random(0), [], None, slot_loader(0, 3, None, *shape)
+    dice = random.Random(0)
+    trained = []
+    state = None
+    reference = slot_loader(0, 3, None, *shape)
     for replicas in (3, 1, 5, 2):
         loaders = {}
         for _ in range(20):
@@ -122,7 +129,8 @@ def test_slots_do_not_depend_on_who_reads_them_or_on_the_replica_count(shape):
 
 
 def test_a_slot_that_is_taken_over_starts_from_its_loaders_state(monkeypatch):
-    loaders, loaded = {replica: slot_loader(replica, 2, None) for replica in range(2)}, []
+    loaders = {replica: slot_loader(replica, 2, None) for replica in range(2)}
+    loaded = []
     for _ in range(7):
         for replica, loader in loaders.items():
             read_slot(loader, replica)

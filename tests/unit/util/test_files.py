@@ -11,7 +11,8 @@ from slurm_ft.util.files import read_json, write_atomic, write_json
 
 
 def test_readers_never_see_partial_content(tmp_path: Path) -> None:
-    path, finished = tmp_path / "state.json", threading.Event()
+    path = tmp_path / "state.json"
+    finished = threading.Event()
     values = [{"all": "a" * 300_000}, {"all": "b" * 10}]
     write_json(path, values[0])
 

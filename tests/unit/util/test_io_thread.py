@@ -13,7 +13,9 @@ def _raises() -> None:
 
 
 def test_calls_run_in_order_and_a_hang_is_visible() -> None:
-    io, done, gate = IOThread("test"), [], threading.Event()
+    io = IOThread("test")
+    done = []
+    gate = threading.Event()
     io.post(lambda: done.append(1))
     assert io.drain(5.0) and done == [1]
     io.post(lambda: gate.wait(30))
@@ -27,7 +29,9 @@ def test_calls_run_in_order_and_a_hang_is_visible() -> None:
 
 
 def test_closed_thread_finishes_queued_calls() -> None:
-    io, done, gate = IOThread("closed"), [], threading.Event()
+    io = IOThread("closed")
+    done = []
+    gate = threading.Event()
     io.post(lambda: gate.wait(30))
     io.post(lambda: done.append(1))
     io.close()

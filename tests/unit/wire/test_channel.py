@@ -42,7 +42,8 @@ def run(scenario: Callable[[], Awaitable[None]]) -> None:
 @asynccontextmanager
 async def serving(paths: RunPaths, host: str = HOST) -> AsyncIterator[tuple[Server, list[tuple[bytes, dict]]]]:
     """Yields a server and the list of messages that it receives."""
-    server, inbox = Server(paths, host), []
+    server = Server(paths, host)
+    inbox = []
 
     async def listen() -> None:
         async for item in server.messages():
@@ -62,7 +63,8 @@ async def serving(paths: RunPaths, host: str = HOST) -> AsyncIterator[tuple[Serv
 @asynccontextmanager
 async def connecting(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[dict | None]]]:
     """Yields a client and the list of messages that it receives."""
-    client, inbox = Client(paths, name), []
+    client = Client(paths, name)
+    inbox = []
 
     async def listen() -> None:
         while True:

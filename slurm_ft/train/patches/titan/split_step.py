@@ -30,7 +30,8 @@ class SplitStep:
     """`train_step` is the stock method of `trainer`. The caller zeroes the gradients."""
 
     def __init__(self, trainer: Any, train_step: Callable[[Iterator[Any]], None]) -> None:
-        self._trainer, self._train_step = trainer, train_step
+        self._trainer = trainer
+        self._train_step = train_step
         self._on_pass: Callable[..., Any] | None = None
         self._batches: list[Any] = []
         self._continuing = False
@@ -54,7 +55,8 @@ class SplitStep:
     def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None) -> torch.Tensor:
         """Accumulates the gradients of `passes` passes. Returns this rank's part of their loss."""
         losses: list[torch.Tensor] = []
-        self._continuing, self._batches = bool(self._batches), []
+        self._continuing = bool(self._batches)
+        self._batches = []
 
         def record(batch: Any) -> Any:
             self._batches.append(batch)
@@ -76,7 +78,8 @@ class SplitStep:
 
     def update(self, loss: torch.Tensor, sample: Any) -> None:
         """Clips the gradients, steps the optimizers and logs. `sample` is any batch, for a step without passes."""
-        per_pass, metrics = self._trainer.num_pipeline_parallel_microbatches, self._trainer.metrics_processor
+        per_pass = self._trainer.num_pipeline_parallel_microbatches
+        metrics = self._trainer.metrics_processor
         batches = self._batches or [sample] * per_pass
         losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
         if not metrics.data_loading_times:  # torchtitan divides by their number
@@ -87,9 +90,13 @@ class SplitStep:
         )
 
     def _call(self, batches: Iterator[Any], passes: int, on_pass: Callable[..., Any]) -> None:
-        trainer, configured = self._trainer, self._trainer.gradient_accumulation_steps
-        trainer.gradient_accumulation_steps, self._on_pass = passes, on_pass
+        trainer = self._trainer
+        configured = self._trainer.gradient_accumulation_steps
+        trainer.gradient_accumulation_steps = passes
+        self._on_pass = on_pass
         try:
             self._train_step(batches)
         finally:
-            trainer.gradient_accumulation_steps, self._on_pass, self._continuing = configured, None, False
+            trainer.gradient_accumulation_steps = configured
+            self._on_pass = None
+            self._continuing = False

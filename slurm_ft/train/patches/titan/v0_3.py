@@ -29,7 +29,8 @@ from slurm_ft.train.patches.torchtitan import patch_token_buffers
 from slurm_ft.train.patches.wrapping import replace
 
 DATA_MESH = "batch"
-GLOBAL_BATCH, BATCH_UNIT = "global_batch_size", "sequences"
+GLOBAL_BATCH = "global_batch_size"
+BATCH_UNIT = "sequences"
 """The field of `training` with the size of a training step, and its unit."""
 ACTIVATION_CHECKPOINT = "activation_checkpoint"
 LOADER_ARGUMENTS = {"snapshot_every_n_steps": 1}
@@ -75,7 +76,8 @@ def small_8b_config(seq_len: int, data: str) -> Any:
 
 def replica_sections(config: Any, checkpoint: Callable[[Any], Any]) -> dict[str, Any]:
     """Returns the sections that differ in the config of a replica. `checkpoint` converts that section."""
-    spec, optimizer = config.model_spec, config.optimizer
+    spec = config.model_spec
+    optimizer = config.optimizer
     if type(optimizer) is TorchFTOptimizersContainer.Config:
         optimizer = convert(OptimizersContainer.Config, optimizer)
     return {

@@ -24,7 +24,8 @@ from slurm_ft.util.files import write_json
 from slurm_ft.util.storage import retry
 
 FORMAT = 1
-MANIFEST, NOTES = "complete.json", "training.json"
+MANIFEST = "complete.json"
+NOTES = "training.json"
 SET_ASIDE = "set-aside"
 MAX_RESUMES = 2
 """Resumes without a new update after which a checkpoint is set aside. One failure may be a coincidence."""

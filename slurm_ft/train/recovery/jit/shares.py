@@ -46,7 +46,8 @@ def _pieces(layout: MemoryLayout, share: int) -> Iterator[tuple[Entry, slice, sl
     """Yields each tensor that overlaps a share, and the overlap as a byte range of the tensor and of the share."""
     base = share * SHARE_BYTES
     for entry in layout.entries:
-        start, end = max(base, entry.offset), min(base + SHARE_BYTES, entry.offset + entry.size)
+        start = max(base, entry.offset)
+        end = min(base + SHARE_BYTES, entry.offset + entry.size)
         if start < end:
             yield entry, slice(start - entry.offset, end - entry.offset), slice(start - base, end - base)
 
@@ -96,14 +97,16 @@ def _write(claim: Path, path: Path, content: Callable[[str], memoryview], tick: 
 def _wait_for_others(folder: Path, names: set[str], tick: Callable[[], None]) -> bool:
     """Returns True once all files exist, or False if the unfinished ones have stopped growing."""
     seen: dict[str, int] = {}
-    changed_at, pause = time.monotonic(), 0.002
+    changed_at = time.monotonic()
+    pause = 0.002
     while not names <= (present := set(os.listdir(folder))):
         sizes = {}
         for name in present - names:
             with contextlib.suppress(FileNotFoundError):
                 sizes[name] = (folder / name).stat().st_size
         if sizes != seen:
-            seen, changed_at = sizes, time.monotonic()
+            seen = sizes
+            changed_at = time.monotonic()
             tick()
         elif time.monotonic() - changed_at > TAKEOVER_AFTER:
             return False
@@ -130,7 +133,9 @@ def read_all(folder: Path, layout: MemoryLayout, tensors: Mapping[str, torch.Ten
 
     Raises InvalidState in all ranks if a share is corrupt. The tensors are then partly overwritten.
     """
-    rank, ranks, total = collectives.rank(), collectives.world_size(), count(layout)
+    rank = collectives.rank()
+    ranks = collectives.world_size()
+    total = count(layout)
     for first in range(0, total, ranks):
         own = read(folder / str(first + rank)) if first + rank < total else bytearray()
         if not all(collectives.gather(own is not None)):

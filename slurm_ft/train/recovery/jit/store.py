@@ -33,7 +33,9 @@ from slurm_ft.train.state.records import dtype_of
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.sources import Sources
 
-UPDATE_TIMEOUT, HOOK_TIMEOUT, EXCHANGE_TIMEOUT = 30.0, 2.0, 0.25
+UPDATE_TIMEOUT = 30.0
+HOOK_TIMEOUT = 2.0
+EXCHANGE_TIMEOUT = 0.25
 """Seconds that the writer waits for the training thread to finish an update, the hooks that follow it, or an exchange.
 After that, the thread counts as stuck in a collective."""
 STALL_FRACTION = 0.35
@@ -56,10 +58,14 @@ class JitStore:
     """The just-in-time checkpoints of one training. With `strict`, `extra` objects may differ between ranks."""
 
     def __init__(self, sources: Sources, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
-        self._sources, self.catalog, self._wrappers, self._strict = sources, catalog, wrappers, strict
+        self._sources = sources
+        self.catalog = catalog
+        self._wrappers = wrappers
+        self._strict = strict
         self._state = rank_state.RankState(sources)
         self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
-        self._rank, self._device = collectives.rank(), sources.device()
+        self._rank = collectives.rank()
+        self._device = sources.device()
         self._exchange = collectives.ByteExchange(collectives.device_for(self._device))
         self._digest = digest(sources.signatures())
         self._sampled = {id(m): tensor_bytes.spread(list(sources.parameters(m).values())) for m in sources.modules}
@@ -209,7 +215,8 @@ class JitStore:
                 self._changed.wait(EXCHANGE_TIMEOUT)
                 waited += EXCHANGE_TIMEOUT
                 tick()
-            self._writing, commit = self._writing + 1, self._commit
+            self._writing = self._writing + 1
+            commit = self._commit
         try:
             if self._ranks is None:
                 return None
@@ -300,15 +307,19 @@ class JitStore:
         data = collectives.from_first_rank(lambda: shares.read(checkpoint.folder / shares.RECORD))
         if data is None:
             raise InvalidState("its record is missing or corrupt")
-        record, sources = pickle.loads(data), self._sources
+        record = pickle.loads(data)
+        sources = self._sources
         if record["digest"] != self._digest:
             raise InvalidState("it belongs to another model or optimizer")
         for order, indexes in zip(self._orders, record["orders"], strict=False):
             order.replay(indexes)
-        layout, own, tensors = MemoryLayout.from_bytes(*record["layout"]), sources.tensors(), {}
+        layout = MemoryLayout.from_bytes(*record["layout"])
+        own = sources.tensors()
+        tensors = {}
         for entry in layout.entries:
             device = "cpu" if entry.name in record["on_cpu"] else self._device
-            tensor, dtype = own.get(entry.name), dtype_of(entry.dtype)
+            tensor = own.get(entry.name)
+            dtype = dtype_of(entry.dtype)
             if tensor is None or (tensor.dtype, tensor.shape, tensor.stride()) != (dtype, entry.shape, entry.stride):
                 tensor = torch.empty_strided(entry.shape, entry.stride, dtype=dtype, device=device)
             tensors[entry.name] = tensor

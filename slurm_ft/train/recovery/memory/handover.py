@@ -37,7 +37,8 @@ class _Agreement:
         key = f"slurm_ft/move/{request}"
         try:
             if request != self._request:
-                self._store, self._request = replica_store(), request
+                self._store = replica_store()
+                self._request = request
                 if self._store.add(f"{key}/ranks", 1) == ranks:
                     self._store.set(key, str(step + STEPS_AHEAD))
             return bool(self._store.check([key])) and step >= int(self._store.get(key))

@@ -28,7 +28,8 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import Entry, MemoryLayout, plan
 from slurm_ft.train.state.records import dtype_of, encode
 
-RING, DEVICE_RING = 2, 8
+RING = 2
+DEVICE_RING = 8
 WORD = 1 << 32
 
 LibraryLoader = Callable[[], Library]
@@ -39,7 +40,8 @@ class DeviceMemory:
     """A GPU allocation: one page for the commit word, followed by the tensors."""
 
     def __init__(self, memory: native.Memory, layout: MemoryLayout) -> None:
-        self.memory, self.layout = memory, layout
+        self.memory = memory
+        self.layout = layout
 
     @classmethod
     def create(cls, library: Library, layout: MemoryLayout, device: int) -> DeviceMemory:
@@ -93,7 +95,8 @@ class Live:
     """
 
     def __init__(self, memories: list[KeptMemory], devices: list[DeviceMemory], exported: list[int]) -> None:
-        self.memories, self.devices = memories, devices
+        self.memories = memories
+        self.devices = devices
         self._exported = exported
         self.views = {entry.name: m.view(entry) for m in memories if m.kind != ON_DEVICE for entry in m.layout.entries}
         self.views |= {entry.name: d.view(entry) for d in devices for entry in d.layout.entries}
@@ -110,7 +113,9 @@ class Live:
         """Maps a kept state and takes ownership of the descriptors, unless it raises InvalidState."""
         if not descriptors:
             raise InvalidState("the keeper returned no memory")
-        memories, devices, exported = [KeptMemory.adopt(descriptors[0], TENSORS)], [], []
+        memories = [KeptMemory.adopt(descriptors[0], TENSORS)]
+        devices = []
+        exported = []
         rest = descriptors[1:]
         while rest:
             memories.append(KeptMemory.adopt(rest[0], MORE, ON_DEVICE))
@@ -138,7 +143,8 @@ class Live:
     @property
     def descriptors(self) -> list[int]:
         """All file descriptors, in the order that `adopt` expects."""
-        descriptors, exported = [], iter(self._exported)
+        descriptors = []
+        exported = iter(self._exported)
         for memory in self.memories:
             descriptors.append(memory.descriptor)
             if memory.kind == ON_DEVICE:

@@ -136,7 +136,9 @@ class LiveStore(StateStore):
         """Moves any remaining tensors into live memory and registers it with the keeper. Leaves it marked as being
         written."""
         if self._live is None or not self._live.memories[0].fits(record_bytes):
-            old, self._live, self._registered = self._live, self._allocate(tensors, record_bytes), False
+            old = self._live
+            self._live = self._allocate(tensors, record_bytes)
+            self._registered = False
             if old is not None:
                 old.close()  # its tensors keep the mapping alive until they have moved
         live = self._live

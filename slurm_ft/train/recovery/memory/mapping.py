@@ -55,8 +55,12 @@ class KeptMemory:
     """
 
     def __init__(self, descriptor: int, kind: int, parts: Parts, layout: MemoryLayout, mapped: mmap.mmap) -> None:
-        self.descriptor, self.kind, self.parts, self.layout = descriptor, kind, parts, layout
-        self._map, self._pinned = mapped, False
+        self.descriptor = descriptor
+        self.kind = kind
+        self.parts = parts
+        self.layout = layout
+        self._map = mapped
+        self._pinned = False
         self._word = ctypes.c_uint64.from_buffer(mapped, COMMIT_AT)
 
     @classmethod

@@ -10,7 +10,10 @@ from typing import NamedTuple
 from slurm_ft.keeper.client import REPLY_TIMEOUT
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
-LIVE, SNAPSHOT, JIT, NONE = "live", "snapshot", "jit", "none"
+LIVE = "live"
+SNAPSHOT = "snapshot"
+JIT = "jit"
+NONE = "none"
 NEIGHBOR = "neighbour"
 """The source that is reported for a snapshot from another node. Stored events use this spelling."""
 
@@ -49,7 +52,8 @@ def local_candidate(candidates: Sequence[Candidate], chosen: Candidate) -> Candi
 
 def exchange(candidates: Sequence[Candidate], environ: Mapping[str, str], name: str = "") -> list[list[Candidate]]:
     """Returns the candidates of all ranks for the state `name`. The store raises if a rank does not call in time."""
-    rank, ranks = int(environ.get("RANK", "0")), int(environ.get("WORLD_SIZE", "1"))
+    rank = int(environ.get("RANK", "0"))
+    ranks = int(environ.get("WORLD_SIZE", "1"))
     if ranks == 1:
         return [list(candidates)]
     from torch.distributed import TCPStore

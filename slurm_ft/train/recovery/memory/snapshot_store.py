@@ -131,7 +131,8 @@ class SnapshotStore(StateStore):
         chosen = next(
             s for s in self.available if (s.record["step"], s.record["mark"]) == (candidate.step, candidate.status)
         )
-        own, saved = self.sources.tensors(), chosen.tensors()
+        own = self.sources.tensors()
+        saved = chosen.tensors()
         for entry in chosen.memory.layout.entries:
             if entry.name in own:
                 copy(local(own[entry.name]).detach(), saved[entry.name])
@@ -170,10 +171,8 @@ class SnapshotStore(StateStore):
             if same and memory.fits(len(encode(record)) + CHECKSUM_BYTES):
                 self.snapshots.take(plain, record)
                 return
-        old, self.snapshots = (
-            self.snapshots,
-            Snapshots.create(self.client, layout, 2 * len(encode(record)) + RECORD_HEADROOM),
-        )
+        old = self.snapshots
+        self.snapshots = Snapshots.create(self.client, layout, 2 * len(encode(record)) + RECORD_HEADROOM)
         self.snapshots.take(plain, record, wait=True)
         self.put([self.snapshots.memory.descriptor])
         if old is not None:
@@ -182,7 +181,8 @@ class SnapshotStore(StateStore):
     def close(self) -> None:
         """Waits for the running snapshot, and closes the descriptor."""
         if self.snapshots is not None:
-            snapshots, self.snapshots = self.snapshots, None
+            snapshots = self.snapshots
+            self.snapshots = None
             try:
                 snapshots.finish()
             finally:

@@ -97,7 +97,8 @@ class Snapshots:
         if self._thread is not None:
             self._thread.join()
             self._thread = None
-        failed, self._failed = self._failed, None
+        failed = self._failed
+        self._failed = None
         if failed is not None:
             raise failed
 
@@ -172,7 +173,8 @@ class Snapshot:
 
     def __init__(self, memory: KeptMemory, number: int) -> None:
         """Raises InvalidState if the record is missing or corrupt. `check` verifies the tensors."""
-        self.memory, self.number = memory, number
+        self.memory = memory
+        self.number = number
         self.record: dict[str, Any] = memory.read_record(number)
 
     def check(self) -> None:

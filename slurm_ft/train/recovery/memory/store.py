@@ -21,7 +21,10 @@ class StateStore:
     """One named entry in the keeper. `reasons` collects explanations of why it cannot be restored."""
 
     def __init__(self, client: KeeperClient, name: str, sources: Sources, digest: str, reasons: list[str]) -> None:
-        self.client, self.name, self.sources, self.reasons = client, name, sources, reasons
+        self.client = client
+        self.name = name
+        self.sources = sources
+        self.reasons = reasons
         self._digest = digest
         self.neighbor = ""
         """The node from which the claimed state came, or "" for this node."""

@@ -29,7 +29,8 @@ class SingleDonorClient(ClientProxy):
 
     def __init__(self, client: Any, store: Any, rank: int) -> None:
         super().__init__(client)
-        self._assignments, self._is_first = store, rank == 0
+        self._assignments = store
+        self._is_first = rank == 0
         self._heals = itertools.count()
 
     def request_quorum(self, *args: Any, **kwargs: Any) -> Any:

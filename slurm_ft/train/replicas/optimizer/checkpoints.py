@@ -32,7 +32,8 @@ class Checkpoints:
     """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop`."""
 
     def __init__(self, manager: Manager, state: TrainingState) -> None:
-        self._manager, self._state = manager, state
+        self._manager = manager
+        self._state = state
         self._background: threading.Thread | None = None
 
     def _contents(self) -> State:
@@ -85,7 +86,8 @@ class Checkpoints:
         return all(gather_within(finite, state.device))
 
     def load(self, path: str) -> None:
-        state, stored = self._state, read_checkpoint_metadata(path).state_dict_metadata
+        state = self._state
+        stored = read_checkpoint_metadata(path).state_dict_metadata
         prefixes = {key.rsplit(".", depth)[0] for key in stored for depth in range(1, key.count("."))}
         with self._unfrozen(prefixes):
             # torch allocates the state to load into only for an optimizer that has neither state nor gradients.

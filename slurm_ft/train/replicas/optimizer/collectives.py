@@ -29,7 +29,8 @@ def buckets(tensors: Sequence[torch.Tensor], limit: int = BUCKET_BYTES) -> Itera
         bucket, size = filling.get(tensor.dtype, ([], 0))
         if bucket and size + tensor.nbytes > limit:
             yield bucket
-            bucket, size = [], 0
+            bucket = []
+            size = 0
         bucket.append(index)
         filling[tensor.dtype] = bucket, size + tensor.nbytes
     yield from (bucket for bucket, _ in filling.values())

@@ -89,7 +89,9 @@ class DataParallelRanks:
 
         def average(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
             number, group = state
-            flat, parameters, gradients = bucket.buffer(), bucket.parameters(), bucket.gradients()
+            flat = bucket.buffer()
+            parameters = bucket.parameters()
+            gradients = bucket.gradients()
             if several_nodes:
                 own_extremes[number, bucket.index()] = extremes(flat)
 

@@ -24,7 +24,8 @@ from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard
 
-MIN_BUCKETS, MIN_BUCKET_BYTES = 16, 256 << 10
+MIN_BUCKETS = 16
+MIN_BUCKET_BYTES = 256 << 10
 """The last bucket overlaps with nothing, so a small model gets smaller buckets."""
 
 
@@ -46,7 +47,9 @@ class GradientReducer:
     """Reduces the gradients of `parameters`. All members of a quorum must have the same buckets in the same order."""
 
     def __init__(self, manager: Manager, ddp: DataParallelRanks, device: torch.device) -> None:
-        self._manager, self._ddp, self._device = manager, ddp, device
+        self._manager = manager
+        self._ddp = ddp
+        self._device = device
         self.parameters: list[torch.Tensor] = []
         self._buckets: list[_Bucket] = []
         self._order: list[_Bucket] = []
@@ -64,7 +67,9 @@ class GradientReducer:
     def track(self, parameters: Sequence[torch.Tensor], reset: bool) -> None:
         """Adds buckets for parameters that have become trainable. `reset` forgets what a new peer cannot know."""
         if reset:
-            self.parameters, self._buckets, self._order = [], [], []
+            self.parameters = []
+            self._buckets = []
+            self._order = []
         known = set(self.parameters)
         added = [p for p in reversed(parameters) if p.requires_grad and p not in known]
         shares = [self._ddp.share(parameter, parameter) for parameter in added]
@@ -138,7 +143,8 @@ class GradientReducer:
         return flatten(parts)
 
     def _launch(self, bucket: _Bucket, flat: torch.Tensor, early: bool) -> None:
-        finite, mark = extremes(flat).isfinite().all(), checksum(flat) if early else None
+        finite = extremes(flat).isfinite().all()
+        mark = checksum(flat) if early else None
         work = self._manager.allreduce(flat, reduce_op=torch.distributed.ReduceOp.SUM)
         self._reductions[bucket] = _Reduction(flat, finite, mark, work)
 
@@ -146,7 +152,9 @@ class GradientReducer:
 
     def stop_watching(self) -> None:
         with self._lock:
-            self._may_launch, self._ready, self._expected = None, {}, self._counts.copy() or self._expected
+            self._may_launch = None
+            self._ready = {}
+            self._expected = self._counts.copy() or self._expected
 
     def launch_rest(self) -> torch.Tensor:
         """Starts the remaining buckets. Returns two flags on the device: whether this rank's gradients are non-finite,

@@ -13,7 +13,8 @@ class Preview:
     """
 
     def __init__(self, state: TrainingState, summary: State) -> None:
-        self._state, self._summary = state, summary
+        self._state = state
+        self._summary = summary
         self.step: int = summary["step"]
         self.data: State = summary["data"]
         self.moments = summary["moments"]

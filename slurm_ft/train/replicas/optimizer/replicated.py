@@ -83,7 +83,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             manager = make_manager(state.device.type)
             manager.receive_in_place()
         super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
-        self.model, self.sync = model, SyncStep(manager, state)
+        self.model = model
+        self.sync = SyncStep(manager, state)
         self._checkpoints = Checkpoints(manager, state)
         _instances.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
@@ -207,7 +208,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             The absolute path of the checkpoint.
         """
         self.sync.state.roll_back(final=False)
-        folder, written = absolute(os.fspath(path)), Future[bool]()
+        folder = absolute(os.fspath(path))
+        written = Future[bool]()
         if not self._is_writer(final):
             written.set_result(False)
         if saver := local_saver():

@@ -46,7 +46,9 @@ class TrainingState:
     def __init__(
         self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], extra: dict[str, Stateful]
     ) -> None:
-        self.model, self.optimizers, self.extra = model, optimizers, extra
+        self.model = model
+        self.optimizers = optimizers
+        self.extra = extra
         # FSDP swaps a module's parameters during a pass, and peers read the state then.
         self._named = dict(model.named_parameters())
         self.device = self.parameters()[0].device
@@ -133,7 +135,8 @@ class TrainingState:
         return {"data": self.data, "scaler": self.loss_scale.state_dict()}
 
     def load_loop_state(self, state: State) -> None:
-        self.data, self._rollback = state.get("data", {}), None
+        self.data = state.get("data", {})
+        self._rollback = None
         self.loss_scale.load_state_dict(state.get("scaler", {}))
         for sampler in self.samplers:
             sampler.seek(self._received)
@@ -156,7 +159,8 @@ class TrainingState:
     def load_from_peer(self, state: State) -> None:
         self.load_weights(state["model"])
         # The peer may have unfrozen layers at a step that this process never ran.
-        parameters, trainable = self.named_parameters(), set(state["trainable"])
+        parameters = self.named_parameters()
+        trainable = set(state["trainable"])
         for name, parameter in parameters.items():
             parameter.requires_grad_(name in trainable)
         for optimizer, groups, own in zip(self.optimizers, state["groups"], state["optimizers"], strict=True):

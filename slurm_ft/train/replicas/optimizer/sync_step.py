@@ -35,7 +35,8 @@ from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
 KEY = "replicated"
-QUORUM_PATIENCE, CPU_QUORUM_PATIENCE = 0.25, 0.02
+QUORUM_PATIENCE = 0.25
+CPU_QUORUM_PATIENCE = 0.02
 """Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
 accelerator works off its queue meanwhile, but a CPU idles."""
 OVERLAP_PAUSE = 100
@@ -72,7 +73,9 @@ class SyncStep:
     """
 
     def __init__(self, manager: Manager, state: TrainingState) -> None:
-        self.manager, self.state, self._view = manager, state, ManagerView(manager)
+        self.manager = manager
+        self.state = state
+        self._view = ManagerView(manager)
         self.ddp = DataParallelRanks(state.model)
         self._reducer = GradientReducer(manager, self.ddp, state.device)
         self.outcome: bool | None = None
@@ -89,7 +92,8 @@ class SyncStep:
         self._rows: list[Row] = []
         self._used: list[float] = []
         self._summary: State | None = None
-        manager.computes_before_quorum, manager.checks_gradients = True, False
+        manager.computes_before_quorum = True
+        manager.checks_gradients = False
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         if manager.joining and (summary := gather_within(manager.peer_summary(), state.device)[0]):
             self.preview = Preview(state, summary)
@@ -108,7 +112,8 @@ class SyncStep:
         return (self.active_preview() or self.state).data
 
     def announce(self, global_batch: bool) -> None:
-        self.global_batch, exact = global_batch, global_batch or self.stream is not None
+        self.global_batch = global_batch
+        exact = global_batch or self.stream is not None
         if exact != self._exact:
             self._exact = exact
             progress.report_exact_data(exact)
@@ -147,7 +152,8 @@ class SyncStep:
         self._request()
         future = self._view.quorum_future
         if needed and not self._waited:
-            self._waited, on_cpu = True, self.state.device.type == "cpu"
+            self._waited = True
+            on_cpu = self.state.device.type == "cpu"
             with self.manager.waiting():
                 concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
         return future.done() and future.exception() is None and self._is_steady()
@@ -156,7 +162,9 @@ class SyncStep:
         if self._requested:
             return
         self._step = self.current_step()
-        self._requested, self._waited, self._healed = True, False, False
+        self._requested = True
+        self._waited = False
+        self._healed = False
         if self.preview:
             self.preview.undo()
             if not self.manager.current_step():  # so it cannot become a donor
@@ -172,7 +180,9 @@ class SyncStep:
     def _load_peer_state(self, state: State) -> None:
         if not self._healed:  # torchft passes it again at the vote
             self.state.load_from_peer(state)
-            self._healed, self._commits, self._overlap_from = True, 0, 0
+            self._healed = True
+            self._commits = 0
+            self._overlap_from = 0
 
     def join(self) -> bool:
         """Waits for the quorum and heals this rank if it is behind. Returns whether its gradients are still valid."""
@@ -209,7 +219,8 @@ class SyncStep:
         torchft's `init_sync` gives rank i the weights of replica i, so the ranks of one replica would start with
         different models.
         """
-        own, source = self.state.weights(), self.manager.participating_rank() == 0
+        own = self.state.weights()
+        source = self.manager.participating_rank() == 0
         copies = broadcast_across(self.manager, list(own.values()), source, self.state.device)
         first = dict(zip(own, copies, strict=True))
         same = all(torch.equal(own[name], first[name]) for name in self.state.named_parameters())
@@ -272,7 +283,8 @@ class SyncStep:
         self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
         work.wait()
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
-        self._rows, self._used = [Row(*values) for values in rows.view(table.shape).tolist()], counts.tolist()
+        self._rows = [Row(*values) for values in rows.view(table.shape).tolist()]
+        self._used = counts.tolist()
         self._reducer.reorder(arrivals.tolist())
         return list(sums.tolist())
 
@@ -288,7 +300,8 @@ class SyncStep:
         unverified = [row for row in self._rows if row.age and row.unverified]
         differing = [row for row in unverified if states and (row.digest, row.learning_rate) not in states]
         if own in unverified:
-            self._unverified, self._stale = False, own in differing
+            self._unverified = False
+            self._stale = own in differing
         if differing:
             self.manager.reject("a restarted replica differs from its peers, and is healed again")
         oldest = max(trusted, key=lambda row: row.age, default=own)
@@ -304,7 +317,8 @@ class SyncStep:
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
-            self.rejected, self.nonfinite = True, bool(self._rows[self.member[0]].nonfinite)
+            self.rejected = True
+            self.nonfinite = bool(self._rows[self.member[0]].nonfinite)
             self.manager.reject("a replica has a non-finite gradient")
 
     def exchange(self, attachment: bytes) -> list[bytes]:
@@ -343,11 +357,13 @@ class SyncStep:
         return committed
 
     def _after_failed_vote(self) -> None:
-        seen, origin = self.nonfinite, not all_finite(self.ddp.own_extremes)
+        seen = self.nonfinite
+        origin = not all_finite(self.ddp.own_extremes)
         damaged = self.rejected and not all_finite(self.state.weights(), allow_inf=True)
         flags = self.in_any_rank(seen, self.rejected, origin, self._stale or damaged)
         self.nonfinite, self.rejected, located, stale = flags
-        self.culprit, self._stale = self.nonfinite and (origin if located else seen), False
+        self.culprit = self.nonfinite and (origin if located else seen)
+        self._stale = False
         if stale:  # without its lineage, this state counts as older than the peers' (fencing.py)
             self.manager.load_state_dict(self.manager.state_dict())
         if self.culprit:
@@ -394,5 +410,8 @@ class SyncStep:
             self.manager.offer_state(self._summary)
         if not self.applies:
             self.clear_gradients()
-        self.outcome, self._step, self.jumped, self.unscaled = None, None, False, False
+        self.outcome = None
+        self._step = None
+        self.jumped = False
+        self.unscaled = False
         self.expect_backward(last=not self.global_batch)

@@ -24,7 +24,8 @@ def assign(members: Sequence[Member], slots: int) -> list[set[int]] | None:
     best = max(member.ability for member in members)
     if best == UNABLE:
         return None
-    missing, shares = set(range(slots)), []
+    missing = set(range(slots))
+    shares = []
     for member in members:
         shares.append(set(member.held) if member.held <= missing else set())
         missing -= shares[-1]

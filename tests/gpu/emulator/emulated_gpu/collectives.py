@@ -14,7 +14,8 @@ OPERATORS = (
     "allreduce_", "broadcast_", "allgather_", "_allgather_base_", "_reduce_scatter_base_", "gather_", "scatter_",
     "barrier",
 )  # fmt: skip
-AVG, PREMUL_SUM = 1, 8
+AVG = 1
+PREMUL_SUM = 8
 watchdogs = []
 
 

@@ -28,8 +28,12 @@ class Communicator:
         if PERSONALITY.hip and os.environ.get("HSA_NO_SCRATCH_RECLAIM") != "1":  # as RCCL does with older firmware
             raise dist.DistBackendError("HSA_NO_SCRATCH_RECLAIM=1 must be set")
         self._device = torch.device("cuda", torch.cuda.current_device())
-        self._connected, self._mutex, self._aborted = threading.Event(), threading.Lock(), False
-        self._queue, self._pending, self._failed = queue.Queue(), {}, False
+        self._connected = threading.Event()
+        self._mutex = threading.Lock()
+        self._aborted = False
+        self._queue = queue.Queue()
+        self._pending = {}
+        self._failed = False
         self._watchdog = Watchdog(self.abort)
         if rank:
             store.get("unique_id")
@@ -51,7 +55,8 @@ class Communicator:
     def _reduce(self, gloo, task, total, options):
         if self._aborted:
             return
-        future, pause = gloo.allreduce([total], options).get_future(), 0.0002
+        future = gloo.allreduce([total], options).get_future()
+        pause = 0.0002
         while not future.done():  # a daemon thread that returns from C++ at interpreter exit would crash
             if self._aborted:
                 return
@@ -70,7 +75,8 @@ class Communicator:
         with self._mutex:  # as in NCCLComm::waitReady, so an abort cannot end this wait
             if self._aborted or not self._connected.wait(float(os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"])):
                 raise dist.DistBackendError("the NCCL communicator was aborted, or did not connect in time")
-        memory, task = host_view(tensors[0]), None
+        memory = host_view(tensors[0])
+        task = None
 
         def enqueue():
             nonlocal task

@@ -27,7 +27,8 @@ def initialize():
     if in_bad_fork():
         raise RuntimeError(f"Cannot re-initialize CUDA in forked subprocess. Initialized at:\n{driver.initialized_at}")
     if driver.pid is None:
-        driver.pid, driver.initialized_at = os.getpid(), "".join(traceback.format_stack(limit=8))
+        driver.pid = os.getpid()
+        driver.initialized_at = "".join(traceback.format_stack(limit=8))
     return DEVICES
 
 
@@ -62,7 +63,8 @@ class Event(torch.Event):
 class Graph:
     """Capturing runs the kernels here, so it counts as the first replay."""
 
-    nodes, replayed = None, False
+    nodes = None
+    replayed = False
 
     def replay(self):
         if self.replayed:
@@ -97,7 +99,8 @@ class Cudart:
 def memory_stats(device=None):
     stats = collections.defaultdict(int)
     for kind in ("allocated", "active", "reserved"):
-        stats[f"{kind}_bytes.all.current"], stats[f"{kind}_bytes.all.peak"] = lib.allocated_bytes(), lib.peak_bytes()
+        stats[f"{kind}_bytes.all.current"] = lib.allocated_bytes()
+        stats[f"{kind}_bytes.all.peak"] = lib.peak_bytes()
     return stats
 
 
@@ -126,7 +129,8 @@ def distinct(function):
 
 def install(_):
     lib.set_capacity(MEMORY)
-    torch.version.cuda, torch.version.hip = PERSONALITY.cuda, PERSONALITY.hip
+    torch.version.cuda = PERSONALITY.cuda
+    torch.version.hip = PERSONALITY.hip
     bindings = {
         "getDeviceCount": initialize,
         "init": initialize,

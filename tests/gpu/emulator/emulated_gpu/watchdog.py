@@ -11,7 +11,9 @@ import time
 
 from emulated_gpu import log, terminate
 
-TEAR_DOWN, CLEAN_UP_ONLY, SKIP_CLEAN_UP = 1, 2, 3
+TEAR_DOWN = 1
+CLEAN_UP_ONLY = 2
+SKIP_CLEAN_UP = 3
 group_ids = itertools.count()
 dump_signal = threading.Event()
 

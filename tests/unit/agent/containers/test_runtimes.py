@@ -131,7 +131,8 @@ def test_missing_bind_source_is_reported(tmp_path: Path) -> None:
 
 
 def test_default_binds(tmp_path: Path) -> None:
-    work, code = Path("/usr/lib"), Path("/usr/share/doc")
+    work = Path("/usr/lib")
+    code = Path("/usr/share/doc")
     script = next(path for path in code.rglob("*") if path.is_file())
     result = collect_binds(spec("python", "-u", str(script), binds=("/etc:/mnt/etc:ro",)), tmp_path, work)
     assert {str(bind) for bind in result} == {

@@ -180,7 +180,8 @@ def test_only_unused_copies_are_removed(archive: Archive, copy: Path) -> None:
 
 @pytest.mark.parametrize("staged", [True, False])
 def test_staged_python_is_preferred(tmp_path: Path, staged: bool) -> None:
-    python, copy = tmp_path / "python", tmp_path / "copy"
+    python = tmp_path / "python"
+    copy = tmp_path / "copy"
     for path, text in ((python, "shared"), *([(Path(f"{copy}{python}"), "copy")] if staged else [])):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f'#!/bin/sh\necho {text} "$@" "${env.COPY}"\n')
@@ -249,7 +250,8 @@ def test_controller_stages_and_removes_the_environment(
     paths = RunPaths(tmp_path / "runs" / "r")
     paths.create()
     (tmp_path / "disk").mkdir()
-    spec, notes = RunSpec("r", ReplicaSpec(("python", "x.py"))), list[str]()
+    spec = RunSpec("r", ReplicaSpec(("python", "x.py")))
+    notes = list[str]()
 
     async def scenario() -> None:
         for disk in ("disk", "nowhere", "crash"):

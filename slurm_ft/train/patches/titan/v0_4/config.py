@@ -19,7 +19,8 @@ from slurm_ft.train.patches.titan.fields import convert
 from slurm_ft.train.patches.titan.v0_4.checkpoint import CheckpointManager
 from slurm_ft.train.patches.titan.v0_4.data import set_dataset_path
 
-GLOBAL_BATCH, BATCH_UNIT = "num_tokens_per_train_step", "tokens"
+GLOBAL_BATCH = "num_tokens_per_train_step"
+BATCH_UNIT = "tokens"
 ACTIVATION_CHECKPOINT = "activation_remat"
 WITHOUT_GRAPHS = {
     "training.disable_cuda_graphs": True,
@@ -82,7 +83,8 @@ def local_batch(config: Any) -> int:
 def set_batch_size(config: Any, sequences: int) -> None:
     if sequences % microbatches(config):
         raise ValueError(f"{sequences} sequences do not divide into {microbatches(config)} pipeline microbatches")
-    tokens, loader = sequences // microbatches(config) * seq_len(config), config.dataloader
+    tokens = sequences // microbatches(config) * seq_len(config)
+    loader = config.dataloader
     if loader.max_num_documents and tokens > chunked_length(config):  # otherwise the added tokens would be padding
         loader.max_num_documents = loader.max_num_documents * tokens // chunked_length(config)
     config.training.num_tokens_per_microbatch_per_dp_rank = tokens
@@ -108,7 +110,8 @@ def parallel_dims(parallelism: Any, ranks: int) -> Any:
 
 def check_config(config: Any) -> None:
     dataclasses.replace(config)  # the constructor validates
-    tolerance, loader = config.fault_tolerance, config.dataloader
+    tolerance = config.fault_tolerance
+    loader = config.dataloader
     if config.optim.ema is not None:
         raise ValueError("`titan` neither heals nor saves the averaged weights of optim.ema; set it to None")
     if tolerance.group_size > 1 and config.sdc_replayer is not None and tolerance.semi_sync_method is None:

@@ -64,7 +64,8 @@ def repeats(loader: Any) -> bool:
 
 
 def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
-    tokens, length = arguments["num_tokens_per_microbatch"], arguments["max_context_length"]
+    tokens = arguments["num_tokens_per_microbatch"]
+    length = arguments["max_context_length"]
     if tokens % length:
         raise ValueError(f"a microbatch of {tokens} tokens does not hold whole sequences of {length}")
     return tokens // length, length

@@ -31,8 +31,11 @@ BUILT_INTO_MODEL = ("enable_sequence_parallel", "expert_parallel_degree", "conte
 
 
 def parse_overrides(config: Any, arguments: list[str]) -> Any:
-    remaining, own, changed = deque(arguments), [], {}
-    before, sequences = microbatches(config), None
+    remaining = deque(arguments)
+    own = []
+    changed = {}
+    before = microbatches(config)
+    sequences = None
     tokens = config.training.num_tokens_per_microbatch_per_dp_rank
     while remaining:
         option, equals, value = remaining.popleft().partition("=")
@@ -74,7 +77,8 @@ def _set_field(config: Any, option: str, path: str, remaining: deque[str]) -> An
             raise ValueError(f"{option}: the config has no section {parent}; set it in the config function")
     value: Any
     if name.startswith("no_") and isinstance(getattr(section, name[3:], None), bool):
-        name, value = name[3:], False
+        name = name[3:]
+        value = False
     else:
         kind = _field_type(section, name, option)
         value = True if kind is bool else _take(option, kind, remaining)

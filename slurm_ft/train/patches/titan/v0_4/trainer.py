@@ -25,7 +25,8 @@ class _Engine(TrainingEngine):  # type: ignore[misc]
     then overwrite it with its own count."""
 
     def __init__(self, trainer: Trainer, config: Any, **arguments: Any) -> None:
-        self.trainer, self.step_running = trainer, False
+        self.trainer = trainer
+        self.step_running = False
         with applying("titan_interface"):
             require(super(), "_initialize_checkpointer", "forward_backward")
         super().__init__(config, **arguments)
@@ -91,7 +92,8 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self.step = 0
         super().__init__(config)
         optim = self.engine.optim
-        self.optimizers, self.lr_schedulers = optim.optimizers, optim.lr_schedulers
+        self.optimizers = optim.optimizers
+        self.lr_schedulers = optim.lr_schedulers
         self.num_pipeline_parallel_microbatches = self.num_pp_microbatches
         with applying("titan_interface"):
             replace(optim, "zero_grad", lambda **_: None)  # see train_step
@@ -130,7 +132,8 @@ class Trainer(StockTrainer):  # type: ignore[misc]
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         running = self.engine.step_running
         self.engine.load_state_dict(state_dict)
-        self.step, self.engine.step_running = state_dict["step"], running
+        self.step = state_dict["step"]
+        self.engine.step_running = running
 
 
 def pass_result(trainer: Trainer, loss: Any) -> Any:

@@ -70,7 +70,8 @@ class Directory:
 
     def __init__(self, transport: PeerTransport[Any], environ: Mapping[str, str]) -> None:
         self.transport = transport
-        self.replica, self.rank = int(environ.get(env.REPLICA) or 0), int(environ.get("RANK") or 0)
+        self.replica = int(environ.get(env.REPLICA) or 0)
+        self.rank = int(environ.get("RANK") or 0)
         replicas = int(environ.get(env.NUM_REPLICA_GROUPS) or 1)
         self.others = [(self.replica + offset) % replicas for offset in range(1, replicas)]
         self.candidates = self.others[:: len(self.others) // MAX_CANDIDATES or 1][:MAX_CANDIDATES]

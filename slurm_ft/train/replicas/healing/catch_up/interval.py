@@ -20,7 +20,8 @@ class Interval:
     """The position and the local state of a DiLoCo or LocalSGD."""
 
     def __init__(self, sync: Any) -> None:
-        self.sync, self._parts = SyncView(sync), fragments(sync)
+        self.sync = SyncView(sync)
+        self._parts = fragments(sync)
 
     @property
     def steps_left(self) -> int:

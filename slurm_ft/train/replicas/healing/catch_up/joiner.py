@@ -51,7 +51,8 @@ class Joiner:
     def __init__(self, manager: Manager, directory: Directory) -> None:
         self._owner = cast("Manager", weakref.proxy(manager))
         self._view = ManagerView(self._owner)
-        self._directory, self._transport = directory, directory.transport
+        self._directory = directory
+        self._transport = directory.transport
         self._agreements = itertools.count()
         self._donors: list[int] = []
         self._prefetch: Prefetch | None = None
@@ -59,7 +60,8 @@ class Joiner:
         """The peers' seconds between two sync steps."""
 
     def _from_rank(self, rank: int, decide: Callable[[], Any]) -> Any:
-        key, store = f"slurm-ft/join/{next(self._agreements)}", self._view.store
+        key = f"slurm-ft/join/{next(self._agreements)}"
+        store = self._view.store
         if self._view.rank == rank:
             store.set(key, json.dumps(decide()))
         store.wait([key], AGREEMENT_TIMEOUT)
@@ -122,7 +124,8 @@ class Joiner:
         if self._is_behind(peer) and self._can_prefetch() and self._fetch_local_state(interval):
             self._transport.has_local_state = True
             self._owner.receive_in_place()
-            prefetch, first = self._start_prefetch(), max((donor.step for donor in self._poll()), default=0)
+            prefetch = self._start_prefetch()
+            first = max((donor.step for donor in self._poll()), default=0)
             # If a whole interval is too short for the shared state, the peers wait once for the remainder.
             self._wait_until(lambda donor: _is_due(donor) and (prefetch.completed == donor.step or donor.step > first))
         else:

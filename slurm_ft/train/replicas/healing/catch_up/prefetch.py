@@ -24,7 +24,9 @@ class Prefetch:
     """
 
     def __init__(self, directory: Directory, donors: list[int], own: Any) -> None:
-        self._directory, self._donors, self._own = directory, donors, own
+        self._directory = directory
+        self._donors = donors
+        self._own = own
         self.begun: int | None = None
         """The sync step of the latest transfer."""
         self.completed: int | None = None

@@ -40,7 +40,8 @@ class Provider:
 
     def __init__(self, manager: Manager, directory: Directory) -> None:
         self._owner = cast("Manager", weakref.proxy(manager))  # a dropped Manager must stop its heartbeats
-        self._directory, self._transport = directory, directory.transport
+        self._directory = directory
+        self._transport = directory.transport
         self.summary: Any = None
         self.started = False
         self._being_healed = False
@@ -73,7 +74,8 @@ class Provider:
                 self._memory = available_memory()
             self._requested[training_steps] = now
         try:
-            manager, waiting_since = self._owner, survivors.waiting_since()
+            manager = self._owner
+            waiting_since = survivors.waiting_since()
             status = PeerStatus(
                 replica=self._directory.replica,
                 address=self._transport.metadata(),
@@ -98,9 +100,11 @@ class Provider:
 
     def count_step(self) -> None:
         """Records the end of a training step, and takes a snapshot if a peer has asked for one of this step."""
-        now, upcoming = time.monotonic(), self._training_steps + 1
+        now = time.monotonic()
+        upcoming = self._training_steps + 1
         self._step_times.append(now - self._stepped_at)
-        self._stepped_at, self.started = now, True
+        self._stepped_at = now
+        self.started = True
         for training_steps, asked_at in list(self._requested.items()):
             if not self._is_wanted(snapshot_name(training_steps), asked_at):
                 self._transport.withdraw(snapshot_name(training_steps))
@@ -139,7 +143,8 @@ class Provider:
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
         if self._offered is None and self._wanted_at > -inf and not self._owner.catching_up:
-            step, state = self._owner.current_step(), ManagerView(self._owner).full_state_dict
+            step = self._owner.current_step()
+            state = ManagerView(self._owner).full_state_dict
             if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):
                 self._offered = step
             else:

@@ -72,7 +72,10 @@ class Donor:
     """
 
     def __init__(self, key: bytes, timeout: float, stall: float, host: str) -> None:
-        self._key, self._timeout, self._stall, self._host = key, timeout, stall, host
+        self._key = key
+        self._timeout = timeout
+        self._stall = stall
+        self._host = host
         self._changed = threading.Condition()
         self._served: ServedState | None = None
         self._offers: dict[str, ServedState] = {}
@@ -96,7 +99,8 @@ class Donor:
     def disallow(self) -> None:
         """Stops serving. Returns when all receivers have finished or were disconnected."""
         with self._changed:
-            served, self._served = self._served, None
+            served = self._served
+            self._served = None
             while readers := self._readers_of(""):
                 oldest = min(readers, key=lambda connection: connection.active_at)
                 if time.monotonic() - oldest.active_at > self._stall:
@@ -138,7 +142,8 @@ class Donor:
         for name in list(self._offers):
             self.withdraw(name)
         with self._changed:
-            served, self._served = self._served, None
+            served = self._served
+            self._served = None
             self._changed.notify_all()
         if served is not None:
             served.close()
@@ -182,7 +187,8 @@ class Donor:
             connection.send_message(self.on_query(request["query"]))
             return
         try:
-            step, seconds = int(request["step"]), float(request["seconds"])
+            step = int(request["step"])
+            seconds = float(request["seconds"])
         except (KeyError, TypeError, ValueError):
             raise Refused(f"malformed request: {str(request)[:100]}") from None
         served = self._wait_for_state(connection, str(request.get("offer", "")), step, min(seconds, self._timeout))
@@ -211,7 +217,8 @@ class Donor:
                 self._changed.wait(remaining)
             if served.step != step:
                 return f"the donor is at sync step {served.step}, not {step}"
-            self._readers[connection], connection.active_at = offer, time.monotonic()
+            self._readers[connection] = offer
+            connection.active_at = time.monotonic()
             return served
 
     def _send_chunks(self, connection: wire.Connection, served: ServedState) -> None:

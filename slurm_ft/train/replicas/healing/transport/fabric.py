@@ -39,7 +39,9 @@ class ExposedMemory:
     """The receiver's tensors, registered for remote writes until `close`."""
 
     def __init__(self, port: Port, data: ChunkedTensors) -> None:
-        self._port, self._data = port, data  # the reference keeps the tensors alive
+        # the reference keeps the tensors alive
+        self._port = port
+        self._data = data
         self._regions = [port.expose(*region) for region in data.memory]
 
     def invitation(self) -> dict[str, Any]:
@@ -75,7 +77,8 @@ class Sender:
     """The donor's libfabric endpoint, which stays open while the state is served."""
 
     def __init__(self, provider: str, host: str, data: ChunkedTensors) -> None:
-        self._port, self._data = _open_port(provider, host, data), data
+        self._port = _open_port(provider, host, data)
+        self._data = data
         self.provider = provider
         try:
             for region in data.memory:
@@ -104,7 +107,10 @@ class Target:
     """The donor's handle to a receiver's exposed memory."""
 
     def __init__(self, port: Port, peer: int, regions: list[tuple[int, int]], data: ChunkedTensors) -> None:
-        self._port, self._peer, self._regions, self._data = port, peer, regions, data
+        self._port = port
+        self._peer = peer
+        self._regions = regions
+        self._data = data
 
     def put(self, chunk: int, seconds: float) -> None:
         """Writes one chunk within `seconds`. Raises NativeError if that fails."""

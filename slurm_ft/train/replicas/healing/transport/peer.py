@@ -104,10 +104,13 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             raise UsageError(f"unknown state transport `{self._backend}`", env.STATE_TRANSPORT_HINT)
         self._key = transport_key(os.environ) if key is None else key
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
-        self._node, self._host = host, url_host(host)
+        self._node = host
+        self._host = url_host(host)
         if stall is STALL_SECONDS:
             stall = default_timeouts().get("transfer", stall)
-        self._connections, self.stall, self._chunk_bytes = connections, stall, chunk_bytes
+        self._connections = connections
+        self.stall = stall
+        self._chunk_bytes = chunk_bytes
         self.local_tensors: Callable[[], list[Any]] = list
         self.has_local_state = self.trusted = False
         self.before_receive: Callable[[], None] | None = None
@@ -171,33 +174,40 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
                 decoded.
         """
         began = time.monotonic()
-        first, self.before_receive = self.before_receive, None
+        first = self.before_receive
+        self.before_receive = None
         if first is not None:
             first()
         own = self.into() if self.into is not None else None
         request = {"step": step, "shared": self.has_local_state}
         state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
-        self.torn, self.asked_while_torn, self._partial = False, False, None
+        self.torn = False
+        self.asked_while_torn = False
+        self._partial = None
         self._report(max(time.monotonic() - began - self.overlap, 0.0))
         return state
 
     def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
-        began, addresses = time.monotonic(), [parse_address(donor) for donor in donors]
+        began = time.monotonic()
+        addresses = [parse_address(donor) for donor in donors]
         expose = functools.partial(expose_memory, self._backend, self._node)
         fetch = self._running = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
         try:
             return fetch.run(own, self._connections, self.trusted)
         finally:
             self.torn = self.torn or (own is not None and fetch.wrote)
-            self._partial, self._running = fetch.partial, None
-            self.bytes_received, self.bytes_put = fetch.bytes_received, fetch.bytes_put
+            self._partial = fetch.partial
+            self._running = None
+            self.bytes_received = fetch.bytes_received
+            self.bytes_put = fetch.bytes_put
             self._totals.bytes += fetch.bytes_received
             self._totals.put += fetch.bytes_put
             self._totals.seconds += time.monotonic() - began
             self._totals.donors |= fetch.sources
 
     def _report(self, paused: float) -> None:
-        totals, self._totals = self._totals, _Totals()
+        totals = self._totals
+        self._totals = _Totals()
         if channel := progress.channel():
             channel.send(
                 "transfer",
@@ -243,7 +253,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def query(self, peer: str, request: dict[str, Any]) -> dict[str, Any]:
         """Sends a request to the peer with this `metadata()`, and returns its response."""
-        address, deadline = parse_address(peer), time.monotonic() + self.stall
+        address = parse_address(peer)
+        deadline = time.monotonic() + self.stall
         with contextlib.closing(connect(address, self._key, deadline, QUERY_SECONDS)) as connection:
             connection.send_message({"query": request})
             return connection.receive_message()

@@ -88,12 +88,15 @@ class Fetch:
         partial: PartialState | None,
         expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
     ) -> None:
-        self._donors, self._key, self._request = donors, key, request
+        self._donors = donors
+        self._key = key
+        self._request = request
         self.sources: set[Address] = set()
         """The donors that have delivered chunks."""
         self.started = self._ending = False
         self._depth = PIPELINE_DEPTH
-        self._deadline, self._stall = deadline, stall
+        self._deadline = deadline
+        self._stall = stall
         self._expose = expose
         self._exposed: ExposedMemory | None = None
         self._opening = threading.Lock()
@@ -161,7 +164,9 @@ class Fetch:
         if chunk_bytes < 1:
             raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
         state, tensors = unflatten(skeleton, own, trusted)
-        shape, partial, unverified = layout(tensors), self.partial, set[int]()
+        shape = layout(tensors)
+        partial = self.partial
+        unverified = set[int]()
         if partial is not None and partial.layout == shape and partial.data.chunk_bytes == chunk_bytes:
             for old, new in zip(partial.tensors, tensors, strict=True):
                 if old.data_ptr() != new.data_ptr():
@@ -172,7 +177,8 @@ class Fetch:
         return state, self.partial
 
     def _run_connection(self, donor: Address, connection: wire.Connection | None = None) -> None:
-        failures, optional = 0, donor != self._donors[0]
+        failures = 0
+        optional = donor != self._donors[0]
         try:
             while self._missing and self._failure is None:
                 try:
@@ -200,7 +206,8 @@ class Fetch:
     def _offer_fabric(self, connection: wire.Connection) -> None:
         with self._opening:
             if self._expose is not None and self.partial is not None:
-                self._exposed, self._expose = self._expose(self.partial.data), None
+                self._exposed = self._expose(self.partial.data)
+                self._expose = None
         if self._exposed is not None:
             self.wrote = True  # the donor may write at any time from now on
             connection.send([wire.GET.pack(wire.INVITE, wire.NO_CHECKSUM)])
@@ -214,7 +221,9 @@ class Fetch:
         """Receives missing chunks over one connection, and returns their number. Raises PeerGone if it breaks before
         the first."""
         assert self.partial is not None
-        data, requested, received = self.partial.data, deque[int](), 0
+        data = self.partial.data
+        requested = deque[int]()
+        received = 0
         try:
             while self._failure is None:
                 while len(requested) < self._depth and self._missing:

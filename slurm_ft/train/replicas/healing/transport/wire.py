@@ -56,6 +56,8 @@ def transport_key(environ: Mapping[str, str] = os.environ) -> bytes:
 
 GET = struct.Struct("<Q16s")
 CHUNK = struct.Struct("<BQ16s")
-SAME, SENT, PUT = 0, 1, 2
+SAME = 0
+SENT = 1
+PUT = 2
 INVITE = (1 << 64) - 1
 NO_CHECKSUM = bytes(16)

@@ -14,7 +14,6 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
-from slurm_ft.train import progress  # noqa: E402
 from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
 from slurm_ft.train.adapters import session  # noqa: E402
 from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
@@ -24,6 +23,7 @@ from slurm_ft.train.recovery.jit import catalog, trigger  # noqa: E402
 from slurm_ft.train.runtime import (  # noqa: E402
     automatic,
     collectives,
+    progress,
     protection,
 )
 

@@ -12,11 +12,11 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.data import DataLoader  # noqa: E402
 
-from slurm_ft.train import progress  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, session  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
 from slurm_ft.train.recovery.jit import catalog, shares, trigger  # noqa: E402
 from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.runtime import progress  # noqa: E402
 from slurm_ft.train.state import data_position, rank_state  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
 from slurm_ft.train.state.parallelism import find_sources  # noqa: E402

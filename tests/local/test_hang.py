@@ -29,7 +29,7 @@ while not Path(sys.argv[1]).exists():
 
 FINISHES = """
 import os, threading, time
-from slurm_ft.train.progress import channel
+from slurm_ft.train.runtime.progress import channel
 
 while os.environ["SLURM_FT_REPLICA"] == "0" and not os.path.exists("finish"):
     time.sleep(0.02)
@@ -89,7 +89,8 @@ def test_an_uncaught_exception_is_a_failure_although_a_thread_keeps_the_process_
 
 COMMITS_AFTER_WAKING = """
 import os, signal, time, types
-from slurm_ft.train import fencing, report
+from slurm_ft.train import report
+from slurm_ft.train.replicas import fencing
 
 quorum = types.SimpleNamespace(received=time.monotonic(), replica_ids=[])
 if os.environ["SLURM_FT_ATTEMPT"] == "1":

@@ -36,7 +36,7 @@ OWN_VARIABLES = {
 # A patched launcher's path through slurm-ft, without the seconds that importing torch takes.
 QUICK_LAUNCHER = """
 import sys
-from slurm_ft.train import launcher
+from slurm_ft.train.runtime import launcher
 from slurm_ft.train.patches.launchers import Launch, Worker
 launcher.run(Launch("quick", int(sys.argv[1]), (1, 2), lambda env: Worker([sys.executable, *sys.argv[2:]], env)))
 """

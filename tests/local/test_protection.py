@@ -12,7 +12,8 @@ from tests.local.running import PYTHON
 
 DEGRADES = """
 import os, time
-from slurm_ft.train import protection, report
+from slurm_ft.train import report
+from slurm_ft.train.runtime import protection
 
 report(step=1)
 protection.update("state", jit=True)

@@ -17,7 +17,7 @@ def test_the_invariants_hold_under_random_outages(seed):
 @pytest.mark.parametrize(
     ("invariant", "faults", "shape", "code", "result"),
     [
-        (1, ["head"], (3, 1, 0, 1), "controller.confirmations.Confirmations._proven", True),
+        (1, ["head"], (3, 1, 0, 1), "controller.lighthouse.confirmations.Confirmations._proven", True),
         (2, ["unknown gpu"], ONE, "core.blame._suspect", ("", 0)),
         (3, ["storage"], ONE, "core.known_errors.classify", ""),
         (3, ["endless switch"], MANY, "core.decide._is_awaited", False),

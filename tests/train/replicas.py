@@ -180,7 +180,8 @@ def _child(environment: dict[str, str], log: str, work: Callable[..., None], arg
     os.environ.update(environment)
     import torch
 
-    from slurm_ft.train import hooks, progress
+    from slurm_ft.train import hooks
+    from slurm_ft.train.runtime import progress
 
     torch.set_num_threads(1)
     channel = progress.channel()

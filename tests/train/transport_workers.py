@@ -21,8 +21,8 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.train import progress
 from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
+from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
 from slurm_ft.train.state.skeleton import flatten, unflatten

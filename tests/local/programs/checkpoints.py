@@ -9,8 +9,9 @@ import threading
 import time
 from pathlib import Path
 
-from slurm_ft.train import last_save, on_save, progress, report, saved
+from slurm_ft.train import last_save, on_save, report, saved
 from slurm_ft.train.recovery.saver import saver
+from slurm_ft.train.runtime import progress
 
 MODE = sys.argv[1]
 REPLICA = os.environ["SLURM_FT_REPLICA"]

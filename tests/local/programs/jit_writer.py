@@ -10,7 +10,7 @@ import threading
 import time
 from pathlib import Path
 
-from slurm_ft.train import progress
+from slurm_ft.train.runtime import progress
 
 folder = Path(sys.argv[1])
 attempt = os.environ["SLURM_FT_ATTEMPT"]

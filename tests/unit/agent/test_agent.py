@@ -175,7 +175,7 @@ def test_killed_rank_is_reported_as_out_of_memory_after_an_oom_kill(tmp_path: Pa
 
 
 COMMITS = """
-from slurm_ft.train.progress import channel
+from slurm_ft.train.runtime.progress import channel
 
 for step in range(1, 31):
     channel().send("commit", step=step, committed=True, quorum_id=1)
@@ -327,7 +327,7 @@ def test_quorum_wait_triggers_an_early_heartbeat(tmp_path: Path) -> None:
     go = tmp_path / "go"
     os.mkfifo(go)
     waits = f"open({str(go)!r}).read()\nchannel().send('waits')\nopen({str(go)!r})"
-    program = f"from slurm_ft.train.progress import channel\n{waits}"
+    program = f"from slurm_ft.train.runtime.progress import channel\n{waits}"
 
     async def scenario(controller: Controller) -> None:
         controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)

@@ -170,7 +170,7 @@ def test_stop_and_await_end(paths: RunPaths) -> None:
 HEAD = """
 import sys, time
 from pathlib import Path
-from slurm_ft import lease
+from slurm_ft.run_folder import lease
 held = lease.acquire(Path(sys.argv[1]), "here", "L1")
 print("ready", flush=True)
 time.sleep(60)

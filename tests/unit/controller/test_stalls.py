@@ -28,7 +28,12 @@ class Training:
         self.events[0] = replace(self.events[0], data={**self.events[0].data, "session": "s"})
         self.now = self.events[-1].t
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
-        for module in ("controller.dispatch", "controller.failure_detector", "event_log", "agent.aggregator"):
+        for module in (
+            "controller.dispatch",
+            "controller.detect.failure_detector",
+            "run_folder.event_log",
+            "agent.aggregator",
+        ):
             monkeypatch.setattr(f"slurm_ft.{module}.time", clock)
         log = SimpleNamespace(append=self.events.append, flush=lambda seconds: True)
         monkeypatch.setattr("slurm_ft.controller.controller.EventWriter", lambda _: log)

@@ -83,7 +83,7 @@ def test_an_unreadable_file_is_not_taken_for_a_missing_one(tmp_path, monkeypatch
 
 BROKEN_STDOUT = """
 import os, sys
-from slurm_ft import storage
+from slurm_ft.util import storage
 storage.protect_output()
 print("before", flush=True)
 os.dup2(os.open(sys.argv[1], os.O_RDONLY), 1)  # every write fails, as on a stale handle

@@ -20,6 +20,15 @@ def partition(parameter: torch.Tensor) -> torch.Tensor:
     return getattr(parameter, "ds_tensor", parameter)
 
 
+def unpadded_partition(parameter: Any) -> torch.Tensor:
+    """Like `partition`, without the padding behind the parameter's last element, which may be uninitialized."""
+    own = partition(parameter)
+    if own is parameter:
+        return own
+    start = torch.distributed.get_rank(parameter.ds_process_group) * own.numel()
+    return own[: max(0, parameter.ds_numel - start)]
+
+
 def unsupported(engine: Any) -> str:
     """Returns why the engine's state is not accessible, or ""."""
     if getattr(engine.optimizer, "swap_optimizer", False) or hasattr(engine.optimizer, "backup_optimizer"):

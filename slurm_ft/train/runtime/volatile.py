@@ -1,0 +1,34 @@
+"""Hides the parts of a path or an argument that are new in every attempt. Needs only the standard library."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+
+MASK = "*"
+TIME_OF_DAY = r"\d\d?[-_:.h]\d\d(?:[-_:.m]\d\d(?:[.,]\d+|s)?)?|\d{4}(?:\d\d)?"
+DATE = r"20\d\d(?P<dash>[-_./]?)[01]\d(?P=dash)[0-3]\d|[0-3]\d[-_.][0-3]\d[-_.]20\d\d|[A-Z][a-z]{2}[-_]?[0-3]\d(?=[-_])"
+GENERATED = re.compile(
+    rf"(?<!\d)(?:{DATE})(?:[-_T/ ]{{0,2}}(?:{TIME_OF_DAY}))?(?!\d)"
+    r"|(?<!\d)[0-2]\d(?P<colon>[-_:])[0-5]\d(?P=colon)[0-5]\d(?!\d)"
+    r"|(?<![0-9a-zA-Z])(?=[0-9a-f-]*[a-f])(?=[0-9a-f-]*\d)[0-9a-f]{8,}(?:-[0-9a-f]{4,12})*(?![0-9a-zA-Z])"  # uuid4
+    r"|(?<=/tmp)[a-z0-9_]{8}(?=/|$)"  # tempfile
+    r"|(?<=version_)\d+"  # Lightning's loggers
+)
+NUMBER = re.compile(r"(?<![\d.])\d{4,}(?:\.\d+)?(?!\d)")
+YEAR = 365 * 24 * 3600
+
+
+def mask(text: str) -> str:
+    """Returns `text` without dates, times, random IDs, and the IDs of this job and process.
+
+    Short numbers stay, because they are what tells the trainings of a sweep apart.
+    """
+    ids = {os.environ.get("SLURM_JOB_ID"), str(os.getpid())}
+
+    def mask_number(match: re.Match[str]) -> str:
+        is_time = any(abs(float(match[0]) / unit - time.time()) < YEAR for unit in (1, 1e3, 1e6, 1e9))
+        return MASK if is_time or match[0] in ids else match[0]
+
+    return NUMBER.sub(mask_number, GENERATED.sub(MASK, text))

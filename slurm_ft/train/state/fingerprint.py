@@ -1,0 +1,100 @@
+"""Fingerprints of weights and optimizer state, which show whether a resume has loaded what was saved.
+
+A tensor's fingerprint is the mean bit pattern of its nonzero elements, after rounding to a 16-bit float. It is kept as
+two integers, a sum and a count, which the ranks add up. The mean therefore depends neither on how the tensor is
+sharded, padded or replicated, nor on the order of summation. It takes one pass over the memory, on the tensor's device.
+
+Frameworks cast between float32 and either 16-bit type when they save or load. So there is one mean for each type, and
+one of them must match.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import torch
+
+from slurm_ft.train.patches.deepspeed import unpadded_partition
+from slurm_ft.train.state.shards import local, parameters_of
+from slurm_ft.train.state.tensor_bytes import is_plain
+
+Fingerprint = dict[str, list[int]]
+"""For each tensor, the sum and the count for each of PRECISIONS. It can be stored as JSON."""
+PRECISIONS = (torch.bfloat16, torch.float16)
+CHUNK_ELEMENTS = 1 << 24
+"""Bounds the temporary memory."""
+
+
+def named_tensors(
+    modules: Iterable[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer] = ()
+) -> dict[str, torch.Tensor]:
+    """Returns all parameters, frozen or not, and the optimizers' state. Buffers may differ between ranks."""
+    tensors: dict[str, torch.Tensor] = {}
+    for index, module in enumerate(modules):
+        tensors |= {f"model.{index}.{name}": parameter for name, parameter in module.named_parameters()}
+    for index, optimizer in enumerate(optimizers):
+        for number, parameter in enumerate(parameters_of(optimizer)):
+            state = optimizer.state.get(parameter, {})
+            tensors |= {f"optimizer.{index}.{number}.{key}": v for key, v in state.items() if torch.is_tensor(v)}
+    return tensors
+
+
+def of_rank(tensors: Mapping[str, torch.Tensor]) -> Fingerprint:
+    """Returns the fingerprint of this rank's shards. It omits sparse, offloaded and quantized tensor subclasses."""
+    sums = {}
+    with torch.no_grad():
+        for name, tensor in tensors.items():
+            if torch.nn.parameter.is_lazy(tensor):
+                continue
+            shard = local(unpadded_partition(tensor)).detach()
+            if is_plain(shard) and not shard.is_meta:
+                sums[name] = _sums(shard)
+    return {name: values.tolist() for name, values in sums.items()}  # waits for the device only now
+
+
+def _sums(tensor: torch.Tensor) -> torch.Tensor:
+    values = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    total = torch.zeros(2 * len(PRECISIONS), dtype=torch.int64, device=tensor.device)
+    for chunk in values.reshape(-1).split(CHUNK_ELEMENTS):
+        patterns = [chunk.to(precision).view(torch.int16) for precision in PRECISIONS]
+        total += torch.stack([x for bits in patterns for x in (bits.sum(dtype=torch.int64), bits.count_nonzero())])
+    return total
+
+
+def combine(ranks: Iterable[Fingerprint]) -> Fingerprint:
+    """Returns the fingerprint of a replica, given those of its ranks."""
+    total: Fingerprint = {}
+    for fingerprint in ranks:
+        for name, values in fingerprint.items():
+            total[name] = [a + b for a, b in zip(values, total.get(name, [0] * len(values)), strict=True)]
+    return total
+
+
+def differences(saved: Fingerprint, loaded: Fingerprint) -> list[str]:
+    """Returns the names of the tensors that were saved, and are now missing or different.
+
+    Wrappers such as torch.compile change the names of a model's parameters, but not their number or order.
+    """
+    weights = [[name for name in each if name.startswith("model.")] for each in (saved, loaded)]
+    is_renamed = len(weights[0]) == len(weights[1]) and set(weights[0]) != set(weights[1])
+    new_names = dict(zip(*weights, strict=True)) if is_renamed else {}
+    empty = [0] * 2 * len(PRECISIONS)
+    return [name for name, values in saved.items() if not _match(values, loaded.get(new_names.get(name, name), empty))]
+
+
+def _match(saved: list[int], loaded: list[int]) -> bool:
+    means = zip(saved[::2], saved[1::2], loaded[::2], loaded[1::2], strict=True)
+    equal = [
+        (count == 0) == (other_count == 0) and total * other_count == other_total * count
+        for total, count, other_total, other_count in means
+    ]
+    # Values that are too small for float16, such as Adam's second moments, all round to zero there.
+    underflows = saved[3] == 0
+    return equal[0] or (equal[1] and not underflows)
+
+
+def describe(names: list[str]) -> str:
+    """Names the first of the differing tensors for a message."""
+    kind, _, name = names[0].split(".", 2)
+    first = f"the weight {name}" if kind == "model" else f"the optimizer's {name.partition('.')[2]}"
+    return first if len(names) == 1 else f"{first} and {len(names) - 1} more tensors"

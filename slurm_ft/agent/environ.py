@@ -63,6 +63,7 @@ class RankContext:
     jit_dir: str = ""
     adapters: bool = True
     layout_check: str = ""
+    submission: str = ""
 
     @property
     def hosts(self) -> int:
@@ -196,6 +197,7 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.RUN: context.run,
         env.REPLICA: str(context.replica),
         env.ATTEMPT: str(context.attempt),
+        env.SUBMISSION: context.submission,
         env.HOST: context.host,
         env.MIN_REPLICAS: str(context.min_replicas),
         env.SOCKET: context.socket,

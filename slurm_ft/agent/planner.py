@@ -33,7 +33,9 @@ from slurm_ft.node.rank_command import HOOK_DIR, detect_launcher, needs_launcher
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.settings import config
+from slurm_ft.util.storage import retry
 from slurm_ft.wire.state_network import StateNetwork
 
 if TYPE_CHECKING:
@@ -194,6 +196,10 @@ class Planner:
         return f"{name}-{hashlib.sha256(repr(started_at).encode()).hexdigest()[:8]}"
 
     @functools.cached_property
+    def _submission(self) -> str:
+        return retry(read_submission, self.paths)
+
+    @functools.cached_property
     def _jit_dir(self) -> str:
         return str(jit_directory(self.paths, self.spec))
 
@@ -230,6 +236,7 @@ class Planner:
             jit_dir=self._jit_dir,
             adapters=replica.adapters,
             layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
+            submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ = apply_visibility(os.environ, visible)

@@ -37,6 +37,7 @@ GROUPS = {
         "--save-within",
         "--save-signal",
         "--adapters",
+        "--pin-files",
         "--jit-dir",
         "--requeue",
         "--chain",

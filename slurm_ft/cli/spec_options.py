@@ -95,6 +95,9 @@ _OPTIONS = (
                       "slurm_ft.train.  [default: none]"),
     click.option("--adapters/--no-adapters", default=True, show_default=True,
                  help="Save and resume unmodified Trainer and Lightning scripts, and report their progress."),
+    click.option("--pin-files/--no-pin-files", default=True, show_default=True,
+                 help="Give restarts and requeues your script, modules and config files as the first attempt read "
+                      "them. Otherwise they pick up your edits."),
     click.option("--jit-dir", type=click.Path(file_okay=False, writable=True), metavar="DIR",
                  help="Write just-in-time checkpoints to a subfolder of DIR, which all nodes must share.  "
                       "[default: the run folder]"),
@@ -210,6 +213,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
             compile_cache=options["compile_cache"],
             on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
             adapters=options["adapters"],
+            pin_files=options["pin_files"],
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
         replicas=options["replicas"],

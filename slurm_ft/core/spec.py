@@ -359,6 +359,8 @@ class ReplicaSpec:
             checkpoints. Empty keeps them in the run folder.
         on_demand_copies: If `keeper` is `off`, keepers still start when the program turns out to have sharded state.
             This is their `copies`, as far as the run has nodes. 0 never starts them.
+        pin_files: Give automatic restarts the program's script, modules and config files as the first attempt read
+            them. Otherwise each restart picks up edits, like a resubmission.
     """
 
     command: tuple[str, ...]
@@ -377,6 +379,7 @@ class ReplicaSpec:
     adapters: bool = True
     jit_dir: str = ""
     on_demand_copies: int = MAX_COPIES
+    pin_files: bool = True
 
     @property
     def ranks(self) -> int:

@@ -302,10 +302,21 @@ def _retry_unreachable(
     return response
 
 
+def continued_jobs(paths: RunPaths, job_id: str, environ: Mapping[str, str]) -> set[str]:
+    """Returns the jobs that this one continues without the user: itself after a requeue, and its chain's others."""
+    chain = links(paths)
+    jobs = set(chain) - {job_id} if job_id in chain else set()
+    return jobs | {job_id} if _is_requeued(environ) else jobs
+
+
+def _is_requeued(environ: Mapping[str, str]) -> bool:
+    return environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
+
+
 def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> str:
     """Returns why a later job of a chain, or a requeued job, has nothing to do. Returns '' if it should run."""
     later = environ.get(env.CHAIN, "") not in ("", "1")  # the first job of a chain may restart a finished run
-    continues = later or environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
+    continues = later or _is_requeued(environ)
     if not continues:
         return ""
     code = None

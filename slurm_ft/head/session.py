@@ -16,7 +16,7 @@ from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.head import Head, HeadLocation, WarnIn, print_status
-from slurm_ft.head.requeue import requeue_or_end
+from slurm_ft.head.requeue import continued_jobs, requeue_or_end
 from slurm_ft.launch.base import Allocation, Session
 from slurm_ft.launch.local import launcher as local
 from slurm_ft.launch.slurm.srun_command import allocation_from
@@ -25,6 +25,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.util import log_level
 from slurm_ft.util.files import read_json, write_json
@@ -71,6 +72,7 @@ def supervise_run(
     try:
         lease = retry(_acquire, paths, spec, location)
         retry(install_spec, paths, spec)
+        retry(_record_submission, paths, spec, location)
     except OSError as error:
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
@@ -132,6 +134,14 @@ def run_head(
     if code == EXIT_DONE:
         delete_jit_checkpoints(paths, spec)
     return code
+
+
+def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> None:
+    if spec.cluster == "kubernetes":  # a Job replaces its own head
+        begin_submission(paths, location.job_id, [location.job_id])
+    else:
+        job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
+        begin_submission(paths, job_id, continued_jobs(paths, job_id, os.environ))
 
 
 def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:

@@ -112,7 +112,11 @@ def _run(arguments: list[str]) -> None:
 
 
 class _OwnPackage(importlib.abc.MetaPathFinder):
-    """Finds the slurm_ft package that contains this file. It is the last finder, so an installed slurm-ft wins."""
+    """Finds the slurm_ft package that contains this file, which is the agent's.
+
+    It precedes the other finders: a slurm-ft in the program's environment may be of another version, and a rank must
+    send the packets that its agent expects.
+    """
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
         if fullname != "slurm_ft":
@@ -122,21 +126,20 @@ class _OwnPackage(importlib.abc.MetaPathFinder):
         return importlib.util.spec_from_file_location(fullname, file, submodule_search_locations=[directory])
 
 
-def _import_train_package() -> str:
-    """Imports slurm_ft.train, so that the hooks and the program share one channel. Returns its directory."""
+def _import_train_package() -> None:
+    """Imports slurm_ft.train, so that the hooks and the program share one channel."""
     try:
-        package = importlib.import_module("slurm_ft.train")
+        importlib.import_module("slurm_ft.train")
     except (ImportError, SyntaxError):
         # This Python is too old for the package's __init__. The hooks work without it.
         package = sys.modules["slurm_ft.train"] = ModuleType("slurm_ft.train")
         package.__path__ = [os.path.dirname(os.path.abspath(__file__))]
-    return package.__path__[0]
 
 
 def find_own_package() -> None:
-    """Makes slurm_ft importable even if the program's environment does not have it."""
+    """Makes `import slurm_ft` load the agent's package, whatever the program's environment has."""
     if not any(isinstance(finder, _OwnPackage) for finder in sys.meta_path):
-        sys.meta_path.append(_OwnPackage())
+        sys.meta_path.insert(0, _OwnPackage())
 
 
 def _hide_ignored_signals() -> None:
@@ -208,17 +211,9 @@ def main() -> None:
     faulthandler.enable()
     _hide_ignored_signals()
     find_own_package()
-    directory = _import_train_package()
-    is_older = not os.path.isdir(os.path.join(directory, "runtime"))
-    # The hooks of an older slurm-ft would take a helper for the rank.
-    if wrapped and (is_older or not _hooks_can_load()):
+    _import_train_package()
+    if wrapped and not _hooks_can_load():
         _run(sys.argv[1:])
-        return
-    if is_older:
-        # The program's environment has an older slurm-ft, whose hooks are in its own bootstrap.
-        older = _load("_slurm_ft_older_bootstrap", os.path.join(directory, "bootstrap.py"))
-        older.OWN_FILES.update(OWN_FILES)
-        older.main()
         return
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
     channel = progress.channel()

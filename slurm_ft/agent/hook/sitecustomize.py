@@ -30,7 +30,7 @@ def _patch(module):
     _load("bootstrap.py").find_own_package()
     try:
         from slurm_ft.train.runtime import launcher
-    except (ImportError, SyntaxError):  # an older slurm-ft or Python; the agent warns if a launcher runs unpatched
+    except (ImportError, SyntaxError):  # the Python is too old; the agent warns if a launcher runs unpatched
         return
     launcher.patch(module)
 

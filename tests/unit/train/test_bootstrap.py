@@ -387,12 +387,12 @@ def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
     assert out.splitlines()[-1:] == [str(Path(slurm_ft.train.__file__).with_name("ft.py"))], out
 
 
-def test_installed_slurm_ft_takes_precedence(folder: Path) -> None:
+def test_agents_slurm_ft_takes_precedence_over_an_installed_one(folder: Path) -> None:
     write(folder / "theirs" / "slurm_ft" / "__init__.py", "")
     code = "import slurm_ft; from slurm_ft.train.progress import report; report(step=1); print(slurm_ft.__file__)"
     packets, out = observed(folder, code, "-S", "x.py", PYTHONPATH=f"{folder}/theirs")
     assert [packet["type"] for packet in packets] == ["hello", "progress"], out
-    assert out == f"{folder}/theirs/slurm_ft/__init__.py\n"
+    assert out == f"{slurm_ft.__file__}\n"
 
 
 def test_hooks_work_in_an_old_python(folder: Path) -> None:
@@ -441,11 +441,3 @@ def test_ignored_signal_appears_as_default(folder: Path) -> None:
     argv = rank_argv(("python", "p.py"), sys.executable)
     done = subprocess.run(argv, env=CLEAN, capture_output=True, text=True, timeout=30, preexec_fn=ignore_signal)
     assert (done.returncode, done.stdout) == (0, "True\nheard\n"), done.stderr
-
-
-def test_older_installed_slurm_ft_runs_its_own_bootstrap(folder: Path) -> None:
-    package = folder / "older" / "slurm_ft"
-    write(package / "__init__.py", "")
-    write(package / "train" / "__init__.py", "")
-    write(package / "train" / "bootstrap.py", "import sys\nOWN_FILES = set()\ndef main(): print('older', sys.argv[1:])")
-    assert as_rank("-S", "x.py", "a", PYTHONPATH=str(package.parent)).stdout == "older ['x.py', 'a']\n"

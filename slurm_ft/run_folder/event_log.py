@@ -20,7 +20,7 @@ from typing import Protocol, TypeVar
 from slurm_ft import core
 from slurm_ft.core.commits import expand
 from slurm_ft.core.events import Event, Fence, parse
-from slurm_ft.util.files import write_atomic
+from slurm_ft.util import private
 from slurm_ft.util.storage import LineFile
 
 
@@ -190,8 +190,8 @@ def fold_cached(fold: F, log: Path, snapshot: Path) -> tuple[F, Follower]:
     """Replays a log, starting from `snapshot` if that is valid. Returns the fold and a follower at the log's end.
 
     A snapshot is valid only if its checksums match both the log and the current code. Because it is a pickle, it is
-    stored in the run's secret directory and loaded only if this user owns it and nobody else can write to it. Without a
-    valid snapshot, the whole log is replayed into `fold`, which must be empty.
+    stored in the run's secret directory and loaded only if no other user could have written it. Without a valid
+    snapshot, the whole log is replayed into `fold`, which must be empty.
     """
     code = _source_hash(fold)
     result, follower = _load(log, snapshot, code) or (fold, Follower(log))
@@ -208,15 +208,12 @@ def fold_cached(fold: F, log: Path, snapshot: Path) -> tuple[F, Follower]:
 def _store(fold: Fold, follower: Follower, log: Path, snapshot: Path, code: str) -> None:
     where = follower.position, _checksum(log, follower.position), follower.epoch, follower.damaged
     header = " ".join(map(str, (code, *where))) + "\n"
-    write_atomic(snapshot, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL), 0o600)
+    private.write(snapshot, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL))
 
 
 def _load(log: Path, snapshot: Path, code: str) -> tuple[Fold, Follower] | None:
     try:
-        with open(snapshot, "rb") as file:
-            stat = os.fstat(file.fileno())
-            if stat.st_uid != os.getuid() or stat.st_mode & 0o022:
-                return None
+        with private.open_checked(snapshot) as file:
             stored_code, *numbers = file.readline().decode().split()
             position, checksum, epoch, damaged = map(int, numbers)
             if stored_code != code or checksum != _checksum(log, position):

@@ -12,6 +12,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 
 
@@ -34,7 +35,8 @@ def create_jit_directory(paths: RunPaths, spec: RunSpec) -> None:
         return
     try:
         directory = jit_directory(paths, spec)
-        retry(lambda: directory.mkdir(parents=True, exist_ok=True))
+        retry(lambda: directory.parent.mkdir(parents=True, exist_ok=True))  # other users may share `--jit-dir`
+        retry(private.make_folder, directory)
         retry(lambda: tempfile.TemporaryFile(dir=directory).close())
     except OSError as error:
         raise RunFolderError(

@@ -82,8 +82,8 @@ def damage_the_snapshot(paths: RunPaths) -> None:
     paths.ledger.write_bytes(paths.ledger.read_bytes()[:-50])
 
 
-def make_group_writable(paths: RunPaths) -> None:
-    paths.ledger.chmod(0o620)
+def make_writable_by_all(paths: RunPaths) -> None:
+    paths.ledger.chmod(0o666)
 
 
 def change_source_hash(paths: RunPaths) -> None:
@@ -91,7 +91,7 @@ def change_source_hash(paths: RunPaths) -> None:
 
 
 @pytest.mark.parametrize(
-    "harm", [damage_the_log, truncate_the_log, damage_the_snapshot, make_group_writable, change_source_hash]
+    "harm", [damage_the_log, truncate_the_log, damage_the_snapshot, make_writable_by_all, change_source_hash]
 )
 def test_invalid_snapshot_falls_back_to_a_full_replay(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch, harm: Any

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple, NoReturn
 from slurm_ft import env
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.util import private
 from slurm_ft.util.files import write_json
 from slurm_ft.util.storage import retry
 
@@ -57,14 +59,14 @@ class Catalog:
         self.notes |= fields
         if collectives.rank() == 0:
             try:
-                self.folder.mkdir(0o700, parents=True, exist_ok=True)
+                private.make_folder(self.folder)
                 write_json(self.folder / NOTES, self.notes, sync=True)
             except OSError as error:
                 warn("jit_folder", f"cannot write to {self.folder} ({error.strerror}), so a restart may lose work")
 
     def create(self, step: int, stage: int, layout_digest: str) -> JitCheckpoint:
         folder = self.folder / f"step-{step}.{stage}-{self._token}-{layout_digest[:8]}"
-        folder.mkdir(0o700, parents=True, exist_ok=True)
+        private.make_folder(folder)
         return JitCheckpoint(step, stage, folder)
 
     def complete(self, checkpoint: JitCheckpoint, ranks: int) -> None:
@@ -76,6 +78,8 @@ class Catalog:
         manifests = {folder: _read(folder / MANIFEST) for folder in self.folder.glob("step-*")}
         complete = [JitCheckpoint(m["step"], m["stage"], folder) for folder, m in manifests.items() if m]
         newest = max((checkpoint for checkpoint in complete if checkpoint.step >= min_step), default=None)
+        if newest is not None:
+            require_private(newest.folder)
         _delete([folder for folder in manifests if newest is None or folder != newest.folder])
         if newest is None:
             return None

@@ -19,11 +19,13 @@ import torch.distributed as dist
 
 from slurm_ft.train.recovery.memory.snapshots import checksum, verify_checksum
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.layout import Entry, MemoryLayout
 from slurm_ft.train.state.records import dtype_of
 from slurm_ft.train.state.tensor_bytes import as_bytes
+from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 
 SHARE_BYTES = 64 << 20
@@ -77,7 +79,7 @@ def write_all(folder: Path, names: list[str], content: Callable[[str], memoryvie
 def _write(claim: Path, path: Path, content: Callable[[str], memoryview], tick: Callable[[], None]) -> bool:
     """Writes one file, unless another survivor has claimed it."""
     try:
-        claim.touch(0o600, exist_ok=False)
+        claim.touch(private.FILE_MODE, exist_ok=False)
     except FileExistsError:
         return False
     try:
@@ -118,7 +120,7 @@ def read(path: Path) -> bytearray | None:
     """Returns the content of a file, or None if it is missing or corrupt."""
 
     def attempt() -> bytearray | None:
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        with contextlib.suppress(FileNotFoundError), open_private(path) as file:
             header = file.readline(100)
             data = bytearray(os.fstat(file.fileno()).st_size - len(header))
             file.readinto(data)

@@ -43,7 +43,7 @@ from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
-from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH
+from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
 from slurm_ft.faults.inject import inject
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host
 from slurm_ft.node.gpu_visibility import bus_ids
@@ -381,6 +381,11 @@ class Agent:
             report["injected"] = True
         return report
 
+    def _report_refusal(self, rank: int, what: str) -> None:
+        self._aggregator.flush(last=True)
+        failure = self._exit_message(Exit(rank, EXIT_PERMANENT, time.monotonic()), self._attempt, "", "")
+        self._report(cast(RankFailed, {**failure, "what": what, "refused": True}))
+
     def _on_packet(self, rank: int, packet: Packet) -> None:
         self._pauses.observe(rank, packet)
         self._wrapped.observe(rank, packet)
@@ -396,6 +401,8 @@ class Agent:
             self._spawn(self._provide_keeper(rank, self._attempt))
         elif packet.get("type") == "paused":  # a move must not interrupt a checkpoint in the background
             self._writes.announce(after=0.0)
+        elif packet.get("type") == "refused":
+            self._report_refusal(rank, str(packet.get("what")))
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":

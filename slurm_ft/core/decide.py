@@ -265,7 +265,8 @@ def _why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
     failed = [r.id for r in state.replicas if State.FAILED in (r.state, r.then)]
     left = len(state.replicas) - len(failed)
     if failed and left < policy.min_replicas:
-        return f"only {left} of {len(state.replicas)} replicas are left and --min-replicas is {policy.min_replicas}"
+        why = f"only {left} of {len(state.replicas)} replicas are left and --min-replicas is {policy.min_replicas}"
+        return _final_refusal(state) or why
     return ""
 
 
@@ -274,6 +275,8 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, why_end: st
         return None, r.why or ("all ranks exited with code 0" if r.state is State.DONE else "it was stopped")
     if r.state is State.ENDING:
         return None, f"stopping its job step: {r.why}"
+    if r.refusal:  # without a grace period, in which the ranks might save the wrong state over the right one
+        return EndStep(r.id, State.FAILED, r.refusal, 0.0, Reason.REFUSED), r.refusal
     if r.state is State.FINISHED and r.id in state.left:
         return EndStep(r.id, State.STOPPED, state.stop, policy.stop_grace, state.stop_reason), state.stop
     if r.state is State.FINISHED:
@@ -503,20 +506,31 @@ def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     # In a torchft run the replicas train one model: when one has finished, the training is finished.
     if len(done) == len(state.replicas) or (done and state.collective):
         return EndRun(EXIT_DONE, why)
-    if state.stop:
+    if state.stop and not all(r.refusal for r in state.replicas):  # otherwise a requeued job would have nothing to do
         return EndRun(state.stop_code, state.stop)
     return _failure_verdict(now, state, policy)
+
+
+def _final_refusal(state: RunState) -> str:
+    """Returns the refusal of the replica that was given up last, or '' if that one failed for another reason."""
+    failures = [(r.failure.t, r.id) for r in state.replicas if r.failure and State.FAILED in (r.state, r.then)]
+    last = state.replicas[max(failures)[1]] if failures else None
+    if last is None or not last.refusal:
+        return ""
+    return last.refusal if len(state.replicas) == 1 else f"replica {last.id} {last.refusal}"
 
 
 def _failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
     infrastructure error never gets it."""
+    if refusal := _final_refusal(state):
+        return EndRun(EXIT_PERMANENT, refusal)
     if persistent := blame.persistent_failure(now, state, policy):
         return EndRun(EXIT_FAILED if state.failures[-1].cause else EXIT_PERMANENT, persistent)
     failed = [r for r in state.replicas if State.FAILED in (r.state, r.then)]
     if not failed:
         return EndRun(EXIT_FAILED, next((r.why for r in state.replicas if r.why), "not all replicas finished"))
-    if any(r.ever_joined or r.outage or (r.failure and r.failure.cause) for r in failed):
+    if any(r.ever_joined or r.outage or r.refusal or (r.failure and r.failure.cause) for r in failed):
         return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
     if all(r.failure is not None and r.failure.launch for r in failed):
         return EndRun(EXIT_LAUNCH, "no job step could be launched")

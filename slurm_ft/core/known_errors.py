@@ -77,7 +77,8 @@ def _patterns() -> dict[str, re.Pattern[str]]:
 
 def classify(failure: Mapping[str, Any]) -> str:
     """Returns GPU, STORAGE or NETWORK for the data of a RANK_FAILED event, or '' if the program may be at fault."""
-    if failure.get("injected") or failure.get("hung") or failure.get("oom") or failure.get("signal") == "SIGKILL":
+    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
+    if has_other_cause or failure.get("signal") == "SIGKILL":
         return ""
     # The text may be the tail of a log. Earlier tracebacks in it were handled, and indented lines are source code.
     last = UNCHAINED_TRACEBACK.split(RANK_PREFIX.sub("", str(failure.get("traceback", ""))))[-1]

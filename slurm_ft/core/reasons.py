@@ -17,4 +17,5 @@ class Reason(StrEnum):
     MOVE = "move"  # the replica moves to spare nodes as planned
     RELAUNCH = "relaunch"  # the run starts again with another layout
     UNPROTECTED = "unprotected"  # --require-protection, and a restart would start over
+    REFUSED = "refused"  # a rank has found that it would not continue the same training
     OTHER = "other"

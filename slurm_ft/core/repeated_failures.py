@@ -39,7 +39,7 @@ class PastFailure:
 def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
     """Returns a string that identifies a rank's failure: the exception type and source line, or else the signal or exit
     code. Returns '' for a failure that does not count toward a crash loop."""
-    if data.get("injected") or ran_long:
+    if data.get("injected") or data.get("refused") or ran_long:
         return ""
     if data.get("hung"):
         return "hang"

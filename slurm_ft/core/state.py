@@ -60,7 +60,8 @@ class Failure:
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
     any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the just-in-time checkpoint that
-    the attempt resumed from may be the cause.
+    the attempt resumed from may be the cause. `refused`: a rank has found that it would not continue the same training,
+    so the replica must not restart.
     """
 
     t: float
@@ -77,6 +78,7 @@ class Failure:
     cause: str = ""
     nonfinite: bool = False
     jit_resume: bool = False
+    refused: bool = False
 
     @property
     def unfit(self) -> bool:
@@ -185,9 +187,14 @@ class Replica:
     def complete(self) -> bool:
         return len(self.agents) == len(self.hosts)
 
+    @property
+    def refusal(self) -> str:
+        """The cause and the hint with which one of its ranks has refused to continue, or ''."""
+        return self.failure.what if self.failure and self.failure.refused else ""
+
     def ending_grace(self, usual: float) -> float:
         """Returns the seconds between SIGTERM and SIGKILL for repeating the command that ends its job step."""
-        return 0.0 if self.reason_code is Reason.RELAUNCH else usual
+        return 0.0 if self.reason_code in (Reason.RELAUNCH, Reason.REFUSED) else usual
 
     def to(self, state: State, t: float, **changes: Any) -> Replica:
         return replace(self, state=state, since=t, **changes)

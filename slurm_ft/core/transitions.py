@@ -124,6 +124,7 @@ def _failure(e: Event, launch: bool = False) -> Failure:
         hung=data.get("hung") is True,
         nonfinite=data.get("nonfinite") is True,
         diverged=data.get("parted") is True,
+        refused=data.get("refused") is True,
         cause=known_errors.classify(data) if e.kind is Kind.RANK_FAILED else "",
     )
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe.goodput import Goodput
-from slurm_ft.observe.incidents import VOTES, Incident
+from slurm_ft.observe.incidents import REFUSED, VOTES, Incident
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.transfers import Transfer
 
@@ -22,7 +22,7 @@ def advise(
     suggestions = [_same_host(incidents, snapshot), _given_up(incidents), _slow_imports(incidents)]
     suggestions += [resume] if snapshot.ended == EXIT_TRY_AGAIN else []
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
-    explained = _given_up(incidents) or any(incident.replica == VOTES for incident in incidents)
+    explained = _given_up(incidents) or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
     if any(not incident.injected for incident in incidents) and not explained:
         hosts = max((len(row.hosts) for row in snapshot.replicas), default=1)
         paused = sum(transfer.paused for transfer in transfers) * (len(snapshot.replicas) - 1)
@@ -45,7 +45,7 @@ def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
 
 def _given_up(incidents: tuple[Incident, ...]) -> str:
     lost = next((incident for incident in incidents if incident.outcome == "given up"), None)
-    if lost is None:
+    if lost is None or lost.cause == REFUSED:  # a refusal has its own hint
         return ""
     same = [incident for incident in incidents if incident.replica == lost.replica]
     program_error = lost.cause.startswith("exit ")  # even if it made progress between the failures

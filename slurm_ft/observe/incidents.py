@@ -35,6 +35,8 @@ STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "hea
 
 COMM_ABORT = "comm-abort"
 """An injected fault that is an incident by itself, because torchft recovers from it without a restart."""
+REFUSED = "refused"
+"""The cause of an incident in which a rank found that it would not continue the same training."""
 INJECTION_WINDOW = 600.0
 """The first failure within this many seconds of an injected fault is attributed to that fault."""
 
@@ -453,6 +455,8 @@ def _cause(event: Event, launch: bool) -> str:
         return "evicted" if data.get("evicted") else "step ended"
     if event.kind is Kind.STEP_ENDING:
         return "no start" if launch else "slow host"
+    if data.get("refused"):
+        return REFUSED
     if data.get("hung"):
         return "hang"
     if data.get("nonfinite"):

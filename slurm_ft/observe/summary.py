@@ -38,4 +38,6 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
         lines += ["", *failure_lines(replica, failure)]
     if len(failed) > MAX_REPLICAS:
         lines.append(f"... and {len(failed) - MAX_REPLICAS} more replicas; see `slurm-ft report`")
+    if code == EXIT_PERMANENT and any(r.refusal for r in ledger.state.replicas):
+        lines += ["", ledger.end_reason]  # the failures above only led to the restart that was refused
     return lines

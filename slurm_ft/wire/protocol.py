@@ -200,6 +200,7 @@ class RankFailed(_RankReport):
     gpu: NotRequired[str]  # PCI bus ID
     oom: NotRequired[bool]
     injected: NotRequired[bool]
+    refused: NotRequired[bool]  # see train/runtime/refusal.py; the rank waits to be killed
 
 
 class Cleared(_Report):

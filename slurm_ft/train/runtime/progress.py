@@ -68,6 +68,11 @@ class Channel:
             threading.Thread(target=self._listen, args=(connection,), name="slurm-ft", daemon=True).start()
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
+    @property
+    def has_sent_all(self) -> bool:
+        """Whether the agent is connected, and no packet is still queued."""
+        return self._socket is not None and not self._queue
+
     def call_on_training(self, callback: Callable[[], None]) -> None:
         """Calls `callback()` once, before the first packet that shows that this process trains."""
         self._on_training = [callback]

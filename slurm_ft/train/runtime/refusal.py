@@ -1,15 +1,36 @@
-"""Ends a rank whose restart would not continue the same training. Needs only the standard library."""
+"""Gives up a replica whose restart would not continue the same training. Needs only the standard library.
+
+The agent reports a refusal as a failure with the field `refused`, which core/decide.py never answers with a restart.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import sys
 from typing import NoReturn
 
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.train.runtime import progress
 
 
 def refuse(cause: str, hint: str) -> NoReturn:
-    """Ends this process at once. An exception would run the script's handlers, which may write a checkpoint."""
-    print(f"slurm-ft: cannot continue the training: {cause}; {hint}", file=sys.stderr, flush=True)
-    os._exit(EXIT_PERMANENT)
+    """Ends this rank and its replica. Any thread of any rank may call it; one rank is enough.
+
+    No more of the program runs, because its exception, signal and exit handlers may write a checkpoint. Under an agent
+    the process stops itself until it is killed with the rest of the replica. If it exited, a wrapper script could go on
+    to its next command, and the other ranks would fail with errors that hide the cause.
+    """
+    message = f"cannot continue the training: {cause}; {hint}"
+    try:
+        with contextlib.suppress(OSError, ValueError):  # the log may be on a full disk, or closed
+            print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
+        agent = progress.channel()
+        if agent is not None:
+            agent.send("refused", what=message)
+            agent.flush()
+            if agent.has_sent_all:
+                os.kill(os.getpid(), signal.SIGSTOP)
+    finally:
+        os._exit(EXIT_PERMANENT)

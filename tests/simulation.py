@@ -662,7 +662,7 @@ class Simulation:
         )
         if not healthy or not left_alone or state.stop:
             return
-        if state.collective and state.first_done is not None and self.committed >= self.last_step:
+        if state.uses_torchft and state.first_done is not None and self.committed >= self.last_step:
             if (replica.id, replica.attempt, self.last_step) not in self.votes:
                 return
             self.broken(f"replica {replica.id} committed the last step but is stopped: {event.data.get('why')}")

@@ -32,7 +32,7 @@ from slurm_ft.controller.exits import EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.injector import Injector
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
-from slurm_ft.controller.lighthouse.join_timeout import trains_between
+from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.protection import ProtectionTracker
@@ -120,7 +120,7 @@ class Controller:
         effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
         supervisor.effects = effects
         self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers), spec.cluster == "local")
-        save_time = SaveTime(policy, checkpoints.catalog.index, trains_between(spec.replica.command))
+        save_time = SaveTime(policy, checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
         self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, peers, training, tasks.spawn)

@@ -133,7 +133,9 @@ class KubernetesWatch:
         program = self._spec.replica
         waiting = [name for name, pod in evicted.items() if MAY_EXIT not in pod["metadata"]["labels"]]
         affected = {owners[name].id for name in evicted if name in owners}
-        has_donor = state.collective and any(r.state is State.TRAINING and r.id not in affected for r in state.replicas)
+        has_donor = state.uses_torchft and any(
+            r.state is State.TRAINING and r.id not in affected for r in state.replicas
+        )
         # A program that exits after its save signal would appear to have finished.
         can_save = not program.save_signal or program.periodic_signal
         training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}

@@ -48,7 +48,7 @@ class LayoutCheck:
         if self.settled or state.relaunch is not None or state.stop:
             return
         nodes = self.spec.replicas * self.spec.replica.hosts
-        has_results = state.collective or state.first_done is not None
+        has_results = state.uses_torchft or state.first_done is not None
         replicas = self.spec.replicas if has_results else needed_replicas(self.spec.replicas, nodes, use)
         relaunch = replicas != self.spec.replicas
         what = f"{FINDINGS[use]}: relaunching as {describe(replicas, nodes)}" if relaunch else ""
@@ -61,7 +61,7 @@ class LayoutCheck:
     def on_rank_done(self) -> None:
         """Says so if several replicas were a guess that no rank has checked, as with a compiled optimizer step."""
         state = self.supervisor.state
-        is_unverified = not self.settled and state.relaunch is None and not state.collective
+        is_unverified = not self.settled and state.relaunch is None and not state.uses_torchft
         if is_unverified and self.spec.replicas > 1 and not state.stop and not self._has_noted:
             self._has_noted = True
             self.supervisor.note(UNVERIFIED)

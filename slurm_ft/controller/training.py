@@ -50,7 +50,7 @@ class TrainingTracker:
         if message["step"] != self.progress.of(replica).step:
             self._hangs.moved(replica, now)
         self.progress.progress(replica, message, self._clock() - message.get("age", 0.0))
-        if not self._supervisor.state.collective:  # with torchft, only a commit counts
+        if not self._supervisor.state.uses_torchft:  # with torchft, only a commit counts
             self._mark_training(replica, message["attempt"])
         self.sample(replica)
 
@@ -145,7 +145,7 @@ class TrainingTracker:
         """
         now = self._clock()
         interval = 0.0 if last else record_interval(SAMPLE_INTERVAL, now - self._recorder.steady_since)
-        if not last and self._supervisor.state.collective and now - self._sampled_at < interval:
+        if not last and self._supervisor.state.uses_torchft and now - self._sampled_at < interval:
             return
         if sample := self.progress.sample(replica, now, interval):
             self._sampled_at = now
@@ -169,7 +169,7 @@ class TrainingTracker:
         """Records once that the replicas train separate models, if neither torchft nor a process group links them."""
         state = self._supervisor.state
         independent = not self.uses_torchft(replica) and world_size <= state.replicas[replica].ranks
-        if independent and len(state.replicas) > 1 and not state.collective and not state.separate:
+        if independent and len(state.replicas) > 1 and not state.uses_torchft and not state.separate:
             hosts = sum(len(r.hosts) for r in state.replicas)
             self._supervisor.record(Kind.SEPARATE, replicas=len(state.replicas), hosts=hosts)
 

@@ -182,13 +182,13 @@ def _end_for_relaunch(state: RunState) -> tuple[list[Action], dict[int, str]]:
 def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> tuple[list[Action], dict[int, str]]:
     """Returns the actions that start, recover and stop the replicas, and their status messages."""
     reasons: dict[int, str] = {}
-    if why_end and not state.stop and state.running and not (state.collective and state.first_done is not None):
+    if why_end and not state.stop and state.running and not (state.uses_torchft and state.first_done is not None):
         end = _failure_verdict(now, state, policy)
         within = max(policy.save_within, LAST_SAVE_TIMEOUT)
         return [SaveAndStop(end.code, why_end, within)], {r.id: r.why or why_end for r in state.replicas}
     actions: list[Action] = [LowerQuorum()] if _quorum_blocks_save(state, policy) else []
     if state.save and not _save_is_open(now, state, state.save, policy):
-        actions.append(EndSave(state.save.id, saves.outcome(state.save, state.collective)))
+        actions.append(EndSave(state.save.id, saves.outcome(state.save, state.uses_torchft)))
     launch_slots = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
     ending = why_end or state.first_done is not None
     for replica in state.replicas:
@@ -225,7 +225,7 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     writing = state.stop and now < save.due and state.writes.active(state.running)
     pending = saves.waits_for(save, state.running, now, bool(state.stop))
     # A replica that is still joining has nothing to add to a complete checkpoint.
-    if state.collective and pending and all(state.replicas[number].committed is None for number, _ in pending):
+    if state.uses_torchft and pending and all(state.replicas[number].committed is None for number, _ in pending):
         return bool(writing) or not saves.outcome(save, True).complete
     return bool(writing or pending)
 
@@ -235,7 +235,7 @@ def _writes(r: Replica, state: RunState) -> bool:
 
 
 def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
-    if not (state.stop and state.save and state.save.ranks and state.collective) or state.quorum_lowered:
+    if not (state.stop and state.save and state.save.ranks and state.uses_torchft) or state.quorum_lowered:
         return False
     present = [r for r in state.replicas if r.id in state.left or (r.state is State.TRAINING and not r.unreachable)]
     return len(present) < policy.min_replicas and any(r.state is State.TRAINING for r in present)
@@ -286,7 +286,7 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, why_end: st
     if r.unreachable and r.state in RANKS_RUN | {State.BROKEN} and not _keeps_ranks(now, r, state, policy):
         return DropAgent(r.id, next(iter(r.unreachable))), f"{', '.join(r.unreachable)} is unreachable"
     # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
-    finished = state.collective and state.first_done is not None
+    finished = state.uses_torchft and state.first_done is not None
     why = state.stop if finished else why_end
     reason = state.stop_reason
     if not why:
@@ -309,14 +309,14 @@ def _keeps_ranks(now: float, r: Replica, state: RunState, policy: Policy) -> boo
         return False
     if state.stop:
         return not (_has_donor(state) or r.survivors_armed)  # wait only if nobody else can save the checkpoint
-    if state.collective and len(state.replicas) > 1 and r.state is State.TRAINING and not _has_donor(state):
+    if state.uses_torchft and len(state.replicas) > 1 and r.state is State.TRAINING and not _has_donor(state):
         return True  # a spare would have no peer to heal from
     reserved = sum(len(x.suspects) for x in state.replicas if x.state not in FINAL)
     return len(state.spares) - reserved < len(r.unreachable)
 
 
 def _has_donor(state: RunState) -> bool:
-    return state.collective and any(r.state is State.TRAINING and not r.unreachable for r in state.replicas)
+    return state.uses_torchft and any(r.state is State.TRAINING and not r.unreachable for r in state.replicas)
 
 
 def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
@@ -371,7 +371,7 @@ def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str
     All replicas of a torchft run train one model, so the training is complete when one finishes. A restarted replica
     would find no peer to heal from and would train from scratch.
     """
-    if not state.collective or state.first_done is None or _writes(r, state):
+    if not state.uses_torchft or state.first_done is None or _writes(r, state):
         return ""
     if r.state not in RANKS_RUN:
         return "other replicas finished the training"
@@ -484,7 +484,7 @@ def _ready(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
 def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a run whose replicas are all in a final state."""
     done = [r for r in state.replicas if r.state is State.DONE]
-    behind = [r for r in done if state.collective and _missed_steps(r, state) > 1]
+    behind = [r for r in done if state.uses_torchft and _missed_steps(r, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for r in behind:
         why += f"; replica {r.id} exited at sync step {r.committed} of {_finished_step(state)} with different weights"
@@ -493,18 +493,18 @@ def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     if (
         done
-        and state.collective
+        and state.uses_torchft
         and state.interrupted_write
         and state.interrupted_write[1] >= _finished_step(state) - 1
     ):
         why += f", but replica {state.interrupted_write[0]} did not finish writing the last checkpoint"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     late = [r for r in state.replicas if r.id in state.late_writers and r not in done and _missed_steps(r, state) > 0]
-    if done and state.collective and late and not state.writes.final_writer:
+    if done and state.uses_torchft and late and not state.writes.final_writer:
         why += f", but replica {late[0].id} fell behind while it wrote a checkpoint, and has not written the result"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     # In a torchft run the replicas train one model: when one has finished, the training is finished.
-    if len(done) == len(state.replicas) or (done and state.collective):
+    if len(done) == len(state.replicas) or (done and state.uses_torchft):
         return EndRun(EXIT_DONE, why)
     if state.stop and not all(r.refusal for r in state.replicas):  # otherwise a requeued job would have nothing to do
         return EndRun(state.stop_code, state.stop)

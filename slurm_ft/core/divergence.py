@@ -183,7 +183,7 @@ def notes(state: RunState) -> tuple[str, ...]:
 def sync_warnings(state: RunState) -> tuple[str, ...]:
     """Returns warnings that the replicas train separate models or have diverged."""
     result = []
-    if state.separate and not state.collective:
+    if state.separate and not state.uses_torchft:
         hosts = sum(len(replica.hosts) for replica in state.replicas)
         result.append(describe_separate(len(state.replicas), hosts))
     if state.divergence:

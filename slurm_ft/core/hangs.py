@@ -188,7 +188,7 @@ class HangDetector:
         for number, seconds in hung.items():
             yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}"
         started = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
-        if started and state.collective and state.first_done is None:
+        if started and state.uses_torchft and state.first_done is None:
             peers_train = any(r.state is State.TRAINING for r in state.replicas)
             limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
             joined = [r for r in started if r in progress.members and self._catches_up(state.replicas[r], now, wall)]
@@ -198,7 +198,7 @@ class HangDetector:
 
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""
-        if state.collective:
+        if state.uses_torchft:
             return set()
         phases = {AFTER_TRAINING, *(() if self._restarts_unreported else STEPLESS_PHASES)}
         return {r.id for r in state.replicas if not phases.isdisjoint(r.phases.values())}
@@ -217,7 +217,7 @@ class HangDetector:
             self._quorum_possible(state, now)
             return {}  # fast path
         replicas = state.replicas
-        finished = state.collective and state.first_done is not None  # the rest may be writing the last checkpoint
+        finished = state.uses_torchft and state.first_done is not None  # the rest may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
         stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
         stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)

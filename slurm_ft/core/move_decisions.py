@@ -143,7 +143,7 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
     requested = state.moves.requested
     if not hosts and move is None:
         return None, {}
-    ending = stopping or (state.collective and state.first_done is not None)
+    ending = stopping or (state.uses_torchft and state.first_done is not None)
     if move and (action := _advance(now, move, state, policy, ending)):
         return action, {}
     owners = {host: r for r in state.replicas for host in r.hosts}
@@ -191,7 +191,7 @@ def _plan(now: float, r: Replica, hosts: Mapping[str, str], state: RunState) -> 
         if r.state is State.TRAINING and now - r.since < REGISTER_HEARTBEATS * _heartbeat(state):
             return "its move waits until it can save"
         # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
-        heals = state.collective and _donors(r, state) and not _peer_is_recovering(r, state)
+        heals = state.uses_torchft and _donors(r, state) and not _peer_is_recovering(r, state)
         if not forced and not (heals and due[0] not in {*moves.requested, *moves.drained}):
             return CANNOT_SAVE
         usable = [Method.RESTART]
@@ -203,7 +203,7 @@ def _heartbeat(state: RunState) -> float:
 
 
 def _trains(now: float, r: Replica, state: RunState) -> bool:
-    unreported = r.state is State.RUNNING and not state.collective and now - r.since > ASSUME_PROGRESS_AFTER
+    unreported = r.state is State.RUNNING and not state.uses_torchft and now - r.since > ASSUME_PROGRESS_AFTER
     return r.state is State.TRAINING or unreported
 
 

@@ -86,11 +86,11 @@ class SaveTime:
         deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
         step_seconds = self._steps.seconds
         stall = max(policy.save_within, STEPS * step_seconds)
-        if state.collective or not step_seconds:  # a sync step may be waiting for a transfer or a hung peer
+        if state.uses_torchft or not step_seconds:  # a sync step may be waiting for a transfer or a hung peer
             stall += policy.hang_after or HANG_AFTER
         responders = {number for number, _ in save.ranks}
         # A replica in its first step may hold state from the keeper, so it is waited for unless a peer can save.
-        peer_saves = state.collective and any(replica.state is State.TRAINING for replica in state.replicas)
+        peer_saves = state.uses_torchft and any(replica.state is State.TRAINING for replica in state.replicas)
         awaited = {State.TRAINING} if peer_saves else RANKS_RUN
         for number in responders | {number for number, _ in save.signalled}:
             replica = state.replicas[number]

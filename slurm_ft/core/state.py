@@ -292,7 +292,7 @@ class RunState:
         stop: A message that says why the run is stopping, or ''.
         stop_code: The exit code of that stop.
         stop_reason: The reason code of that stop.
-        collective: A torchft quorum has formed, so all replicas train one model.
+        uses_torchft: A torchft quorum has formed, so all replicas train one model.
         first_done: When the first replica finished.
         ended: The exit code, once the run has ended.
         lost: Nodes that were replaced or are awaited. A node that returns becomes a spare.
@@ -323,7 +323,7 @@ class RunState:
     stop: str = ""
     stop_code: int = EXIT_DONE
     stop_reason: Reason = Reason.OTHER
-    collective: bool = False
+    uses_torchft: bool = False
     first_done: float | None = None
     ended: int | None = None
     spares: tuple[str, ...] = ()

@@ -506,7 +506,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.STOP_REQUESTED: _stop_requested,
     Kind.RUN_ENDED: lambda state, event: replace(state, ended=int(event.data["code"])),
-    Kind.QUORUM: lambda state, _: replace(state, collective=True),
+    Kind.QUORUM: lambda state, _: replace(state, uses_torchft=True),
     Kind.COMMITS: _commits,
     Kind.PHASES: _phases,
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
@@ -550,7 +550,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     if event.kind is Kind.COMMIT:
         return _committed(state, _with_training_step(replica, event.data.get("train_step")), event)
     if event.kind is Kind.PHASE:
-        if event.data.get("source") in jit.SOURCES and not state.collective:
+        if event.data.get("source") in jit.SOURCES and not state.uses_torchft:
             resumed = replica.jit.resumed(replica.attempt, get_int(event.data, "source_step"))
             state = state.with_replica(replace(replica, jit=resumed))
         return _set_phases(state, [(replica.id, int(event.data.get("rank", 0)), str(event.data.get("phase", "")))])

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
 from slurm_ft.controller.lighthouse import server as lighthouse
-from slurm_ft.controller.lighthouse.join_timeout import trains_between
+from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, RunFailed, TryAgain
@@ -314,5 +314,5 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, las
         f"--address-file={paths.lighthouse}", f"--events={paths.events}", f"--min-replicas={spec.policy.min_replicas}",
         f"--join-timeout-ms={options.join_timeout_ms}", f"--most-join-timeout-ms={max_timeout_ms}",
         f"--quorum-tick-ms={options.quorum_tick_ms}", f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
-        *(["--between"] if trains_between(spec.replica.command) else []),
+        *(["--between"] if uses_sync_intervals(spec.replica.command) else []),
     ]  # fmt: skip

@@ -203,7 +203,7 @@ class IncidentTracker:
         self.all: list[Incident] = []
         self._open: dict[int, Incident] = {}
         self._recent: deque[Vote] = deque(maxlen=MAX_RECENT_VOTES)
-        self._collective = False
+        self._uses_torchft = False
         self._injected_at: dict[int, float] = {}
         self._closed: list[Incident] = []
         """Closed incidents that still count votes: recent ones, since commits are logged late, and those of replicas
@@ -211,7 +211,7 @@ class IncidentTracker:
 
     def add(self, before: RunState, event: Event, after: RunState, t: float, votes: Sequence[Vote]) -> None:
         """Applies an event that occurred at `t` and changed the run's state from `before` to `after`."""
-        self._collective = after.collective
+        self._uses_torchft = after.uses_torchft
         self._votes(votes, event)
         commit = votes[0].commits if votes else None
         if event.kind is Kind.RUN_ENDED:
@@ -229,7 +229,7 @@ class IncidentTracker:
             self._advance(incident, event, t, commit)
         if event.kind is Kind.INJECTED and not event.data.get("error"):
             self._injected_at[event.replica] = t
-            if event.data.get("kind") == COMM_ABORT and after.collective and incident is None:
+            if event.data.get("kind") == COMM_ABORT and after.uses_torchft and incident is None:
                 attempt = after.replicas[event.replica].attempt
                 what = "communication with its peers was aborted"
                 rank = event.data.get("rank")
@@ -280,7 +280,7 @@ class IncidentTracker:
             failover.record_stage("adopted", event.t)
         elif commit is not None and commit.committed:
             failover.record_stage("committed", commit.began)
-        elif event.kind is Kind.PROGRESS and not self._collective:
+        elif event.kind is Kind.PROGRESS and not self._uses_torchft:
             failover.record_stage("progressed", event.t)
         if "adopted" in failover.stages and failover.stages.keys() & {"committed", "progressed"}:
             self._close(HEAD, "healed", "")

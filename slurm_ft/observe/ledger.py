@@ -131,7 +131,7 @@ class Ledger:
     def add(self, event: Event) -> None:
         before = self.state
         try:
-            if event.kind is not Kind.QUORUM or not before.collective:  # skip frequent events that have no effect
+            if event.kind is not Kind.QUORUM or not before.uses_torchft:  # skip frequent events that have no effect
                 self.state = observe(before, event)
             if event.kind in Index.KINDS:
                 self.checkpoints.observe(event)

@@ -27,7 +27,7 @@ def features_of_run(paths: RunPaths, ledger: Ledger) -> set[Feature]:
 def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
     """Returns what a run uses. Several replicas count as using torchft until they have shown otherwise."""
     several_replicas = (len(ledger.state.replicas) or spec.replicas) > 1
-    has_manager = ledger.state.collective or bool(ledger.training.members)
+    has_manager = ledger.state.uses_torchft or bool(ledger.training.members)
     torchft = has_manager or (several_replicas and not ledger.state.separate)
     keeper = spec.replica.keeper != "off" or spec.replica.on_demand_copies > 0
     used = {

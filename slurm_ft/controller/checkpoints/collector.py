@@ -66,7 +66,7 @@ class Collector:
             return
         # saved() reports only the end of a write, which may have started at any time since the previous one.
         since = now - message["age"] if message["timed"] else max(state.started, self._previous.get(replica, 0.0))
-        shared = torchft or state.collective or len(state.replicas) == 1
+        shared = torchft or state.uses_torchft or len(state.replicas) == 1
         write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since))
         write.since = min(write.since, since)
         if "results" in message:
@@ -153,14 +153,14 @@ class Schedule:
     def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
         """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
         interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or Interval()
-        if not any(interval) or state.stop or (state.collective and state.first_done is not None):
+        if not any(interval) or state.stop or (state.uses_torchft and state.first_done is not None):
             return
         running = state.running
         if not defaults:
             self._without_saver(state, interval, now)
             return
         writing = {owner_of(event) for event in state.writes.active(running)}
-        shared = state.collective or len(state.replicas) == 1
+        shared = state.uses_torchft or len(state.replicas) == 1
         for owner, replicas in ({SHARED: list(running)} if shared else {r: [r] for r in running}).items():
             if owner not in writing and self._is_due(owner, state, interval, now):
                 self._request(owner, [state.replicas[number] for number in replicas], now)

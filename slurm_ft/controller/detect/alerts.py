@@ -62,13 +62,13 @@ class Alerts:
         self._check_loss(training, now)
         self._skip_finished(state, now)
         counts = {number: _count(progress) for number, progress in training.replicas.items()}
-        finishing = state.collective and state.first_done is not None
+        finishing = state.uses_torchft and state.first_done is not None
         if not finishing and any(
             progress.reports or progress.optimizer_steps for progress in training.replicas.values()
         ):
             paused = any(_paused(state, replica) for replica in state.replicas)
             self._check_stall(None, sum(counts.values()), paused, training, now)
-        if state.collective or None not in self._timers:
+        if state.uses_torchft or None not in self._timers:
             return
         # Independent replicas also stall one by one, and are not always restarted for it.
         for replica in state.replicas:

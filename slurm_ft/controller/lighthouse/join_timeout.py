@@ -31,7 +31,7 @@ LOWER_FACTOR = 4.0
 """The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
 
 
-def trains_between(command: Sequence[str]) -> bool:
+def uses_sync_intervals(command: Sequence[str]) -> bool:
     """Returns whether the command is the built-in torchtitan trainer with several training steps per sync step."""
     command = expand_titan(command, "python")
     return "slurm_ft.train.titan" in command and not any("per-step" in argument for argument in command)

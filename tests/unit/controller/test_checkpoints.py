@@ -50,7 +50,7 @@ class Cluster:
 
     def __init__(self, replicas=2):
         running = tuple(Replica(n, ("a", "b"), state=State.TRAINING, attempt=1) for n in range(replicas))
-        self.state = RunState(running, collective=True)
+        self.state = RunState(running, uses_torchft=True)
         self.now = 0
         self.events = []
         self.asked = []

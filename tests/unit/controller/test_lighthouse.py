@@ -9,7 +9,7 @@ import pytest
 
 from slurm_ft.controller.lighthouse import quorum_ids
 from slurm_ft.controller.lighthouse import server as lighthouse
-from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout, trains_between
+from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout, uses_sync_intervals
 from slurm_ft.core.events import Event, Kind
 
 
@@ -117,7 +117,7 @@ def test_hang_does_not_count_as_training_time() -> None:
     ],
 )
 def test_titan_sync_mode_is_detected(command: tuple[str, ...], between: bool) -> None:
-    assert trains_between(command) is between
+    assert uses_sync_intervals(command) is between
 
 
 START = Event(1.0, Kind.RUN_STARTED, None, {"session": "a"})

@@ -202,7 +202,7 @@ def test_connected_agent_marks_its_node_healthy() -> None:
 
 
 def test_a_new_session_begins_with_new_replicas() -> None:
-    ended = RunState((in_state(S.FAILED),), stop="x", ended=1, collective=True, first_done=3.0)
+    ended = RunState((in_state(S.FAILED),), stop="x", ended=1, uses_torchft=True, first_done=3.0)
     state = observe(ended, Event(9.0, K.RUN_STARTED, None, DATA[K.RUN_STARTED]))
     assert state == RunState((Replica(0, ("a",), since=9.0),), started=9.0)
 
@@ -354,7 +354,7 @@ def test_a_replica_that_is_being_given_up_counts_as_lost_already() -> None:
 
 @pytest.mark.parametrize("state", sorted(set(State) - FINAL - {S.RUNNING, S.TRAINING, S.FINISHED, S.ENDING, S.PARKED}))
 def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done(state: State) -> None:
-    action, _ = choice(in_state(state, failure=CRASH), collective=True, first_done=199.0)
+    action, _ = choice(in_state(state, failure=CRASH), uses_torchft=True, first_done=199.0)
     assert (action.then, action.why) == (S.STOPPED, "other replicas finished the training")
 
 
@@ -375,7 +375,7 @@ def test_grace_period_after_a_peer_has_finished(
 ) -> None:
     replica = replace(in_state(S.TRAINING), attempt=attempt, committed=committed)
     finished = replace(in_state(S.DONE), id=1, committed=99)
-    state = RunState((replica, finished), started=0.0, collective=True, first_done=200.0)
+    state = RunState((replica, finished), started=0.0, uses_torchft=True, first_done=200.0)
     actions, _ = decide(200.0 + passed, state, Policy())
     assert bool(actions) is ended
 
@@ -392,7 +392,7 @@ GIVEN_UP: tuple[Update, ...] = (ENDS, (K.STEP_EXITED, {}))
 def ended_after_its_peer(*updates: Update) -> EndRun:
     """Returns how the run ends if one replica finished at sync step 99 and the other has these events."""
     finished = replace(in_state(S.DONE), id=1, committed=99)
-    state = RunState((in_state(S.TRAINING), finished), started=0.0, collective=True, first_done=200.0)
+    state = RunState((in_state(S.TRAINING), finished), started=0.0, uses_torchft=True, first_done=200.0)
     for kind, data in updates:
         state = observe(state, Event(250.0, kind, 0, data))
     (end,), _ = decide(300.0, state, Policy())
@@ -484,7 +484,7 @@ def test_parked_replica_resumes_when_both_nodes_return() -> None:
 
 
 def test_independent_replica_continues_after_a_peer_has_finished() -> None:
-    assert choice(in_state(S.TRAINING), now=1e6, collective=False, first_done=1.0)[0] is None
+    assert choice(in_state(S.TRAINING), now=1e6, uses_torchft=False, first_done=1.0)[0] is None
 
 
 # --- the verdict -------------------------------------------------------------------------------------------------

@@ -273,4 +273,6 @@ def test_joining_replica_hangs_unless_it_waits_for_its_peers(seconds, waits, hun
     detector = HangDetector(300, 1)
     progress.of(1).member = "replica_1"
     detector.waits(1, 0, 8 * waits)
-    assert [number for number, *_ in detector.find(replace(state, collective=True), progress, seconds, seconds)] == hung
+    assert [
+        number for number, *_ in detector.find(replace(state, uses_torchft=True), progress, seconds, seconds)
+    ] == hung

@@ -129,7 +129,7 @@ class Agent:
         self._cleared = self._to_clear = 0
         self._injected: set[int] = set()  # ranks of this attempt that received an injected fault
         self._outbox = Outbox(self._client.send)
-        self._aggregator = ReportAggregator(0, self._report)
+        self._aggregator = ReportAggregator(0, self._report, self._outbox.add_commits)
         save_signal = self._spec.replica.save_signal
         self._saves = SaveRequests(self._index, save_signal, self._socket.send, self._signal_rank, self._report)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
@@ -145,7 +145,7 @@ class Agent:
         self._orphaned = False
         self._time_limit_warned = False
         self._heartbeat_due = asyncio.Event()  # set to send the next heartbeat early
-        self._jit = self._new_jit_writes(accepted=False)
+        self._jit = self._new_jit_writes()
         self._layout = LayoutReports(self._socket.broadcast, self._heartbeat_due.set)
         self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._attachment: AttachmentWatch | None = None
@@ -232,14 +232,13 @@ class Agent:
             await cache.restore(spec.policy.launch_timeout * RESTORE_FRACTION)
             self._spawn(cache.keep_published(self._replica, lambda: self._aggregator.trained))
 
-    def _new_jit_writes(self, accepted: bool) -> JitWrites:
-        """`accepted` says whether the controller knows the reports. Otherwise it would never acknowledge them."""
+    def _new_jit_writes(self) -> JitWrites:
         return JitWrites(
             self._attempt,
             self._spec.policy.jit_timeout,
             self._socket,
             lambda: self._ranks.numbers,
-            self._report if accepted else lambda report: None,
+            self._report,
             self._heartbeat_due.set,
         )
 
@@ -600,23 +599,16 @@ class Agent:
         self._saves.begin_attempt()
         self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
-        # Controllers of earlier releases support neither longer heartbeat intervals nor batching.
-        self._heartbeat_interval = float(message.get("every", 1.0))
-        self._client.batching = "every" in message
-        batch = self._outbox.add_commits if "every" in message else None
-        self._aggregator = ReportAggregator(attempt, self._report, batch, self._heartbeat_interval)
+        self._heartbeat_interval = message["every"]
+        self._aggregator = ReportAggregator(attempt, self._report, self._outbox.add_commits, self._heartbeat_interval)
         self._set_rank_count(self._spec.replica.ranks_per_host)
-        self._aggregator.transfers = bool(message.get("transfers"))
-        # A controller of an earlier release would never acknowledge these messages.
-        send = self._report if message.get("checkpoints") else lambda message: None
-        self._writes = HostWrites(attempt, self._local_ranks, self._saves.savers, send)
-        self._jit = self._new_jit_writes(bool(message.get("jit")))
+        self._writes = HostWrites(attempt, self._local_ranks, self._saves.savers, self._report)
+        self._jit = self._new_jit_writes()
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
-        use_keeper = bool(message.get("kept", True))
-        fencing = bool(message.get("fencing"))
+        use_keeper = message["kept"]
         self._keeper.allowed = use_keeper
-        settings = attempt, *self._rendezvous, use_keeper, fencing
+        settings = attempt, *self._rendezvous, use_keeper
         plans = self._planner.plans(*settings)
         replan = partial(self._planner.launched_plans, *settings)
         self._launched = LaunchedRanks(
@@ -624,8 +616,7 @@ class Agent:
         )
         if attempt == 1 and self._global_index == 0:
             self._spawn(self._launched.watch_for_unpatched())
-        accepts_warnings = bool(message.get("transfers"))  # a controller of an earlier release may not
-        if self._global_index == 0 and accepts_warnings:  # the other nodes run the same command
+        if self._global_index == 0:  # the other nodes run the same command
             self._watch_attachment(attempt)
         self._spawn(self._start_ranks(attempt, plans))
 

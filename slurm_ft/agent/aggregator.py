@@ -28,7 +28,6 @@ from slurm_ft.wire.protocol import (
     Report,
     TorchftError,
     Transfer,
-    Weights,
 )
 
 Send = Callable[[Report | Progress], None]
@@ -75,18 +74,15 @@ class ReportAggregator:
         attempt: The attempt that the ranks belong to.
         send: Sends a report to the controller.
         batch: Queues commits for a batched report, which also carries quorum changes and the error of a failed vote.
-            None if the controller does not support batching.
         heartbeat_interval: Seconds between heartbeats.
         first_rank: The lowest rank on this node.
-        transfers: Whether the controller accepts reports of transfers, warnings, non-finite gradients and data modes.
     """
 
     attempt: int
     send: Send
-    batch: Callable[[Commits, int, int], None] | None = None
+    batch: Callable[[Commits, int, int], None]
     heartbeat_interval: float = 1.0
     first_rank: int = 0
-    transfers: bool = True
     waiting: set[int] = field(default_factory=set)
     """Ranks that have reported a long wait for a quorum."""
     timings: dict[int, Packet] = field(default_factory=dict)
@@ -107,7 +103,7 @@ class ReportAggregator:
     @property
     def batching(self) -> bool:
         """Whether commits are batched until the next heartbeat."""
-        return self.batch is not None and self._votes > UNBATCHED_COMMITS
+        return self._votes > UNBATCHED_COMMITS
 
     @property
     def settled(self) -> bool:
@@ -141,7 +137,7 @@ class ReportAggregator:
         elif kind == "member":
             state.unhealed = self.attempt > 1 and not state.votes
             self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
-        elif kind == "warning" and self.transfers and packet["key"] not in self._warned:
+        elif kind == "warning" and packet["key"] not in self._warned:
             self._warned.add(packet["key"])
             self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
         elif kind == "stepped":
@@ -149,12 +145,12 @@ class ReportAggregator:
             loaded = packet.get("loaded")
             saved = packet.get("saved")
             self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})
-        elif kind == "transfer" and self.transfers:
+        elif kind == "transfer":
             fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors", "address")
             self.send(cast(Transfer, {**fields, **origin}))
-        elif kind == "nonfinite" and self.transfers:
+        elif kind == "nonfinite":
             self._on_nonfinite(state, packet.get("step"), origin)
-        elif kind == "data_mode" and self.transfers and not rank:
+        elif kind == "data_mode" and not rank:
             exact = bool(packet.get("exact"))
             skipped = packet.get("skipped_step")
             self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
@@ -202,11 +198,9 @@ class ReportAggregator:
         return {**shares, **({"links": links} if links else {})}
 
     def _on_weights(self, packet: Packet, origin: RankOrigin) -> None:
-        if self.batch is None:  # controllers of earlier releases expect one message per rank
-            self.send(cast(Weights, {**packet, **origin}))
-        elif int(packet["step"]) % self._weight_period == 0:
+        if int(packet["step"]) % self._weight_period == 0:
             checksums = self._checksums.setdefault((int(packet["quorum_id"]), int(packet["step"])), {})
-            checksums[origin["rank"]] = _select(packet, "size", "whole", "eps", "norm", "sums")
+            checksums[origin["rank"]] = _select(packet, "size", "whole", "norm", "sums")
 
     @property
     def _weight_period(self) -> int:
@@ -310,7 +304,7 @@ class ReportAggregator:
             self._update_host_phase(state)
         if origin["rank"]:  # all ranks of a replica report the same vote
             return
-        if self.batching and self.batch and not retrying and isinstance(packet.get("step"), int):
+        if self.batching and not retrying and isinstance(packet.get("step"), int):
             self.batch(
                 self._single_commit(state, packet, time.monotonic() - origin["age"], lost), self.attempt, state.votes
             )

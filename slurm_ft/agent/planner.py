@@ -102,26 +102,22 @@ class Planner:
         name = f"slurm-ft-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
         return prepare_container(self.spec, self.paths, host, name, self.platform)
 
-    def plans(
-        self, attempt: int, first_host: str, port: int, use_keeper: bool = True, fencing: bool = False
-    ) -> list[RankPlan]:
+    def plans(self, attempt: int, first_host: str, port: int, use_keeper: bool = True) -> list[RankPlan]:
         """Returns a plan for each rank on this node.
 
         The replica's ranks rendezvous at `first_host:port`. If `use_keeper` is False, they do not resume from the
         keeper's state.
         """
-        plans = self._plans(attempt, first_host, port, use_keeper, fencing)
+        plans = self._plans(attempt, first_host, port, use_keeper)
         return [self._with_hook(plan) for plan in plans] if needs_launcher_hook(self.spec.replica.command) else plans
 
-    def launched_plans(
-        self, attempt: int, first_host: str, port: int, use_keeper: bool, fencing: bool, count: int
-    ) -> list[RankPlan]:
+    def launched_plans(self, attempt: int, first_host: str, port: int, use_keeper: bool, count: int) -> list[RankPlan]:
         """Like `plans`, for the `count` ranks that the user's launcher starts on each node."""
         overrides = {name: value for name, value in self.spec.replica.environment.items() if name != "WORLD_SIZE"}
         replica = replace(self.spec.replica, ranks_per_host=count, environment=overrides)
         host = replace(self.spec.host, rank_cpus="")  # the ranks inherit their task's CPUs
         planner = replace(self, spec=replace(self.spec, replica=replica, host=host))
-        return planner._plans(attempt, first_host, port, use_keeper, fencing)
+        return planner._plans(attempt, first_host, port, use_keeper)
 
     def _with_hook(self, plan: RankPlan) -> RankPlan:
         """Prepares a command that may start a launcher."""
@@ -148,7 +144,7 @@ class Planner:
         owns_node = self.spec.cluster != "local"
         return needs_launcher_hook(replica.command) and (owns_node or bool(detect_launcher(replica.command)))
 
-    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool, fencing: bool) -> list[RankPlan]:
+    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
         replica = self.spec.replica
         devices = [visibility(os.environ, local_rank, replica.ranks_per_host, self.platform).device
                    for local_rank in range(replica.ranks_per_host)]  # fmt: skip
@@ -169,7 +165,7 @@ class Planner:
             if not use_keeper:
                 environment |= {env.KEEPER: "", env.KEEPER_MODE: "off"}
             # The user's own Lighthouse may also serve replicas outside this run.
-            if fencing and self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
+            if self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
             plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank], bool(gpu_cpus)))
         return plans

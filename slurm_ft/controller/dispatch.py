@@ -230,7 +230,6 @@ class Dispatcher:
 
 
 def _is_report(message: protocol.AgentMessage) -> TypeGuard[protocol.Report]:
-    """Returns False for unknown types too, which an agent of a newer release may send."""
     return message["type"] in REPORT_TYPES
 
 

@@ -59,10 +59,6 @@ class ClusterEffects:
             "type": "start",
             "attempt": replica.attempt,
             "every": self.peers.heartbeat_interval,
-            "checkpoints": True,
-            "transfers": True,
-            "jit": True,
-            "fencing": self.recorder.session_info.get("fencing", False),  # off in a job that an older release started
             "first_host": replica.addresses[0],
             "port": replica.agents[0],
             "kept": replica.failure is None or not replica.failure.diverged,

@@ -139,7 +139,6 @@ class Startup:
             # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
             attempts=previous_start.get("attempts", {}) | {str(r.id): r.attempt for r in previous.replicas},
             steps=previous_start.get("steps", {}) | {str(r.id): r.step for r in previous.replicas},
-            fencing=True,
             trained=previous.trained,
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,

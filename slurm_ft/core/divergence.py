@@ -127,12 +127,12 @@ class Comparison:
         return bool(self._open)
 
     def add(self, replica: int, message: Mapping[str, Any], now: float) -> int:
-        """Adds the fingerprints of one node or rank. Returns how many ranks have reported for that sync step."""
+        """Adds the fingerprints of one node. Returns how many ranks have reported for that sync step."""
         key = int(message["quorum_id"]), int(message["step"])
         if key <= self._last:
             return 0
         fingerprints = self._open.setdefault(key, (now, {}))[1]
-        ranks = message["ranks"] if "ranks" in message else {message["rank"]: message}
+        ranks = message["ranks"]
         fingerprints.update({(replica, int(rank)): Fingerprint.of(data) for rank, data in ranks.items()})
         return len(fingerprints)
 

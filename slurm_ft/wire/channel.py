@@ -273,8 +273,6 @@ class Client(Generic[Incoming, Outgoing]):
         self._socket: zmq.asyncio.Socket | None = None
         self._handshakes: zmq.asyncio.Socket | None = None
         self._waiting: list[bytes] = []
-        self.batching = False
-        """Whether to send all messages of one loop iteration together. Older controllers do not support that."""
         retry(self.dial)
 
     def dial(self) -> None:
@@ -293,9 +291,7 @@ class Client(Generic[Incoming, Outgoing]):
         if encoded is None:
             return
         self._waiting.append(encoded)
-        if not self.batching:
-            self._flush()
-        elif len(self._waiting) == 1:
+        if len(self._waiting) == 1:  # the messages of one loop iteration are sent together
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:

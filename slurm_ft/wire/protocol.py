@@ -3,8 +3,8 @@
 Every message is a JSON object with a `type`. The unions at the end of each section are tagged by it, so mypy checks
 both senders and receivers. `channel.py` is the transport.
 
-Keys and type tags are a wire format. The installation may be upgraded during a job, so a controller and its agents may
-be of different releases: add keys as `NotRequired`, and never rename one.
+A job runs one version of slurm-ft, so nothing is negotiated. But the keys of many reports become the data of events
+(`payload`), which are a stored format: never rename those.
 
 Common keys: `index` is the position of a node in its replica, `attempt` counts the starts of a replica's ranks, and
 `age` is the number of seconds between an occurrence and the sending of its message.
@@ -178,7 +178,7 @@ class Weights(_Report):
     attempt: int
     quorum_id: int
     step: int
-    ranks: NotRequired[dict[int, Packet]]  # an older controller gets one flat message per rank instead
+    ranks: dict[int, Packet]
 
 
 class RankDone(_RankReport):
@@ -459,12 +459,8 @@ class Start(_Message):
     attempt: int
     first_host: str
     port: int
-    every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
-    checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
-    transfers: NotRequired[bool]  # the controller accepts `Transfer`, `PatchWarning` and `NonFiniteGradient`
-    jit: NotRequired[bool]  # the controller accepts `JitReport`
-    fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
-    kept: NotRequired[bool]  # ranks may restore their state from the keeper
+    every: float  # heartbeat interval in seconds
+    kept: bool  # ranks may restore their state from the keeper
 
 
 class Clear(_Message):

@@ -78,7 +78,7 @@ def test_bad_data_in_one_replica_costs_no_spare():
 
 def test_the_ranks_of_a_node_count_once_and_a_retried_step_counts_again():
     sent = []
-    aggregator = ReportAggregator(1, sent.append)
+    aggregator = ReportAggregator(1, sent.append, lambda *_: None)
     for rank, step in [(0, 4), (1, 4), (1, 4), (0, 4), (0, 5), (0, 6), (1, 5), (1, 6)]:
         aggregator.handle_packet(rank, {"type": "nonfinite", "step": step})
     assert [message["step"] for message in sent] == [4, 4, 5, 6]

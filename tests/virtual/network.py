@@ -151,7 +151,6 @@ class Client(Endpoint):
         super().__init__(network)
         self.identity = identity
         self.connection: Connection | None = None
-        self.batching = False
         self._paths = paths
         self._endpoint = ""
         self._queued = []

@@ -34,7 +34,7 @@ RANKS = 8
 """Ranks per node."""
 COMPARE_INTERVAL = 4
 """Steps between weight comparisons, as the sampling cost on a GPU would allow."""
-WEIGHTS = {"size": 10**9, "whole": False, "eps": 2**-7, "norm": 100 / 3}
+WEIGHTS = {"size": 10**9, "whole": False, "norm": 100 / 3}
 SHARES = {"work": 0.7, "runs": 0.8}
 """Lower bounds of the time fractions in a rank's step time report."""
 MAX_AGENTS = 1 << 14
@@ -52,7 +52,7 @@ class Agent:
         self.due = 0.0
         self._next_step = 0.0
         self._outbox = Outbox(self._send)
-        self._aggregator = ReportAggregator(0, self._report)
+        self._aggregator = ReportAggregator(0, self._report, self._outbox.add_commits)
         self._waiting: list[bytes] = []
         self._trained = 0
         self._link = f"10.0.{replica // 256}.{replica % 256}>10.0.{(replica + 1) // 256}.{(replica + 1) % 256}"

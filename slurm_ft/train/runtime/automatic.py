@@ -13,8 +13,7 @@ script_keeps_state = False
 
 
 def enabled() -> bool:
-    supported = "SLURM_FT_JIT_DIR" in os.environ  # agents of earlier releases do not set it
-    return supported and os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
+    return os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
 
 
 def applies(world_size: int) -> bool:

@@ -28,5 +28,5 @@ def request_keeper() -> str:
     agent.flush()
     try:
         return replies.get(timeout=1.25 * START_TIMEOUT)
-    except queue.Empty:  # an agent of an earlier release does not reply
+    except queue.Empty:  # the agent has died or hangs
         return ""

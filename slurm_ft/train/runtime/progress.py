@@ -46,7 +46,7 @@ def _to_scalar(value: Any) -> Any:
 
 
 def _truncated(value: Any) -> Any:
-    """Shortens a long string. util/truncation.py is out of reach: a rank may have another slurm-ft."""
+    """Shortens a long string. util/truncation.py is out of reach: a rank may run an older Python."""
     if not isinstance(value, str) or len(value) <= MAX_TEXT_LENGTH:
         return value
     marker = f" [truncated from {len(value)} characters]"

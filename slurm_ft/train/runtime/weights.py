@@ -196,7 +196,6 @@ class WeightMonitor(logging.Handler):
             "quorum_id": vote.quorum_id,
             "step": vote.step,
             "size": sum(tensor.numel() for tensor in tensors),
-            "eps": max(self._torch.finfo(tensor.dtype).eps for tensor in tensors),  # older controllers need it
             "whole": self._is_replicated(parameters),
         }
         compute = functools.partial(fingerprint, self._torch, tensors, self._signs)

@@ -51,8 +51,8 @@ class Controller:
     def send(self, kind: str, /, **fields: Any) -> None:
         self.server.send(self.peer, {"type": kind, **fields})
 
-    def start(self, attempt: int = 1) -> None:
-        self.send("start", attempt=attempt, first_host="127.0.0.1", port=23456)
+    def start(self, attempt: int = 1, every: float = 1.0, **fields: Any) -> None:
+        self.send("start", attempt=attempt, first_host="127.0.0.1", port=23456, every=every, kept=True, **fields)
 
     def clear(self, attempt: int = 1, stacks: bool = False) -> None:
         self.send("clear", attempt=attempt, grace=0.5, stacks=stacks)
@@ -182,21 +182,20 @@ for step in range(1, 31):
 """
 
 
-@pytest.mark.parametrize("every", [{"every": 1.0}, {}], ids=["batching", "no batching"])
-def test_commits_are_batched_if_the_controller_supports_it(tmp_path: Path, every: dict[str, float]) -> None:
+def test_commits_are_batched(tmp_path: Path) -> None:
     async def scenario(controller: Controller) -> None:
-        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, **every)
+        controller.start()
         await controller.wait_for("rank_done")
-        assert len(controller.all("commit")) == (16 if every else 30)
+        assert len(controller.all("commit")) == 16
         steps = [step for message in controller.all("commits") for step in range(*message["steps"])]
-        assert len(steps) + len(controller.all("commits")) == (14 if every else 0)
+        assert len(steps) + len(controller.all("commits")) == 14
 
     with_agent(tmp_path, scenario, (sys.executable, "-c", COMMITS))
 
 
 def test_batched_commits_are_sent_before_the_agent_exits(tmp_path: Path) -> None:
     async def scenario(controller: Controller) -> None:
-        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)
+        controller.start(every=60.0)
         await controller.wait_running()
         controller.send("shutdown", grace=30.0)
         await controller.wait_for("leaving")
@@ -286,7 +285,7 @@ def test_commands_from_older_epochs_are_rejected(tmp_path: Path) -> None:
         assert (await controller.wait_for("deposed"))["epoch"] == 3
         controller.start()  # from a controller that knows of no epochs at all
         await controller.wait_for("deposed", 2)
-        controller.send("start", epoch=3, attempt=1, first_host="127.0.0.1", port=23456)
+        controller.start(epoch=3)
         await controller.wait_running()
         controller.server._stamp = {"epoch": 3}
 
@@ -298,7 +297,7 @@ def test_progress_is_sent_after_earlier_commits(tmp_path: Path) -> None:
     program = f"{COMMITS}\nchannel().send('progress', step=31)\nimport time\ntime.sleep(60)"
 
     async def scenario(controller: Controller) -> None:
-        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=1.0)
+        controller.start(every=1.0)
         progress = await controller.wait_for("progress")
         before = controller.received[: controller.received.index(progress)]
         steps = [message["steps"][1] if message["type"] == "commits" else message.get("step") for message in before]
@@ -330,7 +329,7 @@ def test_quorum_wait_triggers_an_early_heartbeat(tmp_path: Path) -> None:
     program = f"from slurm_ft.train.runtime.progress import channel\n{waits}"
 
     async def scenario(controller: Controller) -> None:
-        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)
+        controller.start(every=60.0)
         # The next regular heartbeat is due in a minute.
         await until(lambda: any(beat["attempt"] == 1 for beat in controller.all("alive")))
         await asyncio.to_thread(go.write_text, "")
@@ -360,7 +359,7 @@ def test_ranks_leave_a_frozen_lighthouse_after_failover(tmp_path: Path) -> None:
     file.parent.mkdir(parents=True)
 
     async def scenario(controller: Controller) -> None:
-        controller.send("start", epoch=1, attempt=1, first_host="127.0.0.1", port=23456)
+        controller.start(epoch=1)
         silent, _ = await asyncio.to_thread(frozen.accept)
         with silent, socket.create_server(("127.0.0.1", 0)) as serving:
             file.write_text(f"http://127.0.0.1:{serving.getsockname()[1]}")

@@ -16,7 +16,7 @@ Messages = list[dict[str, Any]]
 
 def make_aggregator() -> tuple[ReportAggregator, Messages]:
     sent: Messages = []
-    return ReportAggregator(3, sent.append), sent
+    return ReportAggregator(3, sent.append, lambda *_: None), sent
 
 
 def packet(kind: str, **fields: Any) -> dict[str, Any]:
@@ -75,7 +75,7 @@ def test_phase_quorum_and_error_are_sent_immediately() -> None:
 def test_node_is_checkpointing_until_its_last_rank_finishes() -> None:
     """Two reports per checkpoint and node keep the event log of a long run small."""
     sent: Messages = []
-    aggregator = ReportAggregator(3, sent.append, first_rank=8)
+    aggregator = ReportAggregator(3, sent.append, lambda *_: None, first_rank=8)
     for phase, ranks in (("train", (8, 9)), ("checkpoint", (9, 8)), ("train", (8, 9)), ("eval", (8,))):
         for rank in ranks:
             aggregator.handle_packet(rank, packet("progress", phase=phase))
@@ -212,7 +212,7 @@ def test_attempt_without_commits_reaches_steady_state(monkeypatch: pytest.Monkey
     assert not aggregator.batching, "the first commit is not batched"
 
 
-CHECKSUMS = {"size": 9, "whole": False, "eps": 1e-7, "norm": 1.0, "sums": [0.5]}
+CHECKSUMS = {"size": 9, "whole": False, "norm": 1.0, "sums": [0.5]}
 
 
 def test_weight_checksums_are_merged_and_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,13 +235,6 @@ def test_weight_checksums_are_merged_and_sampled(monkeypatch: pytest.MonkeyPatch
     reports = [message for message in sent if message["type"] == "weights"]
     assert [message["step"] for message in reports] == [1, 2, 16, 32], "the first steps are not sampled"
     assert all(message["ranks"] == {0: CHECKSUMS, 1: CHECKSUMS} and message["quorum_id"] == 7 for message in reports)
-
-
-def test_older_controller_gets_weights_per_rank() -> None:
-    aggregator, sent = make_aggregator()
-    for rank in (0, 1):
-        aggregator.handle_packet(rank, packet("weights", step=4, quorum_id=7, **CHECKSUMS))
-    assert [(message["rank"], message["norm"]) for message in sent] == [(0, 1.0), (1, 1.0)]
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ def test_keeper_module_is_preloaded_if_the_script_uses_it(tmp_path: Path) -> Non
 
 def test_every_state_source_is_forwarded() -> None:
     sent: list[dict[str, Any]] = []
-    aggregator = ReportAggregator(2, sent.append)
+    aggregator = ReportAggregator(2, sent.append, lambda *_: None)
     for source, step, donor in (("live", 16, None), ("peer", 24, "replica_1:x")):
         data = {"phase": "healed", "source": source, "source_step": step, "donor": donor}
         aggregator.handle_packet(0, {"type": "progress", "m": 0.0, **data})

@@ -42,7 +42,9 @@ class Training:
         self.spec = RunSpec("run", ReplicaSpec(("true",)), replicas, cluster="local", policy=Policy(**policy))
         self.peers = [Peer(n, 1, 0, "node", 0.0) for n in range(replicas)]
         self.agents = [
-            ReportAggregator(1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now))
+            ReportAggregator(
+                1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now), print
+            )
             for p in self.peers
         ]
         self.step = 0

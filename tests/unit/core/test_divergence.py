@@ -332,9 +332,9 @@ def test_quorum_clears_the_separate_warning() -> None:
 
 def send_weights(controller: Controller, replica: int, value: float, step: int = 8) -> None:
     """Sends a fingerprint from this replica."""
-    fields = {"quorum_id": 1, "step": step, "size": 9, "whole": True, "eps": 1e-7, "norm": 1.0, "sums": [value]}
+    fields = {"quorum_id": 1, "step": step, "ranks": {"0": {"size": 9, "whole": True, "norm": 1.0, "sums": [value]}}}
     controller.dispatcher._on_report(
-        Peer(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "rank": 0, "n": 1, **fields}
+        Peer(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "n": 1, **fields}
     )
 
 

@@ -265,7 +265,7 @@ def test_link_shares_ignore_links_with_little_traffic() -> None:
 
 
 def test_agent_reports_the_maximum_of_its_ranks_once() -> None:
-    observed = ReportAggregator(1, lambda message: None)
+    observed = ReportAggregator(1, lambda message: None, lambda *_: None)
     observed.handle_packet(0, {"type": "pace", "m": 0, "work": 0.2, "runs": 0.9, "links": {"a>b": 0.1}})
     observed.handle_packet(1, {"type": "pace", "m": 0, "work": 0.3, "runs": 0.5, "links": {"a>b": 0.4, "a>c": 0.2}})
     assert observed.heartbeat_fields()["pace"] == {"work": 0.3, "runs": 0.9, "links": {"a>b": 0.4, "a>c": 0.2}}

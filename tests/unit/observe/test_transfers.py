@@ -14,7 +14,7 @@ from tests.histories import History
 
 def test_report_adds_up_the_ranks_of_each_heal():
     history = History()
-    agent = ReportAggregator(2, lambda message: history.at(9, Kind(message["type"]), 1, **payload(message)))
+    agent = ReportAggregator(2, lambda message: history.at(9, Kind(message["type"]), 1, **payload(message)), print)
     packet = {"type": "transfer", "m": time.monotonic(), "transport": "tcp", "donors": 3, "address": "10.1.0.2"}
     for rank, seconds in ((0, 16.0), (1, 20.0), (1, 0.0)):
         agent.handle_packet(rank, packet | {"bytes": 80 * 10**9, "seconds": seconds, "paused": 0.5})

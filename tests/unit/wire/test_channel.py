@@ -83,11 +83,9 @@ def types(inbox: list[tuple[bytes, dict]]) -> list[str]:
     return [message["type"] for _, message in inbox]
 
 
-@pytest.mark.parametrize("batching", [False, True])
-def test_messages_go_both_ways_in_order(paths: RunPaths, batching: bool) -> None:
+def test_messages_go_both_ways_in_order(paths: RunPaths) -> None:
     async def scenario() -> None:
         async with serving(paths) as (server, inbox), connecting(paths) as (client, answers):
-            client.batching = batching
             for number in range(100):
                 client.send({"type": "report", "number": number, "text": "what\n\0 ü"})
             await until(lambda: len(inbox) == 100)
@@ -103,7 +101,6 @@ def test_messages_are_batched_and_flushed_on_close(paths: RunPaths) -> None:
     async def scenario() -> None:
         async with serving(paths) as (server, inbox):
             async with connecting(paths) as (client, _):
-                client.batching = True
                 received = server._socket.recv_multipart
                 packets = list[int]()
                 server._socket.recv_multipart = lambda *given, **more: (  # type: ignore[method-assign]

@@ -16,7 +16,6 @@ import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
@@ -24,6 +23,7 @@ from slurm_ft.agent.ranks import Ranks, record_start_failure
 from slurm_ft.errors import EXIT_USAGE
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.train.runtime.progress import PACKET_BYTES
+from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.processes import find_host_pid, open_log
 from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
@@ -170,12 +170,12 @@ def running_launchers(pids: Iterable[int]) -> dict[int, str]:
 
     def walk(pid: int) -> Iterator[tuple[int, str]]:
         with contextlib.suppress(OSError):
-            if children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-                argv = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
+            if children := procfs.main_thread_children(pid):
+                argv = procfs.argv(pid)
                 if (name := detect_launcher(argv) or detect_launcher(argv[1:])) not in ("", "srun"):
                     yield pid, name
             for child in children:
-                yield from walk(int(child))
+                yield from walk(child)
 
     return {pid: name for root in pids for pid, name in walk(root)}
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.node import gpus
+from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.syscalls import ProcessHandle
@@ -66,9 +67,9 @@ class SweepResult:
         return "; ".join(parts)
 
 
-def find_older(attempt: AttemptId, proc: Path = Path("/proc")) -> list[Leftover]:
+def find_older(attempt: AttemptId, proc: Path = procfs.ROOT) -> list[Leftover]:
     """Returns the live processes on this node that belong to the run's earlier attempts."""
-    processes = (_match_older(int(name), attempt, proc) for name in os.listdir(proc) if name.isdigit())
+    processes = (_match_older(pid, attempt, proc) for pid in procfs.pids(proc))
     return [process for process in processes if process is not None]
 
 
@@ -77,28 +78,27 @@ def _match_older(pid: int, attempt: AttemptId, proc: Path) -> Leftover | None:
     try:
         if directory.stat().st_uid != os.getuid() or pid == os.getpid():
             return None
-        variables = (directory / "environ").read_bytes()
+        variables = procfs.environ(pid, proc)
     except OSError:
         return None
-    if f"{env.RUN}={attempt.run}\0".encode() not in variables:
-        return None  # fast path for unrelated processes
-    values = dict(item.partition(b"=")[::2] for item in variables.split(b"\0"))
-    number = values.get(env.ATTEMPT.encode(), b"")
-    if values.get(env.HOST.encode()) != attempt.host.encode() or not number.isdigit() or int(number) == 0:
+    if variables.get(env.RUN) != attempt.run or variables.get(env.HOST) != attempt.host:
+        return None
+    number = variables.get(env.ATTEMPT, "")
+    if not number.isdecimal() or int(number) == 0:
         return None  # attempt 0 is the zygote
-    other_replica = values.get(env.REPLICA.encode()) != str(attempt.replica).encode()
+    other_replica = variables.get(env.REPLICA) != str(attempt.replica)
     return _live_process(pid, proc) if other_replica or int(number) < attempt.number else None
 
 
 def _live_process(pid: int, proc: Path) -> Leftover | None:
     try:
-        fields = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()
+        stat = procfs.stat(pid, proc)
     except OSError:
         return None
-    return None if fields[0] in "ZX" else Leftover(pid, int(fields[19]))
+    return None if stat.is_zombie else Leftover(pid, stat.started)
 
 
-def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = Path("/proc")) -> list[Leftover]:
+def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = procfs.ROOT) -> list[Leftover]:
     """Kills the processes and waits up to `timeout` seconds for them to exit. Returns the survivors."""
     alive = list(processes)
     for process in alive:
@@ -116,7 +116,7 @@ def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = Pa
 class SharedMemory:
     """Tracks the files in /dev/shm that ranks have mapped, by path and inode."""
 
-    def __init__(self, proc: Path = Path("/proc")) -> None:
+    def __init__(self, proc: Path = procfs.ROOT) -> None:
         self._proc = proc
         self._inodes: dict[str, int] = {}
 
@@ -126,24 +126,18 @@ class SharedMemory:
 
     def _mapped(self, pid: int) -> dict[str, int]:
         try:
-            lines = (self._proc / str(pid) / "maps").read_text(errors="replace").splitlines()
+            files = procfs.mapped_files(pid, self._proc)
         except OSError:
             return {}
-        inodes = {}
-        for line in lines:
-            fields = line.split(None, 5)
-            if len(fields) == 6 and fields[5].startswith(SHM) and not fields[5].endswith(" (deleted)"):
-                inodes[fields[5]] = int(fields[4])
-        return inodes
+        return {path: inode for path, inode in files.items() if path.startswith(SHM)}
 
     def remove(self) -> list[str]:
         """Removes the tracked files that are no longer mapped. Returns their paths."""
         if not self._inodes:
             return []
         used: set[str] = set()
-        for name in os.listdir(self._proc):
-            if name.isdigit():
-                used |= self._mapped(int(name)).keys()
+        for pid in procfs.pids(self._proc):
+            used |= self._mapped(pid).keys()
         removed = []
         for path, inode in list(self._inodes.items()):
             if path in used:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.node.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, program_index
+from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
 
 WARNING_KEY = "not_attached"
@@ -139,30 +140,22 @@ def _describe(process: Process) -> str:
 def unattached_processes(root: int, connected: Collection[int]) -> list[Process]:
     """Returns the process `root` and its descendants, parents first, except those that are connected."""
     found = []
-    for pid in _family(root):
+    for pid in (root, *procfs.descendants(root)):
         with contextlib.suppress(OSError, IndexError):  # it has exited
             if pid not in connected:
-                found.append(_inspect(Path("/proc", str(pid))))
+                found.append(_inspect(pid))
     return found
 
 
-def _family(pid: int) -> Iterator[int]:
-    yield pid
-    with contextlib.suppress(OSError):
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            for child in children.read_text().split():
-                yield from _family(int(child))
-
-
-def _inspect(proc: Path) -> Process:
-    argv = (proc / "cmdline").read_text(errors="replace").split("\0")[:-1]
-    threads = [path.read_text() for path in proc.glob("task/*/comm")]
+def _inspect(pid: int) -> Process:
+    argv = procfs.argv(pid)
+    threads = procfs.thread_names(pid)
     name = Path(argv[0]).name
     cause = ""
     if is_python(argv[0]):
         index = program_index(argv) or len(argv)
         name = " ".join([name, *(Path(arg).name for arg in argv[1 : index + 1])])  # arguments may hold secrets
-        cause = _cause(argv[1:index], (proc / "environ").read_text(errors="replace").split("\0"))
+        cause = _cause(argv[1:index], procfs.environ(pid))
         if cause == NOT_THE_RANK and detect_launcher(argv):
             cause = NESTED_LAUNCHER
     return Process(
@@ -173,9 +166,8 @@ def _inspect(proc: Path) -> Process:
     )
 
 
-def _cause(flags: list[str], variables: list[str]) -> str:
+def _cause(flags: list[str], environ: dict[str, str]) -> str:
     """Returns why a Python process has not loaded the hook."""
-    environ = dict(item.partition("=")[::2] for item in variables)
     if any(not flag.startswith(("-W", "-X")) and flag.startswith("-") and set(flag) & set("IES") for flag in flags):
         return "whose flags make Python skip the hook"
     if env.ATTACH not in environ:

@@ -7,10 +7,9 @@ import ctypes
 from collections.abc import Sequence
 from pathlib import Path
 
+from slurm_ft.util import procfs
+
 OPTION = b"--env"
-ARG_START = 47
-ARG_END = 48
-"""Zero-based indexes of arg_start and arg_end in /proc/self/stat: the addresses of the command line."""
 
 
 def secret_spans(argv: Sequence[bytes]) -> list[tuple[int, int]]:
@@ -38,9 +37,8 @@ def secret_spans(argv: Sequence[bytes]) -> list[tuple[int, int]]:
 
 def hide_secrets() -> None:
     """Overwrites the `--env` values in /proc/self/cmdline. sys.argv is a copy and keeps them."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-        start, end = (int(fields[number - 2]) for number in (ARG_START, ARG_END))
+    with contextlib.suppress(OSError):
+        start, end = procfs.own_argv_addresses()
         line = Path("/proc/self/cmdline").read_bytes()
         if not start or end - start != len(line):
             return

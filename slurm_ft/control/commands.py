@@ -32,6 +32,7 @@ from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.run_folder.lease import held_by_process
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
+from slurm_ft.util import procfs
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.syscalls import ProcessHandle
 
@@ -297,14 +298,14 @@ def _scancel_id(paths: RunPaths, job: str) -> str:
     return job
 
 
-def is_head(pid: int, paths: RunPaths, proc: Path = Path("/proc")) -> bool:
+def is_head(pid: int, paths: RunPaths, proc: Path = procfs.ROOT) -> bool:
     """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
     claim = liveness.holder(paths)
     try:
-        argv = (proc / str(pid) / "cmdline").read_bytes().split(b"\0")
+        argv = procfs.argv(pid, proc)
     except OSError:
         return False
-    is_slurm_ft = any(b"slurm_ft" in arg or b"slurm-ft" in arg for arg in argv)
+    is_slurm_ft = any("slurm_ft" in arg or "slurm-ft" in arg for arg in argv)
     return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim, proc)
 
 

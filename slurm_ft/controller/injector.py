@@ -20,9 +20,10 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.faults.kinds import FAULTS
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import procfs
 from slurm_ft.wire.protocol import FaultRequest
 
-LIGHTHOUSE = b"slurm_ft.controller.lighthouse.server"
+LIGHTHOUSE = "slurm_ft.controller.lighthouse.server"
 
 
 def _write_fault(kind: str, seconds: float) -> Callable[[], None]:
@@ -49,12 +50,11 @@ def kill(pid: int) -> str:
 
 def kill_lighthouse(run: Path) -> str:
     """Sends SIGKILL to this run's Lighthouse, a child of the head. Returns an error message, or ''."""
-    for task in Path(f"/proc/{os.getppid()}/task").glob("*/children"):
-        for child in task.read_text().split():
-            with contextlib.suppress(OSError):
-                argv = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
-                if LIGHTHOUSE in argv and any(os.fsencode(run) in argument for argument in argv):
-                    return kill(int(child))
+    for child in procfs.children(os.getppid()):
+        with contextlib.suppress(OSError):
+            argv = procfs.argv(child)
+            if LIGHTHOUSE in argv and any(str(run) in argument for argument in argv):
+                return kill(child)
     return "this run has no Lighthouse"
 
 

@@ -18,19 +18,6 @@ def freeze_argv(seconds: float, pids: Iterable[int]) -> list[str]:
     return [sys.executable, "-I", "-S", __file__, str(seconds), *map(str, pids)]
 
 
-def descendants(pid: int, proc: Path = Path("/proc")) -> list[int]:
-    """Returns the PIDs of all descendants of a process, parents first."""
-    pids: list[int] = []
-    for task in (proc / str(pid) / "task").glob("*/children"):
-        try:
-            children = [int(text) for text in task.read_text().split()]
-        except OSError:  # the thread has exited
-            continue
-        for child in children:
-            pids += [child, *descendants(child, proc)]
-    return pids
-
-
 def main(seconds: float, pids: list[int]) -> None:
     sys.path.append(str(Path(__file__).parents[2]))  # started with -I -S
     from slurm_ft.util.syscalls import ProcessHandle

@@ -11,9 +11,10 @@ from functools import partial
 from typing import cast
 
 from slurm_ft.errors import UsageError
-from slurm_ft.faults.freeze import descendants, freeze_argv
+from slurm_ft.faults.freeze import freeze_argv
 from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.node.oom import memory_limit
+from slurm_ft.util.procfs import descendants
 from slurm_ft.wire.protocol import InProcessFault, RankFault
 
 NODE_FAULT_DELAY = 0.3

@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from slurm_ft.util import procfs
 from slurm_ft.util.processes import open_log, signal_name
 from slurm_ft.util.syscalls import ProcessHandle
 
@@ -68,8 +69,8 @@ def detach_srun(pid: int) -> None:
 
     srun forks a watchdog that cancels the job step when srun dies, so the watchdog is killed first.
     """
-    with contextlib.suppress(OSError, ValueError):
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            os.kill(int(child), signal.SIGKILL)
+    with contextlib.suppress(OSError):
+        for watchdog in procfs.main_thread_children(pid):
+            os.kill(watchdog, signal.SIGKILL)
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)

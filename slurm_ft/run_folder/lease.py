@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft.errors import UsageError
+from slurm_ft.util import procfs
 
 RENEW = 1.0
 """Seconds between renewals."""
@@ -234,7 +235,7 @@ def _is_free(folder: Path, claim: Claim) -> bool:
     return claim.ended is not None or not claim.pid or (claim.machine == machine() and not held_here(folder, claim))
 
 
-def held_by_process(folder: Path, claim: Claim, proc: Path = Path("/proc")) -> bool:
+def held_by_process(folder: Path, claim: Claim, proc: Path = procfs.ROOT) -> bool:
     """Returns whether the claim's process on this machine has the lease file open. The PID alone may have been
     reused."""
     try:
@@ -254,8 +255,7 @@ def held_here(folder: Path, claim: Claim) -> bool:
 
     A controller whose head was killed still holds the lease while it stops the run.
     """
-    pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
-    return any(held_by_process(folder, dataclasses.replace(claim, pid=pid)) for pid in pids)
+    return any(held_by_process(folder, dataclasses.replace(claim, pid=pid)) for pid in procfs.pids())
 
 
 RECHECK_AFTER = 3.0

@@ -21,6 +21,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.time_limit import signal_warning
+from slurm_ft.util import procfs
 from slurm_ft.util.files import read_json
 
 
@@ -64,7 +65,7 @@ def wait_for_first_task(folder: Path) -> None:
 STOPPED_EXIT_CODES = frozenset(128 + number for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
 
 
-def cancel_job_if_stopped(code: int, environ: Mapping[str, str], proc: Path = Path("/proc")) -> None:
+def cancel_job_if_stopped(code: int, environ: Mapping[str, str], proc: Path = procfs.ROOT) -> None:
     """Cancels the job after its run was stopped, so that Slurm shows it as CANCELLED.
 
     This applies only if the batch script used `exec`, so that it has nothing left to do. The resulting SIGTERM is
@@ -77,12 +78,12 @@ def cancel_job_if_stopped(code: int, environ: Mapping[str, str], proc: Path = Pa
         SlurmClient(environ=environ).cancel(array_task(environ) or environ["SLURM_JOB_ID"])
 
 
-def is_batch_script(environ: Mapping[str, str], proc: Path = Path("/proc")) -> bool:
+def is_batch_script(environ: Mapping[str, str], proc: Path = procfs.ROOT) -> bool:
     """Returns whether Slurm started this process directly, as the job's batch script."""
     if "SLURM_JOB_ID" not in environ or "SLURM_STEP_ID" in environ:
         return False
     with contextlib.suppress(OSError):
-        return (proc / str(os.getppid()) / "comm").read_text().strip() == "slurmstepd"
+        return procfs.name(os.getppid(), proc) == "slurmstepd"
     return False
 
 

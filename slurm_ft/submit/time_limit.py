@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import re
 import signal
 from collections.abc import Mapping
 from functools import partial
@@ -27,6 +26,7 @@ from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
 from slurm_ft.slurm.job_signals import EARLY_SECONDS, STOP_SIGNALS, JobSignal
 from slurm_ft.slurm.units import parse_time
+from slurm_ft.util import procfs
 
 WARNING_SECONDS = 120
 """The minimum warning time before the time limit. It exceeds Slurm's usual KillWait and leaves time to save."""
@@ -82,7 +82,7 @@ def signal_warning(environ: Mapping[str, str] = os.environ) -> str:
         )
     # A shell makes commands started with `&` ignore SIGINT.
     in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-    if "SLURM_JOB_ID" in environ and _is_batch_shell(Path(f"/proc/{os.getppid()}")) and not in_background:
+    if "SLURM_JOB_ID" in environ and _is_batch_shell(os.getppid()) and not in_background:
         return (
             f"the batch script does not handle the time limit warning ({name}) until slurm-ft exits: "
             "write `exec slurm-ft run ...` as its last line; this run uses its own timer instead"
@@ -90,29 +90,28 @@ def signal_warning(environ: Mapping[str, str] = os.environ) -> str:
     return ""
 
 
-def _is_batch_shell(process: Path) -> bool:
+def _is_batch_shell(pid: int, proc: Path = procfs.ROOT) -> bool:
     """Returns whether a process runs `slurm_script`, Slurm's copy of the batch script, and has not called exec."""
     with contextlib.suppress(OSError):
-        return any(argument.endswith(b"/slurm_script") for argument in (process / "cmdline").read_bytes().split(b"\0"))
+        return any(argument.endswith("/slurm_script") for argument in procfs.argv(pid, proc))
     return False
 
 
 def warning_would_kill(
     environ: Mapping[str, str],
-    proc: Path = Path("/proc"),
+    proc: Path = procfs.ROOT,
     parent: int | None = None,
     number: int = signal.SIGUSR2,
 ) -> bool:
     """Returns whether the parent process is the batch script and neither traps nor ignores signal `number`."""
     if "SLURM_JOB_ID" not in environ or "SLURM_STEP_ID" in environ:
         return False
-    process = proc / str(os.getppid() if parent is None else parent)
+    pid = os.getppid() if parent is None else parent
     try:
-        status = (process / "status").read_text()
+        survives = procfs.catches_signal(pid, number, proc) or procfs.ignores_signal(pid, number, proc)
     except OSError:
         return False
-    masks = re.findall(r"^Sig(?:Cgt|Ign):\s*([0-9a-f]+)$", status, re.MULTILINE)
-    return _is_batch_shell(process) and not any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
+    return _is_batch_shell(pid, proc) and not survives
 
 
 def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:

@@ -29,6 +29,7 @@ from slurm_ft.submit.submitit_files import NO_OUTCOME, requeue_marker, torchft_m
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, THREADS, SlurmFTJobEnvironment
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.torchft import before_manager_init
+from slurm_ft.util import procfs
 
 FLUSH_TIMEOUT = 3.0
 _TEE = 'trap "" HUP INT TERM USR1 USR2; exec 3<&0; tee -a "$0" <&3 3<&- 2>/dev/null & echo $! >&2'
@@ -138,7 +139,7 @@ def _has_pending_output(descriptor: int, tee_pid: int) -> bool:
     if any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))):
         return True
     try:
-        return Path(f"/proc/{tee_pid}/stat").read_text().rpartition(")")[2].split()[0] != "S"
+        return procfs.stat(tee_pid).state != "S"
     except OSError:
         return False  # tee has exited
 

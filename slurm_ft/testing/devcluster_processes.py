@@ -15,10 +15,11 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from slurm_ft.util import procfs
 from slurm_ft.util.syscalls import ProcessHandle
 
 CLUSTER_TAG = "SLURM_FT_DEVCLUSTER_MARK"
@@ -52,7 +53,7 @@ class _Row:
 
 def find(folder: Path) -> list[Process]:
     """Returns the live processes of the cluster in `folder`, except the caller."""
-    rows = {row.pid: row for pid in os.listdir("/proc") if pid.isdigit() and (row := _read_row(int(pid)))}
+    rows = {row.pid: row for pid in procfs.pids() if (row := _read_row(pid))}
     known: dict[int, Process | None] = {}
     for pid in rows:
         _classify(pid, rows, known, folder)
@@ -137,32 +138,24 @@ def _by_parent(row: _Row, parent: Process | None) -> Process | None:
 def _read_row(pid: int) -> _Row | None:
     """Returns a process's name, parent and start time, or None if it has exited."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+        stat = procfs.stat(pid)
     except OSError:
         return None
-    name = stat[stat.index("(") + 1 : stat.rindex(")")]
-    fields = stat[stat.rindex(")") + 2 :].split()
-    if fields[0] in "ZX":
+    if stat.is_zombie:
         return None
-    return _Row(pid=pid, parent=int(fields[1]), started=fields[19], name=name)
+    return _Row(pid=pid, parent=stat.parent, started=str(stat.started), name=stat.name)
 
 
 def _host_by_log(pid: int, folder: Path) -> str:
     """Returns the node whose log file this process has open, or ''."""
     start = f"{folder}/log/"
-    targets = []
-    with suppress(OSError):  # the process has ended
-        for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):  # the descriptor was just closed
-                targets.append(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
+    targets = procfs.descriptors(pid).values()
     logs = [target.removesuffix(" (deleted)") for target in targets if target.startswith(start)]
     return logs[0].removeprefix(start).removesuffix(".log") if logs else ""
 
 
 def _read_environment(pid: int) -> dict[str, str]:
     try:
-        block = Path(f"/proc/{pid}/environ").read_bytes()
+        return procfs.environ(pid)
     except OSError:
         return {}
-    pairs = (os.fsdecode(entry).partition("=") for entry in block.split(b"\0") if b"=" in entry)
-    return {key: value for key, _, value in pairs}

@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import BinaryIO
 
+from slurm_ft.util import procfs
+
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -41,14 +43,12 @@ def die_with_parent(
     return prepare
 
 
-def find_host_pid(parent: int, pid: int, proc: Path = Path("/proc")) -> int:
+def find_host_pid(parent: int, pid: int, proc: Path = procfs.ROOT) -> int:
     """Returns the host PID of the child of `parent` whose PID inside its container is `pid`, or 0 if it has exited."""
-    with contextlib.suppress(OSError):
-        for child in (proc / str(parent) / "task" / str(parent) / "children").read_text().split():
-            with contextlib.suppress(OSError):
-                status = (proc / child / "status").read_text()
-                if int(status.partition("NSpid:")[2].partition("\n")[0].split()[-1]) == pid:
-                    return int(child)
+    for child in procfs.main_thread_children(parent, proc):
+        with contextlib.suppress(OSError):
+            if procfs.pid_in_container(child, proc) == pid:
+                return child
     return 0
 
 
@@ -81,9 +81,8 @@ def open_log(path: Path) -> BinaryIO:
 
 def has_signal_handler(pid: int, number: int) -> bool:
     """Returns whether a process has installed a handler for the signal."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        mask = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
-        return bool(int(mask, 16) >> (number - 1) & 1)
+    with contextlib.suppress(OSError):
+        return procfs.catches_signal(pid, number)
     return False
 
 

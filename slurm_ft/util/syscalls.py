@@ -16,6 +16,8 @@ import signal
 import threading
 import time
 
+from slurm_ft.util import procfs
+
 # the same on x86-64, AArch64 and POWER
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
@@ -59,12 +61,11 @@ def seal_size(descriptor: int) -> None:
 def _stat(pid: int) -> tuple[int, bool]:
     """Returns a process's start time and whether it has exited. Raises ProcessLookupError once it is reaped."""
     try:
-        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-            fields = file.read().rpartition(b")")[2].split()
+        stat = procfs.stat(pid)
     except FileNotFoundError:
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from None
     # The main thread is a zombie already while other threads still hold the process's memory.
-    return int(fields[19]), fields[0] in b"ZX" and int(fields[17]) <= 1
+    return stat.started, stat.is_zombie and stat.threads <= 1
 
 
 def start_time(pid: int) -> int:

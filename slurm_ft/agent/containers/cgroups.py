@@ -10,20 +10,16 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from slurm_ft.util import procfs
+
 
 def adopt(pid: int) -> None:
     """Gives a process the cgroups and CPU affinity of the calling process. Raises OSError."""
-    current = _cgroups(pid)
-    for controllers, path in _cgroups(os.getpid()).items():
+    current = procfs.cgroups(pid)
+    for controllers, path in procfs.cgroups(os.getpid()).items():
         if current.get(controllers) != path:  # a rootless runtime usually cannot leave the step's cgroup
             (_directory(controllers, path) / "cgroup.procs").write_text(str(pid))
     os.sched_setaffinity(pid, os.sched_getaffinity(0))  # before Linux 6.2, entering a cpuset resets the affinity
-
-
-def _cgroups(pid: int) -> dict[str, str]:
-    """Maps the controllers of each hierarchy ('' for cgroup v2) to the process's cgroup in it."""
-    rows = (line.split(":", 2) for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines())
-    return {controllers: path for _, controllers, path in rows}
 
 
 def _directory(controllers: str, path: str) -> Path:

@@ -23,6 +23,7 @@ from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
 from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.util import procfs
 from slurm_ft.util.syscalls import ProcessHandle
 
 STEP_SCRIPT = str(Path(__file__).with_name("step.py"))
@@ -107,12 +108,12 @@ class _Member:
     def find(pid: int, marker: str) -> _Member | None:
         """Returns process `pid` if it is alive and its marker starts with `marker`."""
         try:
-            state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-            environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+            stat = procfs.stat(pid)
+            environ = procfs.environ(pid)
         except OSError:
             return None
-        matches = any(item.startswith(f"{env.STEP}={marker}".encode()) for item in environment)
-        return _Member(pid, marker) if matches and state not in "ZX" else None
+        is_marked = environ.get(env.STEP, "").startswith(marker)
+        return _Member(pid, marker) if is_marked and not stat.is_zombie else None
 
     def kill(self) -> None:
         """Kills the process, unless its PID has been reused."""
@@ -123,7 +124,7 @@ class _Member:
 
 def members(marker: str) -> list[_Member]:
     """Returns the live processes whose marker starts with `marker`."""
-    candidates = (_Member.find(int(name), marker) for name in os.listdir("/proc") if name.isdigit())
+    candidates = (_Member.find(pid, marker) for pid in procfs.pids())
     return [member for member in candidates if member is not None]
 
 

@@ -15,7 +15,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
@@ -27,6 +26,7 @@ from slurm_ft.launch.process import WatchedProcess, describe_exit, detach_srun, 
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_argv, step_environment
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
@@ -82,7 +82,7 @@ class SrunLauncher:
 def watch_if_same(pid: int, argument: str) -> WatchedProcess:
     """Watches a PID from the event log. It counts as exited unless its command line still contains `argument`."""
     try:
-        same = argument.encode() in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        same = argument in procfs.argv(pid)
     except OSError:
         same = False
     return WatchedProcess(pid if same else 0)

@@ -30,6 +30,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.lease import LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
+from slurm_ft.util import procfs
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.syscalls import memfd_create
 
@@ -162,12 +163,11 @@ def remove_stale(copy: Path) -> None:
 
 def find_processes(text: str) -> list[int]:
     """Returns the PIDs of other processes whose command line or environment contains `text`."""
-    name = os.fsencode(text)
     pids = []
-    for process in Path("/proc").iterdir():
+    for pid in procfs.pids():
         with contextlib.suppress(OSError):
-            pid = int(process.name) if process.name.isdigit() else os.getpid()
-            if pid != os.getpid() and any(name in (process / file).read_bytes() for file in ("environ", "cmdline")):
+            variables = [f"{name}={value}" for name, value in procfs.environ(pid).items()]
+            if pid != os.getpid() and any(text in entry for entry in variables + procfs.argv(pid)):
                 pids.append(pid)
     return pids
 

@@ -8,19 +8,15 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 
+from slurm_ft.util import procfs
+
 TCP_BYTES = struct.Struct("=120xQQ")
 """tcpi_bytes_acked and tcpi_bytes_received in Linux's struct tcp_info."""
 
 
 def open_connections() -> dict[str, int]:
     """Returns the file descriptors of this process's sockets, by inode ("socket:[N]")."""
-    descriptors = {}
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            target = os.readlink(f"/proc/self/fd/{name}")
-            if target.startswith("socket:"):
-                descriptors[target] = int(name)
-    return descriptors
+    return {target: number for number, target in procfs.descriptors().items() if target.startswith("socket:")}
 
 
 def shut_down(inodes: Iterable[str]) -> int:

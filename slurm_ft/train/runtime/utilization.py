@@ -19,6 +19,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
+from slurm_ft.train.runtime.connections import open_connections
+
 REPORT_INTERVAL = 1.0
 """Minimum seconds between two utilization reports."""
 STEPS_INTERVAL = 0.1
@@ -140,12 +142,10 @@ Link = tuple[str, float, int]
 def links() -> dict[str, Link]:
     """Returns this process's TCP connections to other nodes, by socket inode."""
     result = {}
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError, struct.error):
-            if (target := os.readlink(f"/proc/self/fd/{name}")).startswith("socket:"):
-                with socket.socket(fileno=os.dup(int(name))) as connection:
-                    if link := _link(connection):
-                        result[target] = link
+    for inode, descriptor in open_connections().items():
+        with contextlib.suppress(OSError, struct.error), socket.socket(fileno=os.dup(descriptor)) as connection:
+            if link := _link(connection):
+                result[inode] = link
     return result
 
 

@@ -10,7 +10,8 @@ import sys
 
 import pytest
 
-from slurm_ft.faults.freeze import descendants, freeze_argv
+from slurm_ft.faults.freeze import freeze_argv
+from slurm_ft.util.procfs import descendants
 from tests.processes import state
 from tests.waiting import wait_until
 

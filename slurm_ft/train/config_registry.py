@@ -6,14 +6,13 @@ torchtitan.train` chooses its device before it reads the config.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.train.patches import torchtitan_compat
 from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.config import fault_tolerant
-from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -49,7 +48,7 @@ def llama3_debugmodel(seq_len: int = 64) -> Trainer.Config:
     if not torchtitan_compat.has_accelerator():
         config = for_cpu(config)
         config.fault_tolerance.process_group = "gloo"
-    return fault_tolerant(config, RankInfo.from_environ(os.environ))
+    return fault_tolerant(config, RankInfo.from_environ())
 
 
 def llama3_8b_tiny(seq_len: int = 32) -> Any:

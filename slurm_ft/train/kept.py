@@ -49,7 +49,7 @@ from slurm_ft.train.state.layout import digest
 from slurm_ft.train.state.records import UnsupportedValue
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import Stateful, wait_for_gpu
-from slurm_ft.train.state.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
+from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ def keep(
     if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
         modes = frozenset({SNAPSHOT})
     uses_torchft = manager is not None or sync is not None or managers.has_manager()
-    if mode != "off" and not uses_torchft and automatic.applies(collectives.world_size()):
+    if mode != "off" and not uses_torchft and automatic.applies(collectives.replica().size):
         if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
             environ = with_keeper(environ)
             modes = frozenset({SNAPSHOT})
@@ -183,7 +183,7 @@ def _key(environ: Mapping[str, str], name: str) -> str:
 def with_keeper(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Has the run start its keepers. Returns `environ` with this node's keeper, if all ranks got one. A collective."""
     path = request_keeper()
-    if all(collectives.gather(path)):
+    if all(collectives.replica().gather(path)):
         return {**environ, env.KEEPER: path}
     warn("no_snapshots", "the training state is sharded and there is no keeper: a restart uses the last checkpoint")
     return environ
@@ -194,7 +194,7 @@ class Kept:
 
     def __init__(
         self,
-        sources: Sources,
+        sources: TrainingState,
         modes: frozenset[str],
         schedule: SnapshotSchedule,
         environ: Mapping[str, str],
@@ -283,7 +283,7 @@ class Kept:
             What was restored. If the source is `none`, the training state is unchanged.
         """
         jit = self._jit
-        checkpoint = jit and collectives.from_first_rank(lambda: jit.catalog.choose(newer_than + 1))
+        checkpoint = jit and collectives.replica().broadcast(lambda: jit.catalog.choose(newer_than + 1))
         restored = self._restore_from_keeper(checkpoint.step if checkpoint else newer_than)
         if jit and checkpoint and restored.source == NONE:
             jit.restore(checkpoint)

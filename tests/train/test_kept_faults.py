@@ -21,7 +21,7 @@ from slurm_ft.train.recovery.memory import live_store, selection, snapshots
 from slurm_ft.train.recovery.memory.selection import Candidate
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from slurm_ft.train.state.layout import Entry
-from slurm_ft.train.state.sources import Sources, counts_on_host
+from slurm_ft.train.state.training_state import TrainingState, counts_on_host
 from slurm_ft.util.syscalls import memfd_create, seal_size
 
 keeping = sys.modules[Kept.__module__]
@@ -277,7 +277,7 @@ def test_optimizer_state_is_restored_to_its_device() -> None:
     for fused, device in ((False, "cpu"), (True, "meta")):
         optimizer = torch.optim.AdamW(model.parameters())
         optimizer.param_groups[0]["fused"] = fused
-        sources = Sources([model], [optimizer])
+        sources = TrainingState([model], [optimizer])
         assert counts_on_host(optimizer, model.weight) is not fused
         for key in ("step", "exp_avg"):
             sources.add_optimizer_tensor(

@@ -10,7 +10,7 @@ from torchft._torchft import LighthouseServer
 
 from slurm_ft import env
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.state.sources import ManagerPart
+from slurm_ft.train.state.training_state import ManagerPart
 
 pytestmark = pytest.mark.filterwarnings("ignore:The 'warn' method is deprecated")  # called by torchft
 

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from slurm_ft.train.replicas.optimizer.state import TrainingState  # noqa: E402
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E402
 
 
 class Replica:
@@ -15,7 +15,7 @@ class Replica:
         self.model = torch.nn.Linear(2, 2)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
-        self.state = TrainingState(self.model, [self.optimizer], {"schedule": self.schedule})
+        self.state = ReplicatedState(self.model, [self.optimizer], {"schedule": self.schedule})
 
     def train(self, steps):
         for _ in range(steps):

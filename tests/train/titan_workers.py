@@ -229,8 +229,8 @@ def loaders_resume(folder, kind):
 
 def _config(*arguments, **info):
     from slurm_ft.train import titan as command
+    from slurm_ft.train.runtime.rank_info import RankInfo
     from slurm_ft.train.titan import config as titan_config
-    from slurm_ft.train.titan.rank_info import RankInfo
 
     options = command.command.make_context("titan", list(arguments)).params
     return titan_config.build(options, options["rest"], RankInfo(fault_tolerant=True, run=Path("/run"), **info))

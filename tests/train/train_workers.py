@@ -19,10 +19,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.runtime.connections import open_connections, shut_down
 from slurm_ft.train.runtime.progress import channel
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import completion
-from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.save_agreement import Agreement
 
 
@@ -573,7 +574,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
     from slurm_ft.train.titan.trainer import Trainer
 
     class Scripted(Trainer):
-        manager = _ranks = None
+        manager = None
 
         def __init__(self) -> None:
             self.votes = list(votes)
@@ -593,6 +594,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self._kept_state = SimpleNamespace(pending=False, commit=lambda: None)
             self.gc_handler = SimpleNamespace(run=lambda step: None)
             self.info = RankInfo()
+            self.group = DistributedGroup()
             self.batch_generator = lambda _: None
             self.dataloader = SimpleNamespace(rewind=lambda: None)
             self.manager.data_ended = False
@@ -753,11 +755,11 @@ def rank_info() -> None:
     from slurm_ft.errors import UsageError
 
     alone = RankInfo.from_environ({})
-    assert not alone.fault_tolerant and str(alone.folder) == "outputs"
+    assert not alone.fault_tolerant and str(alone.titan_folder) == "outputs"
     full = {"TORCHFT_LIGHTHOUSE": "http://x", "REPLICA_GROUP_ID": "2", "NUM_REPLICA_GROUPS": "4", "RANK": "1"}
     info = RankInfo.from_environ({**full, "SLURM_FT_RUN": "/r", "SLURM_FT_MIN_REPLICAS": "3", "WORLD_SIZE": "8"})
     assert (info.replica, info.replicas, info.min_replicas, info.rank, info.ranks) == (2, 4, 3, 1, 8)
-    assert info.fault_tolerant and str(info.folder) == "/r/titan"
+    assert info.fault_tolerant and str(info.titan_folder) == "/r/titan"
     try:
         RankInfo.from_environ({"REPLICA_GROUP_ID": "two"})
     except UsageError as refusal:
@@ -793,10 +795,10 @@ def starts() -> None:
         return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config), None), now
 
     dead = start(lambda: -0.01)
-    assert dead[0] == "together" and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_trainer.POLL_SECONDS
+    assert dead[0] == ("together", 0) and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_trainer.POLL_SECONDS
     alive = start(lambda: now - 0.03)
-    assert alive[0] == "late 3" and alive[1] <= titan_trainer.POLL_SECONDS
-    assert start(lambda: -5.0) == ("together", 0.0)
+    assert alive[0] == ("late", 3) and alive[1] <= titan_trainer.POLL_SECONDS
+    assert start(lambda: -5.0) == (("together", 0), 0.0)
 
 
 def curves(folder: Path) -> None:

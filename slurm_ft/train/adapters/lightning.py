@@ -258,7 +258,9 @@ class LightningAdapter:
     def _save(self) -> None:
         trainer = self._trainer
         directory = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
-        path = collectives.from_first_rank(lambda: os.path.join(directory, f"slurm-ft-step={trainer.global_step}.ckpt"))
+        path = collectives.replica().broadcast(
+            lambda: os.path.join(directory, f"slurm-ft-step={trainer.global_step}.ckpt")
+        )
         trainer.save_checkpoint(path, weights_only=False)
 
     def finish(self) -> None:
@@ -269,7 +271,7 @@ class LightningAdapter:
         trainer = self._trainer
         is_saved = self.session.is_saved(trainer.global_step)
         resumable = is_saved and not (self.replay.has_end_hooks() or trainer.should_stop)
-        self.session.finish(trainer.global_step, write=not all(collectives.gather(resumable)))
+        self.session.finish(trainer.global_step, write=not all(collectives.replica().gather(resumable)))
 
 
 def _number(value: Any) -> float | None:

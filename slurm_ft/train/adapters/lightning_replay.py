@@ -53,7 +53,7 @@ class LightningReplay:
             return False
         owners = trainer.lightning_module, *trainer.callbacks
         has_hooks = any(self._overrides(owner, "on_train_batch_end") for owner in owners)
-        self._exchange = any(collectives.gather(bool(has_hooks or self.averaging)))
+        self._exchange = any(collectives.replica().gather(bool(has_hooks or self.averaging)))
         session.start(self._sources, trainer.global_step, self._unsupported())
         self.adapter.begin()
         self._first_step = trainer.global_step

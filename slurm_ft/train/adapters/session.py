@@ -36,7 +36,7 @@ from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
 from slurm_ft.train.runtime import automatic, collectives, progress, protection
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
-from slurm_ft.train.state.sources import Sources
+from slurm_ft.train.state.training_state import TrainingState
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
@@ -102,11 +102,11 @@ def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     saver = local_saver()
     if saver is None or not automatic.enabled():
         return None
-    if not automatic.applies(world_size) or collectives.world_size() != world_size:
+    if not automatic.applies(world_size) or collectives.replica().size != world_size:
         why = f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes"
         turn_off(adapter, why, "let slurm-ft start all processes, with --ranks-per-node")
         return None
-    if any(collectives.gather(saver.used_by_script or automatic.script_keeps_state)):
+    if any(collectives.replica().gather(saver.used_by_script or automatic.script_keeps_state)):
         return None
     catalog = open_catalog(name)
     return Session(adapter, catalog, saver) if catalog else None
@@ -143,7 +143,7 @@ class Session:
         if not self.hooked:
             return False
         problem = problem or self.catalog.notes.get("hook_problem", "")
-        problem, remedy = max(collectives.gather((problem, remedy if problem else "")))
+        problem, remedy = max(collectives.replica().gather((problem, remedy if problem else "")))
         if not problem:
             return True
         self.hooked = False
@@ -152,7 +152,7 @@ class Session:
         remedy = remedy or f"install a tested version of {self._package} ({describe_supported(self._package)})"
         self._use_checkpoints(problem, remedy)
         if was_resuming:
-            collectives.from_first_rank(lambda: self.catalog.note(hook_problem=problem))
+            collectives.replica().broadcast(lambda: self.catalog.note(hook_problem=problem))
             raise RuntimeError(f"cannot resume exactly: {problem}; the next attempt uses the last ordinary checkpoint")
         return False
 
@@ -198,7 +198,7 @@ class Session:
                 print(f"slurm-ft: resuming from {ordinary.path}", file=sys.stderr)
             return None if jit and not always else ordinary, jit
 
-        ordinary, self._jit_checkpoint = collectives.from_first_rank(decide)
+        ordinary, self._jit_checkpoint = collectives.replica().broadcast(decide)
         return ordinary
 
     def start_without_hooks(self, step: int) -> None:
@@ -208,10 +208,10 @@ class Session:
             progress.report_phase("healed", source="disk", step=step)
         self.set_phase("train")
 
-    def start(self, sources: Sources, step: int, unsupported: str = "") -> None:
+    def start(self, sources: TrainingState, step: int, unsupported: str = "") -> None:
         """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
         self._saver.register()
-        if why := max(collectives.gather(unsupported or parallelism.unsupported(sources))):
+        if why := max(collectives.replica().gather(unsupported or parallelism.unsupported(sources))):
             self._use_checkpoints(why, MORE_CHECKPOINTS)
         elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
             self.jit = JitStore(sources, self.catalog, wrappers, strict=False)
@@ -239,15 +239,15 @@ class Session:
             protection.update(OWNER, reason=NO_KEEPER, remedy=USE_KEEPER)
         self.set_phase("train" if stage is None else "restore")
 
-    def _restore_snapshot(self, sources: Sources, newer_than: int) -> bool:
+    def _restore_snapshot(self, sources: TrainingState, newer_than: int) -> bool:
         needed = not self.jit or len(sources.optimizers) > 1  # between two optimizers' steps, no survivor is consistent
-        if not needed and collectives.world_size() > 1:
+        if not needed and collectives.replica().size > 1:
             return False
         environ = os.environ if not needed or os.environ.get(env.KEEPER) else with_keeper(os.environ)
         if not environ.get(env.KEEPER):
             return False
         while _old_snapshots:
-            Kept(Sources([], []), frozenset({SNAPSHOT}), AgreedSchedule(), environ, _old_snapshots.pop()).close()
+            Kept(TrainingState([], []), frozenset({SNAPSHOT}), AgreedSchedule(), environ, _old_snapshots.pop()).close()
         name = self.catalog.folder.name
         self._kept = Kept(sources, frozenset({SNAPSHOT}), AgreedSchedule(), environ, name, owner=OWNER)
         resumes = self.catalog.notes.get("snapshot_resumes", 0)
@@ -347,7 +347,7 @@ class Session:
         self._saved = Checkpoint(step, absolute(path))
         others = [entry for entry in self.catalog.notes.get("checkpoints", ()) if entry[1] != self._saved.path]
         self.catalog.note(checkpoints=[*others[-REMEMBERED_CHECKPOINTS:], self._saved])
-        if collectives.rank() == 0:
+        if collectives.replica().rank == 0:
             self.catalog.delete_before(step)
         if not self.answering and not self._saver.used_by_script:
             self._saver.begin(step).finish(self._saved.path)
@@ -375,7 +375,7 @@ class Session:
 
     def write_error(self) -> str:
         """Returns why any rank has failed to write the requested checkpoint, or "". A collective."""
-        error = max(collectives.gather(self._write_error))
+        error = max(collectives.replica().gather(self._write_error))
         self._write_error = ""
         return error
 

@@ -17,7 +17,7 @@ from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.shards import State
-from slurm_ft.train.state.sources import Sources
+from slurm_ft.train.state.training_state import TrainingState
 
 PROGRESS = (
     "epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step",
@@ -83,7 +83,7 @@ class TrainerReplay:
                 warn("own_state", f"state that {type(trainer).__name__} adds to checkpoints is that of the last one")
         return True
 
-    def _find_sources(self, running: patches.RunningValues) -> Sources:
+    def _find_sources(self, running: patches.RunningValues) -> TrainingState:
         trainer = self._trainer
         parts: dict[str, Any] = {"trainer": Part(self._counters, self._load_counters)}
         self._updates_in_backward = deepspeed.is_engine(trainer.model_wrapped)

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
 from slurm_ft.train.replicas.optimizer import takeover
 from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, sum_across
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.shards import State
 
@@ -74,8 +73,9 @@ class GlobalBatchLoader:
         ranks: int | None = None,
         **options: Any,
     ) -> None:
-        self._rank = int(os.environ.get("RANK", "0")) if rank is None else rank
-        self._ranks = int(os.environ.get("WORLD_SIZE", "1")) if ranks is None else ranks
+        info = RankInfo.from_environ()
+        self._rank = info.rank if rank is None else rank
+        self._ranks = info.ranks if ranks is None else ranks
         if not hasattr(optimizer, "sync"):
             raise UsageError("GlobalBatchLoader needs the ReplicatedOptimizer, not the optimizer that it wraps")
         if isinstance(data, torch.utils.data.IterableDataset) or not hasattr(data, "__len__"):
@@ -92,8 +92,8 @@ class GlobalBatchLoader:
         self._batch_size = batch_size
         self._wanted = global_batch_size
         self._seed = seed
-        self._replicas = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1"))
-        self._member = int(os.environ.get(env.REPLICA_GROUP_ID, "0")), self._replicas
+        self._replicas = info.replicas
+        self._member = info.replica, self._replicas
         self._order = Order(len(data), seed, shuffle)
         self._batches = MicroBatches(data, self._order, batch_size, seed, options)
         self._held: set[int] = set()  # the slots that are in this replica's gradients

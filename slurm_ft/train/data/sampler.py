@@ -9,9 +9,9 @@ from typing import Any, Protocol
 
 import torch
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import route_loaders
+from slurm_ft.train.runtime.rank_info import RankInfo
 
 
 class StepCounter(Protocol):
@@ -49,9 +49,9 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         self._batch_size = batch_size
         self._optimizer = optimizer
         self._seed = seed
-        ranks = int(environ.get("WORLD_SIZE", "1"))
-        self._global_rank = int(environ.get(env.REPLICA_GROUP_ID, "0")) * ranks + int(environ.get("RANK", "0"))
-        self._global_ranks = int(environ.get(env.NUM_REPLICA_GROUPS, "1")) * ranks
+        info = RankInfo.from_environ(environ)
+        self._global_rank = info.replica * info.ranks + info.rank
+        self._global_ranks = info.replicas * info.ranks
         self._steps = self._examples // (batch_size * self._global_ranks)
         if not self._steps:
             needed = f"{self._global_ranks} ranks with batches of {batch_size} need {batch_size * self._global_ranks}"

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.skeleton import deserialize, serialize
 
 if TYPE_CHECKING:
@@ -42,9 +41,10 @@ class StreamLoader:
         self._loader = loader
         self._sync = optimizer.sync
         self._sync.stream = self
-        self._rank = os.environ.get("RANK", "0")
-        self._key = f"stream {os.environ.get(env.REPLICA_GROUP_ID, '0')}.{self._rank}"
-        self._layout = f"{os.environ.get(env.NUM_REPLICA_GROUPS, '1')} x {os.environ.get('WORLD_SIZE', '1')}"
+        info = RankInfo.from_environ()
+        self._rank = str(info.rank)
+        self._key = f"stream {info.replica}.{self._rank}"
+        self._layout = f"{info.replicas} x {info.ranks}"
         self._batches: Iterator[Any] | None = None
         self._initial = ""
         self.epoch = 0

@@ -1,9 +1,7 @@
 """Decides when a rank writes a checkpoint, and reports the result to the agent.
 
 All ranks of a replica must save at the same training step, but a request reaches them at different times. So only rank
-0 acts on it: it writes to the replica's store (MASTER_ADDR:MASTER_PORT) that all ranks save two steps later, and the
-others check the store once per step. This suffices if each step contains a collective, because a rank that starts step
-n + 2 has seen rank 0 start step n + 1.
+0 acts on it, and proposes a step to the others (runtime/step_agreement.py).
 
 This module uses torch only if the program has imported it.
 """
@@ -24,10 +22,7 @@ from slurm_ft import env
 from slurm_ft.core import interval
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, absolute, describe
 from slurm_ft.train.runtime import attachment, managers, pause, progress, protection
-
-STEPS_AHEAD = 2
-"""Training steps between rank 0 receiving a request and all ranks of the replica saving."""
-
+from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step
 
 DEFAULT_INTERVAL = "30m"
 NOT_FINITE = "the training state is not finite (NaN or infinity)"
@@ -50,7 +45,7 @@ class Saver:
         self._step: int | None = None
         self._polls = 0
         self._count = 0  # checkpoints coordinated through the store
-        self._target: tuple[str, int] | None = None
+        self._target: AgreedStep | None = None
         self._store: Any = None
         self._registered = False
         self.every_steps: int | None = None
@@ -149,17 +144,15 @@ class Saver:
             return request
         key = f"slurm_ft/save/{self._count}"
         try:
-            if self._target is None and self._rank == 0 and request:
-                self._target = request, self._polls + STEPS_AHEAD
-                self._store.set(key, json.dumps(self._target))
-            elif self._target is None and self._rank and self._store.check([key]):
-                id, poll = json.loads(self._store.get(key))
-                self._target = str(id), int(poll)
+            if self._target is None and self._rank > 0:
+                self._target = agree_on_step(self._store, key, self._polls)
+            elif self._target is None and request:
+                self._target = agree_on_step(self._store, key, self._polls, proposal=request)
         except RuntimeError:  # rank 0 has finished and closed the store
             return ""
-        if self._target is None or self._polls < self._target[1]:
+        if self._target is None or self._polls < self._target.step:
             return ""
-        id = self._target[0]
+        id = self._target.request
         self._target = None
         self._count = self._count + 1
         return id

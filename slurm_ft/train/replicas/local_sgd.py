@@ -20,20 +20,19 @@ A program that slurm-ft starts also gets these classes when it imports from torc
 from __future__ import annotations
 
 import logging
-import os
 from typing import Any
 
 import torch
 import torch.distributed
 from torchft import local_sgd as upstream  # this form works while torchft.local_sgd is still being imported
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.runtime.progress import report_retry
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import local
 
 __all__ = ["DiLoCo", "LocalSGD"]
@@ -60,7 +59,7 @@ def _sync_early_after_restart(sync: Any) -> None:
 
     All ranks of the replica make the same decision.
     """
-    if int(os.environ.get(env.ATTEMPT) or 1) == 1:
+    if not RankInfo.from_environ().is_restart:
         return
     view = SyncView(sync)
     hook = view.step_hook

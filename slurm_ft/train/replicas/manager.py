@@ -29,7 +29,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
-from slurm_ft.train.recovery.saver import STEPS_AHEAD, local_saver
+from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import fencing, lighthouse, survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
@@ -43,6 +43,8 @@ from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.runtime import pause, protection, utilization
 from slurm_ft.train.runtime.address import own_address, state_address, url_host
 from slurm_ft.train.runtime.progress import report_phase, report_vote_error
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 from slurm_ft.train.state.skeleton import deserialize
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
@@ -532,7 +534,7 @@ class Manager(ManagerBase):
         saves only after a commit may commit in it; one with `on_save` first gets the chance to save without."""
         minimum = self._view.min_replica_size
         saver = local_saver()
-        if saver and saver.waiting and len(self.members) < int(os.environ.get(env.MIN_REPLICAS) or 1):
+        if saver and saver.waiting and len(self.members) < RankInfo.from_environ().min_replicas:
             self._votes_before_save += 1
             if saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1:
                 self._view.min_replica_size = 1
@@ -585,7 +587,7 @@ class Manager(ManagerBase):
             raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum_step}")
         if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
-        if not quorum.max_step and int(os.environ.get(env.ATTEMPT) or 1) > 1 and (others := self._live_outsiders()):
+        if not quorum.max_step and RankInfo.from_environ().is_restart and (others := self._live_outsiders()):
             message = f"{', '.join(others)} may hold the trained state, and is not in this quorum"
             self._view.logger.warn(message)
             self.report_error(RuntimeError(message))

@@ -16,6 +16,8 @@ from slurm_ft.train.patches.torch import on_loss_scaling
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.collectives import DistributedGroup
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite, extremes
 from slurm_ft.train.state.shards import local_shard
@@ -26,7 +28,7 @@ MAX_NONFINITE_INTERVALS = 5
 
 
 def warn_nonfinite(step: int | None) -> None:
-    replica = os.environ.get(env.REPLICA_GROUP_ID, "0")
+    replica = RankInfo.from_environ().replica
     node = os.environ.get(env.HOST, socket.gethostname())
     message = f"step {step} is rejected: replica {replica} on {node} has a non-finite gradient"
     print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
@@ -144,10 +146,8 @@ class IntervalGuard:
         ranks = ManagerView(self._interval.sync.manager).ranks_per_replica
         if ranks == 1 or not dist.is_initialized() or dist.get_world_size() != ranks:
             return condition
-        device = "cuda" if dist.get_backend() == "nccl" else next(self._model.parameters()).device
-        flag = torch.tensor([int(condition)], device=device)
-        dist.all_reduce(flag, dist.ReduceOp.MAX)
-        return bool(flag.item())
+        device = torch.device("cuda") if dist.get_backend() == "nccl" else next(self._model.parameters()).device
+        return DistributedGroup(device).any(condition)
 
 
 def _reset(state: dict[torch.Tensor, Any]) -> None:

@@ -1,12 +1,19 @@
-"""Collectives over the default process group. They also work in a single rank that has no group."""
+"""How the ranks of a replica agree: `ReplicaGroup`, over a process group or a store.
+
+Every method of a group is a collective: all ranks must make the same calls in the same order, from one thread. For an
+agreement that must not block, see step_agreement.py.
+"""
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import itertools
 import pickle
 import struct
 from collections.abc import Callable, Iterator
+from datetime import timedelta
+from types import ModuleType
 from typing import Any, TypeVar
 
 import torch
@@ -17,26 +24,133 @@ HEADER = struct.Struct("<qq")
 """The number of the exchange and the length of the payload."""
 
 
-class StoreGroup:
-    """Ranks that exchange small values through a store. Each must make the same exchanges in the same order."""
+class ReplicaGroup(abc.ABC):
+    """The ranks of one replica, which exchange small values."""
 
-    def __init__(self, store: Any, rank: int, size: int) -> None:
-        self._store = store
+    rank: int
+    size: int
+
+    @abc.abstractmethod
+    def gather(self, value: T) -> list[T]:
+        """Returns the values of all ranks, in the order of the ranks."""
+
+    @abc.abstractmethod
+    def broadcast(self, compute: Callable[[], T]) -> T:
+        """Calls `compute` in rank 0, and returns its result in all ranks. Rank 0 may return before the others call."""
+
+    def any(self, condition: bool) -> bool:
+        return any(self.gather(condition))
+
+    def all(self, condition: bool) -> bool:
+        return not self.any(not condition)
+
+    def barrier(self) -> None:
+        self.any(False)
+
+    def first_error(self, error: str) -> str:
+        """Returns the error of the lowest rank that has one, or ""."""
+        return next(filter(None, self.gather(error)), "")
+
+
+class DistributedGroup(ReplicaGroup):
+    """Communicates over a process group, by default the global one. Also works in a single rank that has none.
+
+    `device` is this rank's device. With it, `any` takes one small all-reduce, and the script need not have selected
+    its GPU.
+    """
+
+    def __init__(self, device: torch.device | None = None, process_group: Any = None) -> None:
+        self._device = device
+        self._process_group = process_group
+        self.rank = int(dist.get_rank(process_group)) if dist.is_initialized() else 0
+        self.size = int(dist.get_world_size(process_group)) if dist.is_initialized() else 1
+
+    def gather(self, value: T) -> list[T]:
+        values = [value] * self.size
+        if self.size > 1:
+            with self._on_device():
+                dist.all_gather_object(values, value, group=self._process_group)
+        return values
+
+    def broadcast(self, compute: Callable[[], T]) -> T:
+        values: list[Any] = [compute() if self.rank == 0 else None]
+        if self.size > 1:
+            with self._on_device():
+                dist.broadcast_object_list(values, 0, group=self._process_group)
+        result: T = values[0]
+        return result
+
+    def any(self, condition: bool) -> bool:
+        if self.size == 1 or self._device is None:
+            return super().any(condition)
+        flag = torch.tensor([int(condition)], device=self._device)
+        dist.all_reduce(flag, dist.ReduceOp.MAX, self._process_group)
+        return bool(flag.item())
+
+    def _on_device(self) -> contextlib.AbstractContextManager[Any]:
+        """NCCL sends objects through the current GPU, which must be this rank's."""
+        if self._device is None or self._device.type != "cuda":
+            return contextlib.nullcontext()
+        selected: contextlib.AbstractContextManager[Any] = torch.cuda.device(self._device)
+        return selected
+
+
+class StoreGroup(ReplicaGroup):
+    """Communicates through a store, so it needs neither a process group nor the GPU.
+
+    No other group may use the same `prefix` in that store. `codec` is `json` or `pickle`. `timeout` is how long to wait
+    for another rank, by default the store's.
+    """
+
+    def __init__(
+        self,
+        store: Any,
+        rank: int,
+        size: int,
+        prefix: str = "",
+        codec: ModuleType = pickle,
+        timeout: timedelta | None = None,
+    ) -> None:
         self.rank = rank
         self.size = size
+        self._store = store
+        self._prefix = prefix
+        self._codec = codec
+        self._timeout = timeout
         self._exchanges = itertools.count()
 
     def gather(self, value: T) -> list[T]:
+        keys = self._next_keys()
+        self._store.set(keys[self.rank], self._codec.dumps(value))
+        return self._read(keys)
+
+    def broadcast(self, compute: Callable[[], T]) -> T:
+        key = self._next_keys()[0]
+        if self.rank == 0:
+            self._store.set(key, self._codec.dumps(compute()))
+        result: T = self._read([key])[0]
+        return result
+
+    def _next_keys(self) -> list[str]:
         exchange = next(self._exchanges)
-        self._store.set(f"{exchange}/{self.rank}", pickle.dumps(value))
-        return list(map(pickle.loads, self._store.multi_get([f"{exchange}/{rank}" for rank in range(self.size)])))
+        return [f"{self._prefix}{exchange}/{rank}" for rank in range(self.size)]
+
+    def _read(self, keys: list[str]) -> list[Any]:
+        if self._timeout is not None:
+            self._store.wait(keys, self._timeout)
+        return [self._codec.loads(data) for data in self._store.multi_get(keys)]
 
 
-_substitute: StoreGroup | None = None
+_substitute: ReplicaGroup | None = None
+
+
+def replica() -> ReplicaGroup:
+    """Returns the ranks of this replica. Do not hold on to the result: the process group may not exist yet."""
+    return _substitute or DistributedGroup()
 
 
 @contextlib.contextmanager
-def through(group: StoreGroup | None) -> Iterator[None]:
+def through(group: ReplicaGroup | None) -> Iterator[None]:
     """Within the context, `group` stands in for a default process group that does not exist yet."""
     global _substitute
     _substitute = group
@@ -46,42 +160,9 @@ def through(group: StoreGroup | None) -> Iterator[None]:
         _substitute = None
 
 
-def rank() -> int:
-    if _substitute:
-        return _substitute.rank
-    return int(dist.get_rank()) if dist.is_initialized() else 0
-
-
-def world_size() -> int:
-    if _substitute:
-        return _substitute.size
-    return int(dist.get_world_size()) if dist.is_initialized() else 1
-
-
 def device_for(model_device: torch.device) -> torch.device:
     """Returns the device on which the default group communicates."""
     return model_device if dist.is_initialized() and dist.get_backend() != "gloo" else torch.device("cpu")
-
-
-def gather(value: T) -> list[T]:
-    """Returns the values of all ranks."""
-    if _substitute:
-        return _substitute.gather(value)
-    values = [value] * world_size()
-    if len(values) > 1:
-        dist.all_gather_object(values, value)
-    return values
-
-
-def from_first_rank(compute: Callable[[], T]) -> T:
-    """Calls `compute` in rank 0, and returns its result in all ranks."""
-    values: list[Any] = [compute() if rank() == 0 else None]
-    if _substitute:
-        values = _substitute.gather(values[0])
-    elif world_size() > 1:
-        dist.broadcast_object_list(values, 0)
-    result: T = values[0]
-    return result
 
 
 class ByteExchange:
@@ -98,7 +179,7 @@ class ByteExchange:
         while True:
             data = HEADER.pack(self._count, len(payload)) + payload[: self._capacity].ljust(self._capacity)
             row = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(self._device)
-            rows = row.new_zeros(world_size(), len(data))
+            rows = row.new_zeros(replica().size, len(data))
             if len(rows) > 1:
                 dist.all_gather(list(rows), row)
             else:

@@ -11,8 +11,8 @@ from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.ddp import synchronized_parameters
 from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.state.shards import Stateful, local, parameters_of
-from slurm_ft.train.state.sources import Sources
 from slurm_ft.train.state.tensor_bytes import is_plain
+from slurm_ft.train.state.training_state import TrainingState
 
 
 def find_sources(
@@ -20,7 +20,7 @@ def find_sources(
     optimizers: Sequence[Any],
     extra: Mapping[str, Stateful],
     tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
-) -> Sources:
+) -> TrainingState:
     """Returns the sources of a training, including the state that its wrappers hold."""
     parts = dict(extra)
     inner = []
@@ -36,7 +36,9 @@ def find_sources(
             parts[f"scaler.{index}"] = optimizer.scaler
     known = {id(p) for module in modules for p in module.parameters()} | set(map(id, tensors().values()))
     others = [p for optimizer in inner for p in parameters_of(optimizer) if id(p) not in known]
-    return Sources(modules, inner, lambda: {**tensors(), **{f"master.{n}": p for n, p in enumerate(others)}}, parts)
+    return TrainingState(
+        modules, inner, lambda: {**tensors(), **{f"master.{n}": p for n, p in enumerate(others)}}, parts
+    )
 
 
 def _is_zero(optimizer: Any) -> bool:
@@ -44,16 +46,16 @@ def _is_zero(optimizer: Any) -> bool:
     return hasattr(getattr(optimizer, "optimizer", optimizer), "consolidate_state_dict")
 
 
-def uses_deepspeed(sources: Sources) -> bool:
+def uses_deepspeed(sources: TrainingState) -> bool:
     return any(map(deepspeed.is_engine, sources.modules))
 
 
-def is_sharded(sources: Sources) -> bool:
+def is_sharded(sources: TrainingState) -> bool:
     parameters = (parameter for module in sources.modules for parameter in module.parameters())
     return uses_deepspeed(sources) or any(map(_is_zero, sources.optimizers)) or any(map(weights.is_shard, parameters))
 
 
-def unsupported(sources: Sources) -> str:
+def unsupported(sources: TrainingState) -> str:
     """Returns why the state cannot be copied as plain memory, or ""."""
     for name, tensor in sources.initial_tensors().items():
         if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta or not is_plain(local(tensor)):
@@ -62,7 +64,7 @@ def unsupported(sources: Sources) -> str:
     return next(filter(None, map(deepspeed.unsupported, engines)), "")
 
 
-def replicating_wrappers(sources: Sources) -> list[Any] | None:
+def replicating_wrappers(sources: TrainingState) -> list[Any] | None:
     """Returns the DistributedDataParallel wrappers of a state that is equal in all ranks, or None for any other."""
     if is_sharded(sources) or not all(map(is_plain, sources.initial_tensors().values())):
         return None
@@ -70,13 +72,13 @@ def replicating_wrappers(sources: Sources) -> list[Any] | None:
     wrappers = []
     for wrapper in weights.live_ddp_wrappers():
         covered = trained.intersection(map(id, synchronized_parameters(wrapper)))
-        if covered and wrapper.process_group.size() == collectives.world_size():
+        if covered and wrapper.process_group.size() == collectives.replica().size:
             wrappers.append(wrapper)
             trained -= covered
-    return wrappers if not trained or collectives.world_size() == 1 else None
+    return wrappers if not trained or collectives.replica().size == 1 else None
 
 
-def accumulates(sources: Sources) -> bool:
+def accumulates(sources: TrainingState) -> bool:
     """Returns whether Accelerate or DeepSpeed will ignore the next `step()`, because it accumulates gradients."""
     engines = filter(deepspeed.is_engine, sources.modules)
     states = (optimizer.gradient_state for optimizer in sources.optimizers if hasattr(optimizer, "gradient_state"))

@@ -10,7 +10,7 @@ import torch
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rng import load_random_states, random_states
-from slurm_ft.train.state.sources import BUFFER, Sources
+from slurm_ft.train.state.training_state import BUFFER, TrainingState
 
 Items = dict[str, bytes]
 RNG = "rng"
@@ -26,7 +26,7 @@ counts as replicated, like the parameters."""
 
 
 class RankState:
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: TrainingState) -> None:
         self._sources = sources
         self._device = sources.device()
         self._buffer_names: list[str] = []

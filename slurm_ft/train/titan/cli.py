@@ -105,9 +105,9 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 
     from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.runtime.progress import report_phase
+    from slurm_ft.train.runtime.rank_info import RankInfo
     from slurm_ft.train.titan.completion import is_finished
     from slurm_ft.train.titan.config import build
-    from slurm_ft.train.titan.rank_info import RankInfo
     from slurm_ft.train.titan.trainer import Trainer
 
     # ruff: isort: split
@@ -119,7 +119,7 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     for handler in logger.handlers:
         handler.addFilter(_ShortLog())
     report_phase("imported")
-    info = RankInfo.from_environ(os.environ)
+    info = RankInfo.from_environ()
     config = build(options, rest, info)
     if isinstance(config.tokenizer, HuggingFaceTokenizer.Config) and not os.path.isdir(config.hf_assets_path):
         hint = "download the model's tokenizer files, and pass their directory as --tokenizer-path"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import logging
 
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.session import session_id
-from slurm_ft.train.titan.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)
 
@@ -18,7 +18,7 @@ def mark_finished(info: RankInfo, steps: int) -> None:
     """
     if info.run is None or info.rank != 0:
         return
-    file = info.folder / "finished.json"
+    file = info.titan_folder / "finished.json"
     temporary = file.with_name(f"finished.{info.replica}.tmp")
     marker = {"steps": steps, "replica": info.replica, "session": session_id(info.run)}
     try:
@@ -37,7 +37,7 @@ def is_finished(info: RankInfo, steps: int) -> bool:
     if info.run is None or not info.fault_tolerant:
         return False
     try:
-        marker = json.loads((info.folder / "finished.json").read_text(encoding="utf-8"))
+        marker = json.loads((info.titan_folder / "finished.json").read_text(encoding="utf-8"))
         return bool(marker["steps"] >= steps and marker["session"] == session_id(info.run))
     except (OSError, ValueError, KeyError, TypeError):
         return False

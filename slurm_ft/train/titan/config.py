@@ -24,11 +24,11 @@ from torchtitan.trainer import Trainer as StockTrainer
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule, find_config
-from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -101,10 +101,10 @@ def fault_tolerant(config: Any, info: RankInfo) -> Trainer.Config:
         fault_tolerance=_tolerance(config, info),
     )
     if new.dump_folder == "./outputs":
-        _set(new, "dump_folder", str(info.folder), "by default, outputs go to the run folder" if info.run else "")
-    elif info.run and _has_checkpoints(new, info.folder) and not _has_checkpoints(new, new.dump_folder):
+        _set(new, "dump_folder", str(info.titan_folder), "by default, outputs go to the run folder" if info.run else "")
+    elif info.run and _has_checkpoints(new, info.titan_folder) and not _has_checkpoints(new, new.dump_folder):
         # Earlier releases ignored the config's dump_folder.
-        _set(new, "dump_folder", str(info.folder), "the checkpoints of this run are there")
+        _set(new, "dump_folder", str(info.titan_folder), "the checkpoints of this run are there")
     return new
 
 

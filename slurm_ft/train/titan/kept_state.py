@@ -8,7 +8,7 @@ from slurm_ft.train.kept import keep
 from slurm_ft.train.patches.torch import prepend_step_post_hook
 from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
-from slurm_ft.train.state.sources import in_flight
+from slurm_ft.train.state.training_state import in_flight
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan.trainer import Trainer

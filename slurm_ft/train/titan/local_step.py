@@ -72,17 +72,17 @@ class LocalStep:
         if gradients is None:
             gradients = [parameter.grad for parameter in parameters_of(trainer.optimizers)]
         finite = loss_is_finite and all_finite(gradients) and all_finite(self._buffers.live(), allow_inf=True)
-        if not trainer.on_any_rank(not finite):
+        if not trainer.group.any(not finite):
             return True
         # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
-        located = not trainer.parallel_dims.pp_enabled and trainer.on_any_rank(not loss_is_finite)
+        located = not trainer.parallel_dims.pp_enabled and trainer.group.any(not loss_is_finite)
         self.culprit = not (located and loss_is_finite)
         if self.culprit:
             warn_nonfinite(trainer.step)
         return False
 
     def has_finite_weights(self) -> bool:
-        return not self._trainer.on_any_rank(not all_finite(parameters_of(self._trainer.optimizers)))
+        return not self._trainer.group.any(not all_finite(parameters_of(self._trainer.optimizers)))
 
     def count_nonfinite(self, blame: bool = True) -> None:
         """Counts a training step with a non-finite gradient. Raises FloatingPointError after too many in a row."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,8 +13,8 @@ from torch.utils.tensorboard import SummaryWriter
 
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import State
-from slurm_ft.train.titan.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +39,7 @@ class Metrics(MetricsProcessorBase):
         tag: str | None = None,
         **_: Any,
     ) -> Any:
-        info = RankInfo.from_environ(os.environ)
+        info = RankInfo.from_environ()
         rank = dist.get_rank()
         loggers = upstream.metrics.LoggerContainer()
         if rank != metrics_rank and not config.save_for_all_ranks:

@@ -7,7 +7,6 @@ needs longer, its peers wait for the roll call on the host, with none of the mod
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -115,7 +114,7 @@ class PerStep:
         trainer = self._trainer
         if not self._heals:
             return members
-        known = set(json.loads(trainer.from_rank_0(lambda: self._last_members)))  # ranks may have different donors
+        known = set(trainer.group.broadcast(lambda: self._last_members))  # ranks may have different donors
         if self._manager.last_quorum.max_replica_rank is not None:
             known.add(trainer.info.replica)
         workers = [replica for replica in members if replica in known]
@@ -160,7 +159,7 @@ class PerStep:
 
     def _failed(self) -> bool:
         manager = self._manager
-        if not self._trainer.on_any_rank(bool(manager.errored() or ManagerView(manager).process_group.errored())):
+        if not self._trainer.group.any(bool(manager.errored() or ManagerView(manager).process_group.errored())):
             return False
         if manager.errored() is None:  # the peers of this rank must not wait for its next collective
             manager.report_error(RuntimeError("a collective between replicas has failed"))

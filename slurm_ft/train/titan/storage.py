@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import logging
 import os
 import sys
@@ -66,7 +65,7 @@ class Storage:
         if "://" in self._config.folder:
             self._dcp_folder = self._config.folder
         command = repr((sys.argv[1:], self._config.load_step, self._config.exclude_from_loading))
-        self._marker = self._info.folder / "commands" / f"{zlib.crc32(command.encode()):08x}"
+        self._marker = self._info.titan_folder / "commands" / f"{zlib.crc32(command.encode()):08x}"
         if self._config.load_step >= 0 or self._config.exclude_from_loading:
             self._marker.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
@@ -78,7 +77,7 @@ class Storage:
     # -- resume
 
     def newest(self) -> ResumePoint:
-        return ResumePoint(*json.loads(self._trainer.from_rank_0(lambda: json.dumps(self._find_newest()))))
+        return self._trainer.group.broadcast(self._find_newest)
 
     def _find_newest(self) -> ResumePoint:
         points = [ResumePoint(-1)]
@@ -95,7 +94,7 @@ class Storage:
     def _roll_back(self, step: int) -> list[ResumePoint]:
         """Sets aside the later checkpoints of earlier commands: resuming and retention would prefer them to new ones.
         Returns the checkpoint of `step`, unless retention has deleted it since."""
-        parents = (self._info.folder / "saves", Path(self._dcp_folder))
+        parents = (self._info.titan_folder / "saves", Path(self._dcp_folder))
         folders = [folder for parent in parents for folder in parent.glob("step-*") if folder.name[5:].isdigit()]
         steps = {folder: int(folder.name[5:]) for folder in folders}
         if step not in steps.values() and all(map(self._predates_command, folders)):
@@ -120,7 +119,8 @@ class Storage:
     def _excluded(self, point: ResumePoint) -> list[str]:
         names: list[str] = self._config.exclude_from_loading
         folder = Path(point.path or f"{self._dcp_folder}/step-{point.step}")
-        return names if names and self._trainer.from_rank_0(lambda: self._predates_command(folder)) == "True" else []
+        applies = bool(names) and self._trainer.group.broadcast(lambda: self._predates_command(folder))
+        return names if applies else []
 
     def load(self, point: ResumePoint) -> bool:
         """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
@@ -188,7 +188,7 @@ class Storage:
         self.wait()
         finish = self._begin(request)
         state = saves.capture(trainer)
-        if trainer.on_any_rank(not all_finite(state)):
+        if trainer.group.any(not all_finite(state)):
             logger.error("step %d is not saved: %s", trainer.step, NOT_FINITE)
             finish(wrote=False, error=NOT_FINITE)
         else:
@@ -216,11 +216,11 @@ class Storage:
             return self._request(), True
         if manager.agreement.request:
             return manager.agreement.request, manager.agreement.writer == self._info.replica
-        return self._trainer.from_rank_0(lambda: saver.periodic) if saver else "", manager.participating_rank() == 0
+        return self._trainer.group.broadcast(lambda: saver.periodic) if saver else "", manager.participating_rank() == 0
 
     def _request(self) -> str:
         saver = self._saver
-        return self._trainer.from_rank_0(lambda: saver.waiting) if saver else ""
+        return self._trainer.group.broadcast(lambda: saver.waiting) if saver else ""
 
     def _begin(self, request: str, final: bool = False) -> Callable[..., None]:
         """Reports the start of a checkpoint. Returns the function that reports its result."""
@@ -230,7 +230,7 @@ class Storage:
 
     def _start_own(self, state: State) -> Callable[[], str]:
         info = self._info
-        folder = (info.folder / "saves" / f"step-{self._trainer.step}").absolute()
+        folder = (info.titan_folder / "saves" / f"step-{self._trainer.step}").absolute()
 
         def write() -> str:
             saves.write(folder, info.rank, info.ranks, state)
@@ -275,7 +275,7 @@ class Storage:
         self.wait()
         if trainer.manager is not None and not trainer.manager.committed:  # it resumed at the last step
             trainer.manager.start_quorum(allow_heal=False)
-        while (turn := trainer.from_rank_0(self._final_turn)) == "wait":
+        while (turn := trainer.group.broadcast(self._final_turn)) == "wait":
             time.sleep(POLL_SECONDS)
         if turn == "write":
             self._write_final()
@@ -297,12 +297,12 @@ class Storage:
         trainer = self._trainer
         finish = self._begin(self._request(), final=True)
         state = saves.capture(trainer)
-        if trainer.on_any_rank(not all_finite(state)):
+        if trainer.group.any(not all_finite(state)):
             finish(wrote=False, error=NOT_FINITE)
             raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
         try:
             path = self._start_own(state)() if self._saver else ""
-            trainer.barrier()
+            trainer.group.barrier()
             model = self._export()
         except (Exception, CheckpointException) as failure:
             finish(wrote=False, error=describe(failure))
@@ -315,7 +315,7 @@ class Storage:
         checkpointer = trainer.checkpointer if self._enabled else self._checkpointer(folder="final")
         checkpointer.save(trainer.step, last_step=True)
         path = _absolute(checkpointer.path_of(trainer.step))
-        trainer.barrier()
+        trainer.group.barrier()
         if self._config.last_save_in_hf and self._info.rank == 0:
             export.complete(Path(path), trainer.config, trainer.tokenizer)
         return path

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import time
 import warnings
 from collections.abc import Callable
@@ -37,7 +36,9 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, frag
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
+from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
@@ -46,7 +47,6 @@ from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep
-from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.state import PeerState, create_optimizer_state, model_state
 from slurm_ft.train.titan.storage import ResumePoint, Storage
@@ -104,13 +104,14 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     class Config(upstream.Trainer.Config):  # type: ignore[misc]
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
+    group: DistributedGroup
     step: int
     replicas: int
     gradient_accumulation_steps: int
     dataloader: ReplicaLoader
 
     def __init__(self, config: Config) -> None:
-        self.info = RankInfo.from_environ(os.environ)
+        self.info = RankInfo.from_environ()
         self.heals_seen = 0
         self._syncs_seen = 0
         self._last_loss: float | None = None
@@ -180,7 +181,8 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     def init_distributed(self) -> Any:
         dimensions = super().init_distributed()
         self.ft_manager = self.config.fault_tolerance.build()
-        self._ranks = dist.new_group(timeout=STORAGE_TIMEOUT) if self.info.ranks > 1 else None
+        process_group = dist.new_group(timeout=STORAGE_TIMEOUT) if self.info.ranks > 1 else None
+        self.group = DistributedGroup(self.device, process_group)
         report_phase("joined")
         return dimensions
 
@@ -222,33 +224,11 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
         return mesh.get_local_rank(), mesh.size()
 
-    # -- agreement between the ranks of the replica
-
-    def from_rank_0(self, function: Callable[[], Any]) -> str:
-        """Calls `function` on rank 0, and returns its result as a string on all ranks."""
-        result = str(function()).encode() if self.info.rank == 0 else b""
-        if self._ranks is None or not (size := self._maximum([len(result)])[0]):
-            return result.decode()
-        return bytes(self._maximum(list(result) or [0] * size)).decode()
-
-    def on_any_rank(self, condition: bool) -> bool:
-        return bool(self._maximum([int(condition)])[0])
-
-    def barrier(self) -> None:
-        self._maximum([0])
-
-    def _maximum(self, values: list[int]) -> list[int]:
-        if self._ranks is None:
-            return values
-        tensor = torch.tensor(values, device=self.device)
-        dist.all_reduce(tensor, dist.ReduceOp.MAX, self._ranks)
-        return list(tensor.tolist())
-
     def has_data(self) -> bool:
         """Returns whether all ranks have the batches of another step."""
         if upstream.repeats(self.config.dataloader):
             return True
-        return not self.on_any_rank(not self.dataloader.has(self.batches_per_step))
+        return not self.group.any(not self.dataloader.has(self.batches_per_step))
 
     # -- start
 
@@ -258,28 +238,27 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if self.manager is None:
             return "together"
         peer_step = self.manager.peer_step()
-        start, _, step = self.from_rank_0(lambda: self._probe_peers(peer_step)).partition(" ")
-        self._peer_sync_step = int(step or 0)
+        start, self._peer_sync_step = self.group.broadcast(lambda: self._probe_peers(peer_step))
         return start
 
-    def _probe_peers(self, peer_step: int | None) -> str:
+    def _probe_peers(self, peer_step: int | None) -> tuple[str, int]:
         began = time.monotonic()
         while True:
             if is_finished(self.info, self.config.training.steps):
-                return "over"
+                return "over", 0
             if peer_step is not None:
-                return f"late {peer_step}"
+                return "late", peer_step
             elapsed = time.monotonic() - began
             status = lighthouse.fetch_status(lighthouse.configured_url())
             if status is None:
-                return "together"
+                return "together", 0
             # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
             alive = status.seen_within(min(elapsed, lighthouse.MAX_HEARTBEAT_AGE))
             if alive:
-                return f"late {max(status.members[name] for name in alive)}"
+                return "late", max(status.members[name] for name in alive)
             timed_out = elapsed > self.config.fault_tolerance.gather_s
             if not status.training and (len(status.replicas) >= self.info.replicas or timed_out):
-                return "together"
+                return "together", 0
             time.sleep(POLL_SECONDS)
 
     def _peers_are_ahead(self) -> bool:
@@ -293,7 +272,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             status = lighthouse.fetch_status(lighthouse.configured_url())
             return status is not None and any(status.members[name] > manager.current_step() for name in status.training)
 
-        return self.from_rank_0(behind) == "True"
+        return self.group.broadcast(behind)
 
     @property
     def interval(self) -> int:
@@ -364,7 +343,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if finished:
             self._finish()
         self._storage.wait()
-        self.barrier()  # rank 0 serves the replica's store, and must not leave first
+        self.group.barrier()  # rank 0 serves the replica's store, and must not leave first
 
     def _load(self, point: ResumePoint) -> None:
         self._kept_state.kept.begin()
@@ -446,7 +425,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if manager.committed and not self._found_no_donor:
             return False
         steps = self.config.training.steps
-        return self.from_rank_0(lambda: str(is_finished(self.info, steps))) == "True"
+        return self.group.broadcast(lambda: is_finished(self.info, steps))
 
     def train_step(self, data_iterator: Any) -> None:
         """Runs and reports one training step, including its sync step if one is due."""
@@ -477,9 +456,9 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if self.sync is None or self.manager is None or self.manager.syncs > self._syncs_seen or self._late:
             return
         end = early_step(self.step, self.committed_step, self.interval, SyncView(self.sync).delay, step_seconds)
-        if step := self.from_rank_0(lambda: end if end and self._storage.requested else ""):
+        if step := self.group.broadcast(lambda: end if self._storage.requested else None):
             logger.info("a checkpoint was requested; synchronizing early at step %d", self.step)
-            self._early = EarlySync(int(step), max(len(fragments(self.sync)) - 1, 0))
+            self._early = EarlySync(step, max(len(fragments(self.sync)) - 1, 0))
             self._sync_now()
 
     def _sync_now(self) -> None:
@@ -493,7 +472,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     def save_proposal(self) -> Proposal:
         """Returns this replica's proposal for the current sync step. All its ranks must call this together."""
         joining = self._late or self.heal_count() > self._heals_before_sync
-        return Proposal(self.from_rank_0(lambda: self._storage.requested), joining, self._early)
+        return Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
 
     def _tokens(self) -> int:
         """Returns the number of tokens that all data-parallel ranks of this replica have trained on."""
@@ -511,7 +490,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         self._syncs_seen = manager.syncs
         resumed = False
         if manager.committed:
-            no_donor = self._late and self.from_rank_0(lambda: not self.heal_count()) == "True"
+            no_donor = self._late and self.group.broadcast(lambda: not self.heal_count())
             self._found_no_donor = no_donor
             resumed = no_donor and self._resume()
             if not resumed and not manager.data_ended:

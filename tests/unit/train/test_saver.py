@@ -10,8 +10,9 @@ import pytest
 
 from slurm_ft.train import last_save
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
-from slurm_ft.train.recovery.saver import STEPS_AHEAD, Saver
+from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 
 
 class Store:

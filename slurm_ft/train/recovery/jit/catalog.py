@@ -57,7 +57,7 @@ class Catalog:
 
     def note(self, **fields: Any) -> None:
         self.notes |= fields
-        if collectives.rank() == 0:
+        if collectives.replica().rank == 0:
             try:
                 private.make_folder(self.folder)
                 write_json(self.folder / NOTES, self.notes, sync=True)
@@ -84,7 +84,7 @@ class Catalog:
         if newest is None:
             return None
         manifest = manifests[newest.folder]
-        if (manifest["format"], manifest["ranks"]) != (FORMAT, collectives.world_size()):
+        if (manifest["format"], manifest["ranks"]) != (FORMAT, collectives.replica().size):
             self.set_aside(newest, "it was written by another number of ranks or another version of slurm-ft")
         elif self.resumes(newest) >= MAX_RESUMES:
             self.set_aside(newest, f"training failed {MAX_RESUMES} times after resuming from it")
@@ -107,7 +107,7 @@ class Catalog:
 
     def reject(self, checkpoint: JitCheckpoint, why: str) -> NoReturn:
         """Gives up a resume that has begun. All ranks raise, and the next attempt uses an ordinary checkpoint."""
-        collectives.from_first_rank(lambda: self.set_aside(checkpoint, why))
+        collectives.replica().broadcast(lambda: self.set_aside(checkpoint, why))
         raise RuntimeError(f"cannot use the just-in-time checkpoint: {why}; the next attempt skips it")
 
     def delete_before(self, step: int) -> None:
@@ -120,7 +120,7 @@ def open_catalog(name: str) -> Catalog | None:
     frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)]
     place = [(os.path.basename(file), line) for file, line in frames if not file.startswith(PACKAGE)]
     key = hashlib.sha256(repr((name, place)).encode()).hexdigest()[:12]
-    return collectives.from_first_rank(lambda: _open(key))
+    return collectives.replica().broadcast(lambda: _open(key))
 
 
 def _open(key: str) -> Catalog | None:

@@ -135,12 +135,12 @@ def read_all(folder: Path, layout: MemoryLayout, tensors: Mapping[str, torch.Ten
 
     Raises InvalidState in all ranks if a share is corrupt. The tensors are then partly overwritten.
     """
-    rank = collectives.rank()
-    ranks = collectives.world_size()
+    rank = collectives.replica().rank
+    ranks = collectives.replica().size
     total = count(layout)
     for first in range(0, total, ranks):
         own = read(folder / str(first + rank)) if first + rank < total else bytearray()
-        if not all(collectives.gather(own is not None)):
+        if not all(collectives.replica().gather(own is not None)):
             raise InvalidState("one of its files is missing or corrupt")
         for reader, share in enumerate(range(first, min(first + ranks, total))):
             if reader == rank:

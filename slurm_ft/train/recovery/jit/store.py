@@ -31,7 +31,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import MemoryLayout, digest, plan
 from slurm_ft.train.state.records import dtype_of
 from slurm_ft.train.state.shards import wait_for_gpu
-from slurm_ft.train.state.sources import Sources
+from slurm_ft.train.state.training_state import TrainingState
 
 UPDATE_TIMEOUT = 30.0
 HOOK_TIMEOUT = 2.0
@@ -57,14 +57,14 @@ class Commit(NamedTuple):
 class JitStore:
     """The just-in-time checkpoints of one training. With `strict`, `extra` objects may differ between ranks."""
 
-    def __init__(self, sources: Sources, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
+    def __init__(self, sources: TrainingState, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
         self._sources = sources
         self.catalog = catalog
         self._wrappers = wrappers
         self._strict = strict
         self._state = rank_state.RankState(sources)
         self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
-        self._rank = collectives.rank()
+        self._rank = collectives.replica().rank
         self._device = sources.device()
         self._exchange = collectives.ByteExchange(collectives.device_for(self._device))
         self._digest = digest(sources.signatures())
@@ -304,7 +304,7 @@ class JitStore:
         report_phase("healed", source="jit", step=checkpoint.step)
 
     def _restore(self, checkpoint: JitCheckpoint) -> None:
-        data = collectives.from_first_rank(lambda: shares.read(checkpoint.folder / shares.RECORD))
+        data = collectives.replica().broadcast(lambda: shares.read(checkpoint.folder / shares.RECORD))
         if data is None:
             raise InvalidState("its record is missing or corrupt")
         record = pickle.loads(data)

@@ -12,9 +12,11 @@ from slurm_ft import env
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
-from slurm_ft.train.recovery.saver import STEPS_AHEAD, replica_store
+from slurm_ft.train.recovery.saver import replica_store
 from slurm_ft.train.runtime import pause
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.step_agreement import agree_on_step
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.records import UnsupportedValue
@@ -25,7 +27,7 @@ _open: weakref.WeakSet[Handover] = weakref.WeakSet()
 
 class _Agreement:
     """Finds a training step at which all ranks know of the request. The last one to learn of it names the step, far
-    enough ahead for the others to read it (see saver.py). The store is not used until there is a request."""
+    enough ahead for the others to read it (see step_agreement.py). The store is not used until there is a request."""
 
     def __init__(self) -> None:
         self._store: Any = None
@@ -36,12 +38,13 @@ class _Agreement:
             return True
         key = f"slurm_ft/move/{request}"
         try:
+            is_last = False
             if request != self._request:
                 self._store = replica_store()
                 self._request = request
-                if self._store.add(f"{key}/ranks", 1) == ranks:
-                    self._store.set(key, str(step + STEPS_AHEAD))
-            return bool(self._store.check([key])) and step >= int(self._store.get(key))
+                is_last = self._store.add(f"{key}/ranks", 1) == ranks
+            agreed = agree_on_step(self._store, key, step, proposal=request if is_last else "")
+            return agreed is not None and step >= agreed.step
         except (RuntimeError, AttributeError) as error:  # there is no store, or rank 0 has closed it
             pause.hold(request, step, f"the ranks cannot agree on a training step: {error}")
             return False
@@ -68,7 +71,7 @@ class Handover:
     def due(self, step: int) -> str:
         """Returns the ID of the move that needs a snapshot of this training step, or ""."""
         request = pause.requested(pause.SNAPSHOT) if self in _open else ""
-        ranks = int(self._environ.get("WORLD_SIZE", "1"))
+        ranks = RankInfo.from_environ(self._environ).ranks
         return request if request and _agreement.reached(request, step, ranks) else ""
 
     def complete(self, request: str, step: int, store: SnapshotStore | None) -> None:

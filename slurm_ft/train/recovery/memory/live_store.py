@@ -18,7 +18,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import Entry, plan
 from slurm_ft.train.state.records import encode
 from slurm_ft.train.state.shards import local, wait_for_gpu
-from slurm_ft.train.state.sources import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage
+from slurm_ft.train.state.training_state import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage
 
 MAX_INLINE_BYTES = 1024
 """When training on a GPU, host tensors of up to this many bytes are stored in the record."""

@@ -20,7 +20,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import plan
 from slurm_ft.train.state.records import encode
 from slurm_ft.train.state.shards import local
-from slurm_ft.train.state.sources import BUFFER, Sources, sharded
+from slurm_ft.train.state.training_state import BUFFER, TrainingState, sharded
 
 MAX_OVERHEAD = 0.02
 MULTI_RANK_INTERVAL = 32
@@ -75,7 +75,7 @@ class AgreedSchedule(SnapshotSchedule):
 
     def __init__(self) -> None:
         super().__init__(None)
-        self.single_rank = collectives.world_size() == 1
+        self.single_rank = collectives.replica().size == 1
         self._next = 0
 
     @property
@@ -88,7 +88,7 @@ class AgreedSchedule(SnapshotSchedule):
     def agree(self, step: int) -> None:
         """Follows each training step in all ranks, also in those that have lost their keeper."""
         if self.due(step):
-            self._next = step + min(max(collectives.gather(self.interval)), MULTI_RANK_INTERVAL)
+            self._next = step + min(max(collectives.replica().gather(self.interval)), MULTI_RANK_INTERVAL)
 
 
 class SnapshotStore(StateStore):
@@ -98,7 +98,7 @@ class SnapshotStore(StateStore):
         self,
         client: KeeperClient,
         name: str,
-        sources: Sources,
+        sources: TrainingState,
         digest: str,
         reasons: list[str],
         schedule: SnapshotSchedule,

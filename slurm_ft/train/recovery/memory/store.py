@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import FORMAT
 from slurm_ft.keeper.protocol import close_all
-from slurm_ft.train.state.sources import Sources
+from slurm_ft.train.state.training_state import TrainingState
 
 CLAIM_TIMEOUT = 30.0
 """Seconds to wait for the previous process to exit. Normally it has exited before the agent starts a rank."""
@@ -20,7 +20,9 @@ RECORD_HEADROOM = 64 * 1024
 class StateStore:
     """One named entry in the keeper. `reasons` collects explanations of why it cannot be restored."""
 
-    def __init__(self, client: KeeperClient, name: str, sources: Sources, digest: str, reasons: list[str]) -> None:
+    def __init__(
+        self, client: KeeperClient, name: str, sources: TrainingState, digest: str, reasons: list[str]
+    ) -> None:
         self.client = client
         self.name = name
         self.sources = sources

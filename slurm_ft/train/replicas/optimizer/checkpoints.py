@@ -20,8 +20,8 @@ from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkp
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter, ReplacingWriter
 from slurm_ft.train.recovery.saver import NOT_FINITE
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer.collectives import gather_within
-from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, parameters_of
 
@@ -31,7 +31,7 @@ _write_numbers = itertools.count()
 class Checkpoints:
     """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop`."""
 
-    def __init__(self, manager: Manager, state: TrainingState) -> None:
+    def __init__(self, manager: Manager, state: ReplicatedState) -> None:
         self._manager = manager
         self._state = state
         self._background: threading.Thread | None = None
@@ -53,7 +53,7 @@ class Checkpoints:
         loop = self._state.loop_state()
         # Each rank has current stream positions only for its own index.
         merged: State = {}
-        for rank, data in enumerate(gather_within(loop["data"], self._state.device)):
+        for rank, data in enumerate(DistributedGroup(self._state.device).gather(loop["data"])):
             merged |= {key: value for key, value in data.items() if key not in merged or key.endswith(f".{rank}")}
         stateless = len(unstepped) == len(self._state.optimizers)
         return contents | {"loop": json.dumps(loop | {"data": merged, "stateless": stateless})}
@@ -83,7 +83,7 @@ class Checkpoints:
         averages = [part.state_dict() for part in state.extra.values() if isinstance(part, torch.nn.Module)]
         finite = all_finite([trained, [optimizer.state for optimizer in state.optimizers]])
         finite = finite and all_finite([list(state.model.buffers()), averages], allow_inf=True)
-        return all(gather_within(finite, state.device))
+        return all(DistributedGroup(state.device).gather(finite))
 
     def load(self, path: str) -> None:
         state = self._state

@@ -1,20 +1,17 @@
-"""Collectives on many tensors or small objects, across replicas and within one.
+"""Collectives on many tensors across replicas.
 
 A collective across replicas never raises. Its failure makes the next commit vote fail, and its result is garbage.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 
 from slurm_ft.train.replicas.manager import Manager
 
-T = TypeVar("T")
 BUCKET_BYTES = 32 << 20
 """Small tensors share one collective up to this size, because each collective costs a round trip."""
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
@@ -70,13 +67,3 @@ def broadcast_across(
         for index, copy in zip(bucket, unflatten(flat, parts), strict=True):
             copies[index] = copy.to(tensors[index].device)
     return copies
-
-
-def gather_within(value: T, device: torch.device) -> list[T]:
-    """Returns the values of all ranks of this replica."""
-    if not dist.is_initialized() or dist.get_world_size() == 1:
-        return [value]
-    values = [value] * dist.get_world_size()
-    with torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext():
-        dist.all_gather_object(values, value)
-    return values

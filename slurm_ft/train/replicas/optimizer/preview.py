@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.state.shards import State
 
 
@@ -12,7 +12,7 @@ class Preview:
     The step is the last one that the peer has completed, so a loop never ends before it has the weights.
     """
 
-    def __init__(self, state: TrainingState, summary: State) -> None:
+    def __init__(self, state: ReplicatedState, summary: State) -> None:
         self._state = state
         self._summary = summary
         self.step: int = summary["step"]

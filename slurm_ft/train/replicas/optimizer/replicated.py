@@ -37,10 +37,11 @@ from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import Checkpoints
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
-from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
 
@@ -78,7 +79,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
         if not optimizers:
             raise UsageError("the list of optimizers is empty: pass at least one")
-        state = TrainingState(model, optimizers, dict(extra or {}))
+        state = ReplicatedState(model, optimizers, dict(extra or {}))
         if manager is None:
             manager = make_manager(state.device.type)
             manager.receive_in_place()
@@ -229,7 +230,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if self.sync.active_preview():  # the peers have a newer state
             return False
         if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
-            return int(os.environ.get(env.REPLICA_GROUP_ID, "0")) == 0
+            return RankInfo.from_environ().replica == 0
         return self.sync.is_first() and self.current_step() > 0
 
     def load(self, path: str | os.PathLike[str]) -> None:
@@ -266,14 +267,14 @@ def _after_scaler_step(optimizer: Any) -> None:
 
 def _check_only_instance(manager: Manager | None) -> None:
     """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
-    several = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1")) > 1
+    several = RankInfo.from_environ().replicas > 1
     if any(other.manager is manager or (several and not manager and not other.manager.syncs) for other in _instances):
         raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
 
 
 def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
     """Raises UsageError if this replica has several ranks and the model uses neither DDP nor FSDP."""
-    ranks = int(environ.get("WORLD_SIZE", "1"))
+    ranks = RankInfo.from_environ(environ).ranks
     wrapped = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
     if ranks > 1 and not wrapped and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
         raise UsageError(
@@ -293,11 +294,11 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
     limit, group_limit = (timedelta(seconds=timeouts.get(name, 60.0)) for name in ("timeout", "process_group"))
     return Manager(
         pg=GROUPS[device](timeout=group_limit),
-        min_replica_size=int(environ.get(env.MIN_REPLICAS) or 1),
+        min_replica_size=RankInfo.from_environ(environ).min_replicas,
         load_state_dict=None,
         state_dict=None,
         init_sync=False,  # see SyncStep._adopt_initial_weights
         hostname=own_address(environ),
-        replica_id=f"replica_{environ.get(env.REPLICA_GROUP_ID, '0')}",
+        replica_id=f"replica_{RankInfo.from_environ(environ).replica}",
         checkpoint_transport=PeerTransport(limit, host=state_address(environ)),
     )

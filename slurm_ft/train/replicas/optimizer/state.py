@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,12 +11,12 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.replicas.optimizer.collectives import checksum
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.shards import (
     State,
@@ -34,7 +33,7 @@ MAX_SMALL_VALUES = 1000
 """An entry of `extra` with more values is too expensive to copy at every step."""
 
 
-class TrainingState:
+class ReplicatedState:
     """A model, its optimizers, the script's `extra` objects, the loss scale and the data position.
 
     Attributes:
@@ -92,7 +91,9 @@ class TrainingState:
 
     def check_extra(self) -> None:
         """Raises UsageError for objects in `extra` that would differ between ranks or replicas."""
-        replicas, ranks = (int(os.environ.get(name, "1")) for name in (env.NUM_REPLICA_GROUPS, "WORLD_SIZE"))
+        info = RankInfo.from_environ()
+        replicas = info.replicas
+        ranks = info.ranks
         for name, part in self.extra.items():
             if isinstance(part, torch.optim.Optimizer):
                 if replicas > 1 and not set(parameters_of(part)) <= set(self.parameters()):

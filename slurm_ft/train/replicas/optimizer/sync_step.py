@@ -25,12 +25,13 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
-from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, gather_within, sum_across
+from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, sum_across
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.preview import Preview
-from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 
@@ -72,7 +73,7 @@ class SyncStep:
         stream: The StreamLoader, if there is one.
     """
 
-    def __init__(self, manager: Manager, state: TrainingState) -> None:
+    def __init__(self, manager: Manager, state: ReplicatedState) -> None:
         self.manager = manager
         self.state = state
         self._view = ManagerView(manager)
@@ -95,7 +96,7 @@ class SyncStep:
         manager.computes_before_quorum = True
         manager.checks_gradients = False
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
-        if manager.joining and (summary := gather_within(manager.peer_summary(), state.device)[0]):
+        if manager.joining and (summary := DistributedGroup(state.device).gather(manager.peer_summary())[0]):
             self.preview = Preview(state, summary)
 
     def active_preview(self) -> Preview | None:
@@ -133,7 +134,7 @@ class SyncStep:
 
     def in_any_rank(self, *flags: bool) -> list[bool]:
         """Returns for each flag whether any rank of this replica has set it. This is a collective."""
-        return [any(values) for values in zip(*gather_within(flags, self.state.device), strict=True)]
+        return [any(values) for values in zip(*DistributedGroup(self.state.device).gather(flags), strict=True)]
 
     def failed_in_any_rank(self) -> bool:
         [failed] = self.in_any_rank(self.failed)

@@ -22,6 +22,8 @@ from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Pre
 from slurm_ft.train.replicas.healing.catch_up.provider import snapshot_name
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.collectives import StoreGroup
+from slurm_ft.train.runtime.rank_info import RankInfo
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.manager import Manager
@@ -41,7 +43,7 @@ AGREEMENT_TIMEOUT = timedelta(days=1)  # the agent stops all ranks of a replica 
 
 def peers_are_training(directory: Directory) -> bool:
     """Returns whether this replica joins a running training. At the start of a job, replicas wait for each other."""
-    restarted = int(os.environ.get(env.ATTEMPT) or 1) > 1
+    restarted = RankInfo.from_environ().is_restart
     return any(restarted or peer.voted for peer in directory.training_peers())
 
 
@@ -53,23 +55,13 @@ class Joiner:
         self._view = ManagerView(self._owner)
         self._directory = directory
         self._transport = directory.transport
-        self._agreements = itertools.count()
+        self._ranks = StoreGroup(
+            self._view.store, self._view.rank, self._view.ranks_per_replica, "slurm-ft/join/", json, AGREEMENT_TIMEOUT
+        )
         self._donors: list[int] = []
         self._prefetch: Prefetch | None = None
         self.peer_interval = 0.0
         """The peers' seconds between two sync steps."""
-
-    def _from_rank(self, rank: int, decide: Callable[[], Any]) -> Any:
-        key = f"slurm-ft/join/{next(self._agreements)}"
-        store = self._view.store
-        if self._view.rank == rank:
-            store.set(key, json.dumps(decide()))
-        store.wait([key], AGREEMENT_TIMEOUT)
-        return json.loads(store.get(key))
-
-    def _on_all_ranks(self, condition: bool) -> bool:
-        results = [self._from_rank(rank, lambda: condition) for rank in range(self._view.ranks_per_replica)]
-        return all(results)
 
     def leading_peer(self) -> PeerStatus | None:
         """Returns the status of a training peer, the same in all ranks."""
@@ -78,7 +70,7 @@ class Joiner:
             peer = next(self._directory.training_peers(), None)
             return vars(peer) if peer else None
 
-        fields = self._from_rank(0, ask)
+        fields = self._ranks.broadcast(ask)
         self.peer_interval = fields["interval_seconds"] if fields else 0.0
         return PeerStatus(**fields) if fields else None
 
@@ -98,7 +90,7 @@ class Joiner:
 
         with CommDebugMode() as collectives:
             self._view.full_state_dict()
-        return self._on_all_ranks(not collectives.get_total_counts())
+        return self._ranks.all(not collectives.get_total_counts())
 
     def before_first_quorum(self) -> None:
         """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""
@@ -168,10 +160,10 @@ class Joiner:
         """Loads one peer's snapshot of one training step into all ranks. Returns whether that succeeded."""
         self._owner.before_prefetch()
         for _ in range(SNAPSHOT_TRIES):
-            choice = self._from_rank(0, self._choose_snapshot)
+            choice = self._ranks.broadcast(self._choose_snapshot)
             if choice is None:
                 return False
-            if self._on_all_ranks(self._fetch_snapshot(interval, *choice)):
+            if self._ranks.all(self._fetch_snapshot(interval, *choice)):
                 return True
         logger.warning("got no snapshot of a peer's optimizer state; the peers will wait for the whole transfer")
         return False
@@ -224,7 +216,7 @@ def _is_due(peer: PeerStatus) -> bool:
 
 def _is_blocked(peer: PeerStatus) -> bool:
     """Returns whether a peer seems to get no quorum without this replica."""
-    minimum = int(os.environ.get(env.MIN_REPLICAS) or 1)
+    minimum = RankInfo.from_environ().min_replicas
     if peer.waiting_seconds > 0 and minimum > 1:
         status = lighthouse.fetch_status(lighthouse.configured_url())
         if status is not None and len(status.replicas) < minimum:

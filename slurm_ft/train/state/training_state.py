@@ -36,7 +36,7 @@ def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) ->
     return not any(group.get("capturable") or group.get("fused") for group in groups)
 
 
-class Sources:
+class TrainingState:
     """The modules, optimizers and other objects that hold a training state. `tensors` is called on every access."""
 
     def __init__(

@@ -1,7 +1,8 @@
-"""Reads a `titan` rank's replica, rank and run folder from its environment variables."""
+"""Reads a rank's position in the run from its environment variables. Needs only the standard library."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,15 +16,19 @@ class RankInfo:
     """This rank's position in the run."""
 
     fault_tolerant: bool = False
+    """Whether the replicas train one model through torchft."""
     replica: int = 0
+    """The replica's number among those that train one model."""
     replicas: int = 1
     min_replicas: int = 1
     rank: int = 0
     ranks: int = 1
+    """The number of ranks in each replica."""
+    attempt: int = 1
     run: Path | None = None
 
     @classmethod
-    def from_environ(cls, environ: Mapping[str, str]) -> RankInfo:
+    def from_environ(cls, environ: Mapping[str, str] = os.environ) -> RankInfo:
         """Reads the rank's environment variables. Raises UsageError if a numeric one is not an integer."""
 
         def number(name: str, default: int) -> int:
@@ -43,10 +48,15 @@ class RankInfo:
             min_replicas=number(env.MIN_REPLICAS, 1),
             rank=number("RANK", 0),
             ranks=number("WORLD_SIZE", 1),
+            attempt=number(env.ATTEMPT, 1),
             run=Path(run) if run else None,
         )
 
     @property
-    def folder(self) -> Path:
+    def is_restart(self) -> bool:
+        return self.attempt > 1
+
+    @property
+    def titan_folder(self) -> Path:
         """The directory for torchtitan's outputs, shared by all replicas."""
         return self.run / "titan" if self.run else Path("outputs")

@@ -118,6 +118,6 @@ def test_read_only_run_folder_can_be_read(paths: RunPaths, monkeypatch: pytest.M
     def refuse(*_: object) -> None:
         raise PermissionError
 
-    monkeypatch.setattr(event_log, "write_atomic", refuse)
+    monkeypatch.setattr(event_log.private, "write", refuse)
     assert report_json(ledger.ledger_of(paths)) == report_json(Ledger(healed_run()))
     assert not paths.ledger.exists()

@@ -41,60 +41,36 @@ plugins:
             show_source: false
 
 nav:
-  - Home: index.md
-  - Tutorials:
-      - tutorial.md
-      - quickstart.md
-      - training-scripts.md
-      - training-loops.md
+  - Start:
+      - index.md
+      - install.md
+  - Your program:
+      - trainer.md
+      - own-loop.md
+      - replicas.md
       - titan.md
-  - How-to guides:
-      - frameworks.md
-      - protection.md
-      - sbatch-scripts.md
-      - launchers.md
-      - saving.md
-      - resuming.md
+  - Running:
+      - submitting.md
+      - checkpoints.md
+      - restarts.md
       - gpus.md
-      - planning.md
+      - monitoring.md
+      - troubleshooting.md
+  - Elsewhere:
       - containers.md
       - kubernetes.md
-      - keeper.md
-      - staging.md
-      - compile-caches.md
-      - health.md
-      - monitoring.md
-      - python-api.md
-      - mesh.md
-      - monarch.md
-      - troubleshooting.md
-      - administrators.md
-      - devcluster.md
-      - kubecluster.md
+      - python.md
+      - administration.md
   - Reference:
       - commands.md
-      - api-runs.md
-      - api-training.md
-      - api-mesh.md
-      - api-native.md
-      - environment.md
       - settings.md
       - restart-policy.md
-      - moving.md
-      - timeouts.md
-      - report.md
       - run-folder.md
-      - versions.md
+      - api.md
       - patches.md
-      - slurm-versions.md
-      - compatibility.md
       - limits.md
       - glossary.md
   - Design:
       - how-it-works.md
-      - healing.md
-      - weights.md
-      - performance.md
-      - native.md
-      - security.md
       - decisions.md
+      - performance.md

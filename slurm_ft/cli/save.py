@@ -20,8 +20,9 @@ from slurm_ft.run_folder.event_log import Follower
 def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
     """Request a checkpoint and wait until it is written.
 
-    The program must be `titan`, use slurm_ft.train.on_save or handle the run's --save-signal. Exits with code 1 if no
-    complete checkpoint was saved. Anyone with write access to the run folder can also `touch save` there.
+    The program must use Trainer, Lightning or slurm_ft.train.on_save, be `titan`, or handle the run's --save-signal.
+    Exits with code 1 if no complete checkpoint was saved. Anyone with write access to the run folder can also
+    `touch save` there.
     """
     paths = runs.find(run, runs_folder)
     if dry_run:
@@ -46,5 +47,5 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         raise RunFailed(f"run {paths.root.name} ended before the checkpoint was saved", "see `slurm-ft status`")
     if not ended.data.get("complete"):
         raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}",
-                        "see slurm_ft.train.on_save in docs/saving.md")  # fmt: skip
+                        "see slurm_ft.train.on_save in docs/checkpoints.md")  # fmt: skip
     click.echo(f"step {ended.data['step']}" + (f" {ended.data['path']}" if ended.data.get("path") else ""))

@@ -74,7 +74,7 @@ _OPTIONS = (
                       "detection."
                       f"  [default: {_DEFAULTS.slow_after:g}]"),
     click.option("--timeout", "timeouts", type=TIMEOUT, multiple=True, metavar="NAME=DURATION",
-                 help="Set one of the timeouts in docs/timeouts.md, such as collective=5m. Repeatable."),
+                 help="Set one of the timeouts in docs/settings.md#timeouts, such as collective=5m. Repeatable."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
     click.option("--require-protection", is_flag=True,
                  help="End the run after its first steps unless a restart is known to resume the training."),

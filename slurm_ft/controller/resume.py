@@ -1,4 +1,4 @@
-"""Resuming in a run folder that an earlier job has used (docs/resuming.md).
+"""Resuming in a run folder that an earlier job has used (docs/restarts.md).
 
 Submitting only checks the new spec. The head installs it once it holds the lease, because until then the earlier job
 may still read `run.json`. The controller records what changed, and warns if the training starts over.

@@ -48,7 +48,7 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True)
 class Recovery:
-    """The duration of each recovery stage in seconds. All defaults except `restart` are from docs/performance.md.
+    """The duration of each recovery stage in seconds. All defaults except `restart` are from scripts/bench.
 
     Attributes:
         process: Detecting a crashed process.

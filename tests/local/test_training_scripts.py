@@ -72,7 +72,7 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
 
 def digest_of_rank_0(path, sharded):
     """Loads the model with the snippet of the docs, in a process that cannot import slurm-ft."""
-    page = (Path(__file__).parents[2] / "docs" / "saving.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "checkpoints.md").read_text()
     snippet = textwrap.dedent(page.partition("With `path` as printed:")[2].partition("\n#")[0])
     code = f"""
 import hashlib, sys

@@ -76,7 +76,7 @@ class DataPosition:
             warn(
                 "data_position",
                 "the data loader did not resume exactly: its random transforms or its order differ from before the "
-                "restart; see docs/frameworks.md#data",
+                "restart; see docs/trainer.md#data",
             )
         self._expected = None
         return batch

@@ -69,8 +69,8 @@ def test_what_the_docs_say_to_type_is_understood(
         pytest.fail(f"{path.relative_to(ROOT)}: {line}: {error.format_message()}")
 
 
-def test_the_lines_of_the_recipes_are_among_them_and_a_wrong_one_is_noticed() -> None:
-    assert sum(path.name == "quickstart.md" for path, _ in LINES) > 25
+def test_the_lines_of_the_manual_are_among_them_and_a_wrong_one_is_noticed() -> None:
+    assert sum(path.parent.name == "docs" for path, _ in LINES) > 60
     assert words('job=$(slurm-ft submit --parsable -- python "a b.py")') == [
         "submit",
         "--parsable",

@@ -76,6 +76,39 @@ def test_every_relative_link_leads_somewhere(path: Path) -> None:
         assert not anchor or anchor in anchors(there), f"{path.name} links to {target}"
 
 
+def broken_references(text: str) -> list[str]:
+    """The pages and anchors of the manual that a message, a help text or a comment names in vain."""
+    broken = []
+    for match in re.finditer(r"(?:\bdocs/|\b[Ss]ee )([a-z][\w-]*\.md)(?:#([\w-]+))?", text):
+        there = ROOT / "docs" / match[1]
+        if not there.exists() or (match[2] and match[2] not in anchors(there)):
+            broken.append(match[0])
+    return broken
+
+
+def test_every_reference_to_the_manual_leads_somewhere() -> None:
+    templates = ROOT.glob("sbatch_templates/*.sbatch")
+    found = {
+        str(path.relative_to(ROOT)): broken
+        for path in {*FILES, *templates} - {Path(__file__).resolve()}
+        if (broken := broken_references(path.read_text(encoding="utf-8", errors="replace")))
+    }
+    assert not found
+
+
+def test_a_missing_page_or_anchor_is_noticed() -> None:
+    text = "docs/gone.md, docs/trainer.md#data, docs/trainer.md#gone (see lost.md)"
+    assert broken_references(text) == ["docs/gone.md", "docs/trainer.md#gone", "see lost.md"]
+
+
+@pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "replicas.md", "titan.md"])
+def test_each_kind_of_program_has_a_complete_sbatch_script(name: str) -> None:
+    text = (ROOT / "docs" / name).read_text(encoding="utf-8")
+    script = text.partition("    #!/bin/bash\n")[2].partition("\n\nAdd ")[0]
+    for part in ("--no-kill", "--requeue", "--open-mode=append", "--signal=B:USR2@", "exec slurm-ft run", "--run-dir"):
+        assert part in script
+
+
 def command_lines(path: Path) -> Iterator[tuple[str, list[str]]]:
     """(command, words after it) for each `slurm-ft COMMAND ...` in the code of a page."""
     joined = "\n".join(prose_and_code(path)[1]).replace("\\\n", " ")
@@ -142,12 +175,12 @@ def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
         (tmp_path / name).write_text(make(), encoding="utf-8")
     assert module.stale(tmp_path) == []
     (tmp_path / "commands.md").write_text("old", encoding="utf-8")
-    (tmp_path / "environment.md").unlink()
-    assert {path.name for path in module.stale(tmp_path)} == {"commands.md", "environment.md"}
+    (tmp_path / "settings.md").unlink()
+    assert {path.name for path in module.stale(tmp_path)} == {"commands.md", "settings.md"}
 
 
 def test_the_api_reference_covers_the_public_names_and_exceptions() -> None:
-    text = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("docs/api-*.md"))
+    text = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
     documented = set(re.findall(r"^::: \S*\.(\w+)$", text, re.MULTILINE))
     exceptions = {name for name, item in vars(errors).items() if hasattr(item, "exit_code")} - {"ClickException"}
     assert {"mesh", "monarch", "native", "train"} <= documented
@@ -182,7 +215,7 @@ def test_every_page_is_reached_from_the_readme() -> None:
 
 
 def test_every_kind_of_event_is_explained() -> None:
-    _, code = prose_and_code(ROOT / "docs" / "how-it-works.md")
+    _, code = prose_and_code(ROOT / "docs" / "run-folder.md")
     assert set(Kind) <= set(code)
 
 

@@ -1,4 +1,4 @@
-"""The names that docs/python-api.md uses are there, and importing the package stays cheap."""
+"""The names that docs/python.md uses for submitting are there, and importing the package stays cheap."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import pytest
 import slurm_ft
 from slurm_ft.errors import SlurmFTError
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "python-api.md").read_text(encoding="utf-8")
-CODE = " ".join(re.findall(r"```python(.*?)```", PAGE, re.DOTALL) + re.findall(r"`([^`\n]+)`", PAGE))
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "python.md").read_text(encoding="utf-8")
+SUBMITTING = PAGE.partition("\n## Process meshes")[0]
+CODE = " ".join(re.findall(r"```python(.*?)```", SUBMITTING, re.DOTALL) + re.findall(r"`([^`\n]+)`", SUBMITTING))
 OTHERS = {"AutoExecutor", "JobEnvironment", "TorchDistributedEnvironment", "Manager"}
 """submitit's, and torchft's."""
 NAMES = set(re.findall(r"\b[A-Z][a-z]\w+", CODE)) - OTHERS

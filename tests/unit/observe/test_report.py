@@ -100,7 +100,7 @@ def test_repeatedly_failing_node_is_named_if_there_are_others(hosts: int) -> Non
 
 
 def test_the_example_in_the_docs_is_a_real_report() -> None:
-    docs = (Path(__file__).parents[3] / "docs" / "report.md").read_text(encoding="utf-8")
+    docs = (Path(__file__).parents[3] / "docs" / "monitoring.md").read_text(encoding="utf-8")
     shown = "".join(f"    {line}\n" if line else "\n" for line in text_of(healed_run()).splitlines())
     assert shown in docs
 

@@ -48,7 +48,7 @@ def inputs(**changes: object) -> advice.PlanInputs:
 
 @pytest.mark.parametrize(("cause", "spares", "measured"), [(Cause.PROCESS, 0, 0.973), (Cause.HOST, 9, 0.889)])
 def test_prediction_is_within_ten_percent_of_measured_runs(cause: Cause, spares: int, measured: float) -> None:
-    """A fault every 15 s in eight replicas: the table in docs/performance.md."""
+    """A fault every 15 s in eight replicas, as measured by `scripts/bench/recovery --goodput`."""
     result = goodput(replace(BENCH, spares=spares, rates={cause: 1 / 15 / 8}), 200)
     assert result == pytest.approx(measured, rel=0.1)
     assert 1 - result == pytest.approx(1 - measured, rel=0.5)  # a run without any failure would pass the first

@@ -12,7 +12,7 @@ from slurm_ft.cli import cli
 from slurm_ft.cli.templates import program, text
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "training-scripts.md").read_text()
+PAGE = (ROOT / "docs" / "replicas.md").read_text()
 
 
 def as_code_block(code: str) -> str:

@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from slurm_ft import env
 from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.agent.checkpoints import HostWrites
+from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.keeper_requests import KeeperRequests
@@ -36,7 +36,6 @@ from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
-from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
@@ -58,6 +57,7 @@ from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
+from slurm_ft.wire import rank_packets
 from slurm_ft.wire.channel import AgentClient
 from slurm_ft.wire.peer_stream import address_towards
 from slurm_ft.wire.protocol import (
@@ -130,10 +130,8 @@ class Agent:
         self._injected: set[int] = set()  # ranks of this attempt that received an injected fault
         self._outbox = Outbox(self._client.send)
         self._aggregator = ReportAggregator(0, self._report, self._outbox.add_commits)
-        save_signal = self._spec.replica.save_signal
-        self._saves = SaveRequests(self._index, save_signal, self._socket.send, self._signal_rank, self._report)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
-        self._writes = HostWrites(0, (), (), self._report)
+        self._checkpoints = self._new_checkpoints()
         self._files = IOThread("files")  # the run folder's file system may hang
         self._cleaner = Cleaner(
             self._paths.root, host, replica, lambda: list(self._ranks.pids.values()), lambda: bool(self._gpus)
@@ -232,6 +230,17 @@ class Agent:
             await cache.restore(spec.policy.launch_timeout * RESTORE_FRACTION)
             self._spawn(cache.keep_published(self._replica, lambda: self._aggregator.trained))
 
+    def _new_checkpoints(self) -> NodeCheckpoints:
+        return NodeCheckpoints(
+            attempt=self._attempt,
+            index=self._index,
+            ranks=self._local_ranks,
+            save_signal=self._spec.replica.save_signal,
+            send_to_rank=self._socket.send,
+            signal_rank=self._signal_rank,
+            report=self._report,
+        )
+
     def _new_jit_writes(self) -> JitWrites:
         return JitWrites(
             self._attempt,
@@ -324,12 +333,12 @@ class Agent:
 
     def _on_launcher_started(self, report: LauncherStarted) -> None:
         if report["stage"] and self._resizable:
-            self._saves.savers.clear()
+            self._checkpoints.savers.clear()
             self._set_rank_count(report["ranks_per_host"])
         self._report(report)
 
     def _set_rank_count(self, count: int) -> None:
-        self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)  # shared with self._writes
+        self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)  # shared with self._checkpoints
         self._aggregator.first_rank = self._local_ranks[0]
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
@@ -339,7 +348,7 @@ class Agent:
         if self._attachment is not None:
             self._attachment.on_exit()
         if rank_exit.code == 0 and not self._ranks.numbers:
-            self._writes.close()
+            self._checkpoints.close()
         self._aggregator.flush(last=True)
         self._spawn(self._report_exit(rank_exit, self._attempt))
 
@@ -389,7 +398,9 @@ class Agent:
         self._pauses.observe(rank, packet)
         self._wrapped.observe(rank, packet)
         if packet.get("type") == "checkpoint":
-            self._writes.handle_packet(rank, packet)
+            self._checkpoints.on_checkpoint(rank, cast(rank_packets.Checkpoint, packet))
+        elif packet.get("type") == "can_save":
+            self._checkpoints.on_can_save(rank, cast(rank_packets.CanSave, packet))
         elif packet.get("type") == "jit":
             self._jit.handle_packet(rank, packet)
         elif packet.get("type") == "replica_use":
@@ -399,7 +410,7 @@ class Agent:
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt))
         elif packet.get("type") == "paused":  # a move must not interrupt a checkpoint in the background
-            self._writes.announce(after=0.0)
+            self._checkpoints.announce(after=0.0)
         elif packet.get("type") == "refused":
             self._report_refusal(rank, str(packet.get("what")))
         elif packet.get("type") == "crashed":
@@ -407,7 +418,7 @@ class Agent:
         elif packet.get("type") == "confirm":
             fields = {name: packet[name] for name in ("id", "received", "step", "members")}
             self._client.send(cast(Confirm, {"type": "confirm", **fields}))
-        elif not self._saves.handle_packet(rank, packet, self._attempt):
+        else:
             self._aggregator.handle_packet(rank, packet)
         if packet.get("type") in ("waits", "can_save", "paused"):
             self._heartbeat_due.set()
@@ -459,7 +470,7 @@ class Agent:
     async def _progress_loop(self) -> None:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL * self._heartbeat_interval)
-            self._writes.announce()
+            self._checkpoints.announce()
             if not self._aggregator.settled:
                 self._aggregator.flush()
 
@@ -485,8 +496,8 @@ class Agent:
                 "warned": self._time_limit_warned,
                 **self._aggregator.heartbeat_fields(),
             }
-            if self._saves.savers:
-                heartbeat["saver"] = self._saves.savers[min(self._saves.savers)]
+            if self._checkpoints.savers:
+                heartbeat["saver"] = self._checkpoints.savers[min(self._checkpoints.savers)]
             if jit := self._jit.state:
                 heartbeat["jit"] = jit
             if self._keeper.wanted:
@@ -565,12 +576,12 @@ class Agent:
             if message["attempt"] == self._attempt:
                 if message.get("pause"):
                     self._pauses.request(message["id"], Method.CHECKPOINT)
-                self._saves.request(message["id"], self._attempt, self._ranks.numbers)
+                self._checkpoints.request(message["id"], self._ranks.numbers)
         elif message["type"] == "pause":
             if message["attempt"] == self._attempt:
                 self._pauses.request(message["id"], message["method"])
         elif message["type"] == "periodic_save":
-            self._saves.request_periodic(message["id"], self._ranks.numbers, message["signal"])
+            self._checkpoints.request_periodic(message["id"], self._ranks.numbers, message["signal"])
         elif message["type"] == "ping":
             self._client.send({"type": "pong", "round": message["round"]})
         elif message["type"] == "confirmed":
@@ -578,7 +589,7 @@ class Agent:
         elif message["type"] == "who":  # the controller has restarted or missed a message
             self._send_hello()
             self._outbox.resend()
-            self._writes.resend()
+            self._checkpoints.resend()
 
     async def _confirm(self, message: Confirmed) -> None:
         """Passes on the controller's reply, unless this node knows of a reason not to commit."""
@@ -596,13 +607,12 @@ class Agent:
         self._attempt = attempt
         self._injected.clear()
         self._wrapped = WrappedTrainings()
-        self._saves.begin_attempt()
         self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
         self._heartbeat_interval = message["every"]
         self._aggregator = ReportAggregator(attempt, self._report, self._outbox.add_commits, self._heartbeat_interval)
         self._set_rank_count(self._spec.replica.ranks_per_host)
-        self._writes = HostWrites(attempt, self._local_ranks, self._saves.savers, self._report)
+        self._checkpoints = self._new_checkpoints()
         self._jit = self._new_jit_writes()
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]

@@ -3,7 +3,8 @@
     CHECKPOINT_STARTED  a replica writes a checkpoint (omitted for some short writes)
     CHECKPOINT_ENDED    all its ranks have finished: it is `complete`, has an `error`, or was left to another replica
 
-These cover every write, whatever caused it. saves.py tracks the explicit checkpoint requests.
+These cover every write, whatever caused it. saves.py tracks the explicit checkpoint requests, and
+checkpoint_completion.py decides what is complete.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ LISTED = 10
 """The number of checkpoints per owner that are listed in `saved.json`."""
 MAX_OPEN = 8
 """A checkpoint that some ranks have not reported is given up after this many later ones."""
-UNREPORTED = "it did not report this checkpoint (every rank of the replica must call saved())"
 
 
 def owner_of(event: Event) -> int:

@@ -1,13 +1,14 @@
-"""Tracks a checkpoint request: who must respond, who has, and whether the checkpoint is complete.
+"""Tracks a checkpoint request: who must respond, who has, and the outcome.
 
     SAVE_REQUESTED  the controller sends the request to the agents of all running replicas
     SAVE_ASKED      an agent lists the ranks that will respond and those that only got a signal
-    SAVED           a rank has written its part, with the training step and optionally the path
+    SAVED           a rank has ended its part of the checkpoint that carries the request's ID
     SAVE_EXTENDED   the ranks are making progress, and have `within` seconds from now
     SAVE_ENDED      all have responded or the request timed out; `complete` means that a run can resume from it
 
-The replicas of a torchft run are identical, so one replica's checkpoint is enough. In other runs every replica must
-write one. A checkpoint triggered by `--save-signal` cannot be confirmed.
+checkpoint_completion.py judges each replica's checkpoint. The replicas of a torchft run are identical, so one complete
+checkpoint is enough. In other runs every replica must write one. A checkpoint triggered by `--save-signal` cannot be
+confirmed.
 """
 
 from __future__ import annotations
@@ -16,20 +17,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from slurm_ft.core.checkpoint_completion import Completion, Part, judge
 from slurm_ft.core.events import Event, Kind
 
 Responder = tuple[int, int]
 """(replica, node index) or (replica, rank)."""
-
-
-@dataclass(frozen=True)
-class SaveAnswer:
-    """A rank's response to a checkpoint request. `wrote` is False if another replica writes the checkpoint."""
-
-    step: int
-    wrote: bool = True
-    path: str = ""
-    error: str = ""
 
 
 @dataclass(frozen=True)
@@ -47,12 +39,19 @@ class Save:
     hosts: frozenset[Responder] = frozenset()
     ranks: frozenset[Responder] = frozenset()
     signalled: frozenset[Responder] = frozenset()
-    answers: tuple[tuple[Responder, SaveAnswer], ...] = ()
+    answers: tuple[tuple[Responder, Part], ...] = ()
     replicas: frozenset[int] = frozenset()
     began: float = 0.0
 
     def asked(self, replica: int, attempt: int) -> bool:
         return self.attempts.get(replica) == attempt
+
+    def parts_of(self, replica: int) -> list[Part]:
+        return [part for (number, _), part in self.answers if number == replica]
+
+    def awaits(self, replica: int) -> bool:
+        """Returns whether an agent or a rank of the replica has yet to respond."""
+        return any(number == replica for number, _ in self.ranks | self.hosts)
 
 
 @dataclass(frozen=True)
@@ -107,9 +106,7 @@ def observe(save: Save, event: Event) -> Save:
     responder = (replica, int(data["rank"]))
     if any(responder == known for known, _ in save.answers):
         return save
-    path = str(data.get("path") or "")
-    error = str(data.get("error") or "")
-    answer = SaveAnswer(int(data.get("step") or 0), data.get("wrote") is not False, path, error)
+    answer = Part.of(data)
     return replace(save, ranks=save.ranks - {responder}, answers=(*save.answers, (responder, answer)))
 
 
@@ -128,59 +125,52 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
 
 def outcome(save: Save, collective: bool) -> Outcome:
     """Returns the result of a request once all responses are in or it has timed out."""
-    answers = dict(save.answers)
     if not save.attempts:
         return Outcome(False, "no replica was running")
-    if not answers:
-        if save.signalled:
-            return Outcome(
-                False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
-            )
-        return Outcome(
-            False,
-            "no rank responded before the timeout"
-            if save.ranks or save.hosts
-            else "no rank handles checkpoint requests",
-        )
-    errors = [f"rank {r} of replica {n}: {answer.error}" for (n, r), answer in save.answers if answer.error]
-    replicas = sorted(save.replicas)
-    saved_steps = {r: steps for r in save.attempts if (steps := _saved_step(save, r, answers)) is not None}
-    writers = [r for r in saved_steps if any(a.wrote for (n, _), a in save.answers if n == r)]
-    written = f"written by replica{'s' if len(writers) > 1 else ''} {', '.join(map(str, writers))}"
-    if collective and writers:
-        best = max(writers, key=lambda r: saved_steps[r])
-        return Outcome(True, written, saved_steps[best], _path(save, best))
-    if not collective and set(writers) >= set(replicas):
-        parts = {r: (saved_steps[r], _path(save, r)) for r in writers}
-        return Outcome(True, written, *min(parts.values()), parts if len(parts) > 1 else {})
-    if errors:
-        return Outcome(False, errors[0])
+    if not save.answers:
+        return _unanswered(save)
+    completions = {r: judge(save.parts_of(r), all_reported=not save.awaits(r)) for r in save.attempts}
+    written = {r: _step_and_path(save, r) for r in save.attempts if completions[r] is Completion.COMPLETE}
+    by_whom = f"written by replica{'s' if len(written) > 1 else ''} {', '.join(map(str, written))}"
+    if collective and written:
+        step, path = max(written.values(), key=lambda checkpoint: checkpoint[0])
+        return Outcome(True, by_whom, step, path)
+    if not collective and written.keys() >= save.replicas:
+        step, path = min(written.values())
+        return Outcome(True, by_whom, step, path, parts=written if len(written) > 1 else {})
+    return Outcome(False, _why_incomplete(save, completions, collective))
+
+
+def _unanswered(save: Save) -> Outcome:
+    if save.signalled:
+        return Outcome(False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True)
+    if save.ranks or save.hosts:
+        return Outcome(False, "no rank responded before the timeout")
+    return Outcome(False, "no rank handles checkpoint requests")
+
+
+def _step_and_path(save: Save, replica: int) -> tuple[int, str]:
+    parts = save.parts_of(replica)
+    return parts[0].step, next((part.path for part in parts if part.path), "")
+
+
+def _why_incomplete(save: Save, completions: Mapping[int, Completion], collective: bool) -> str:
+    for (replica, rank), part in save.answers:
+        if part.error:
+            return f"rank {rank} of replica {replica}: {part.error}"
     # Any replica of a torchft run could have written it, so one that was not running is not the cause.
-    missing = [r for r in replicas if r not in saved_steps and (r in save.attempts or not collective)]
-    missing.sort(key=lambda r: not any(n == r and answer.wrote for (n, _), answer in save.answers))
-    return Outcome(False, _why_missing(save, missing[0]) if missing else "no replica wrote a checkpoint")
-
-
-def _why_missing(save: Save, replica: int) -> str:
-    steps = [answer.step for (number, _), answer in save.answers if number == replica]
+    needed = save.replicas & save.attempts.keys() if collective else save.replicas
+    missing = [r for r in sorted(needed) if completions.get(r) not in (Completion.COMPLETE, Completion.LEFT_TO_OTHERS)]
+    if not missing:
+        return "no replica wrote a checkpoint"
+    began_to_write = (r for r in missing if any(part.wrote for part in save.parts_of(r)))
+    replica = next(began_to_write, missing[0])
+    steps = [part.step for part in save.parts_of(replica)]
     if replica not in save.attempts:
         return f"replica {replica} was not running when the checkpoint was requested"
-    if len(set(steps)) > 1:
+    if completions[replica] is Completion.MIXED_STEPS:
         return f"the ranks of replica {replica} saved different training steps, from {min(steps)} to {max(steps)}"
-    if not any(number == replica for number, _ in save.ranks | save.hosts):
+    if not save.awaits(replica):
         return f"replica {replica} did not accept checkpoint requests yet"
     subject = f"some ranks of replica {replica}" if steps else f"replica {replica}"
     return f"{subject} exited or timed out before finishing the checkpoint"
-
-
-def _saved_step(save: Save, replica: int, answers: Mapping[Responder, SaveAnswer]) -> int | None:
-    """Returns the training step that all ranks of a replica have saved, or None."""
-    own = [answer for (number, _), answer in answers.items() if number == replica]
-    missing = any(number == replica for number, _ in save.ranks | save.hosts)
-    if missing or not own or any(answer.error for answer in own) or len({answer.step for answer in own}) != 1:
-        return None
-    return own[0].step
-
-
-def _path(save: Save, replica: int) -> str:
-    return next((a.path for (number, _), a in save.answers if number == replica and a.path), "")

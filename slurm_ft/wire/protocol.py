@@ -17,7 +17,7 @@ VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
 
 Packet = dict[str, Any]
-"""Unvalidated JSON that the user's program has sent to its agent (see `slurm_ft.train.progress`)."""
+"""Unvalidated JSON that the user's program has sent to its agent (see rank_packets.py)."""
 
 
 class _Message(TypedDict):
@@ -241,7 +241,7 @@ class SaveAsked(_Report):
 
 
 class Saved(_RankReport):
-    """A rank has handled the `Save` with this `id`."""
+    """A rank has ended its part of the checkpoint that has the `id` of a `Save`."""
 
     type: Literal["saved"]
     id: str

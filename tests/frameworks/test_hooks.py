@@ -89,6 +89,9 @@ class Script:
     def sent(self, kind):
         return [fields for each, fields in self.packets if each == kind]
 
+    def answers(self):
+        return [packet for packet in self.sent("checkpoint") if packet["ended"] and not packet["own"]]
+
     def rewrite(self, owner, name, old, new):
         """Changes the source of a method, as a new release would."""
         method = inspect.unwrap(getattr(owner, name))
@@ -295,7 +298,7 @@ def test_changed_hook_leaves_the_frameworks_checkpoints(script, change, reason, 
     script.request_save(8)
     weights = script.attempt()
     assert script.steps == [6, 7, 8, 9, 10]
-    assert [(saved["step"], saved["error"]) for saved in script.sent("saved")] == [(8, "")]
+    assert [(saved["step"], saved["error"]) for saved in script.answers()] == [(8, "")]
     (stated,) = script.sent("protection")[-1]["states"]
     assert stated["resumes"] and not stated["jit"] and reason in stated["reason"]
     assert capsys.readouterr().err.count(f"repeats the steps since then; {stated['remedy']}") == 1
@@ -342,7 +345,7 @@ def test_failed_request_does_not_stop_training(script, monkeypatch):
     monkeypatch.setattr(torch, "save", save_to_full_disk)
     script.request_save(3)
     weights = script.attempt()
-    (saved,) = script.sent("saved")
+    (saved,) = script.answers()
     assert "No space left" in saved["error"] and not saved["wrote"]
     assert weights == script.undisturbed()
 

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.controller.loop import Record
-from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, UNREPORTED, Index, owner_of
+from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, judge
+from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import Interval, parse_interval
 from slurm_ft.core.spec import RunSpec
@@ -113,14 +114,16 @@ class Collector:
 
 def _combine(results: Sequence[Packet]) -> dict[str, Any]:
     """Returns the outcome of a write from the results of its ranks."""
-    errors = [f"rank {result['rank']}: {result['error']}" for result in results if result["error"]]
-    if not errors and len({result["step"] for result in results}) > 1:
-        errors = ["its ranks saved different steps"]
+    completion = judge([Part.of(result) for result in results])
+    error = ""
+    if completion is Completion.FAILED:
+        error = next(f"rank {result['rank']}: {result['error']}" for result in results if result["error"])
+    elif completion is Completion.MIXED_STEPS:
+        error = "its ranks saved different steps"
     names = ("step", "path", "model", "final", "dcp", "overwritten")
     data = {name: next((result[name] for result in results if result.get(name)), None) for name in names}
     files = sorted({path for result in results for path in result.get("files", ())})
-    complete = not errors and any(result["wrote"] for result in results)
-    return {**data, "files": files, "complete": complete, "error": errors[0] if errors else ""}
+    return {**data, "files": files, "complete": completion is Completion.COMPLETE, "error": error}
 
 
 class Schedule:

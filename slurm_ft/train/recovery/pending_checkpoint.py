@@ -49,19 +49,18 @@ class PendingCheckpoint:
             wrote = wrote and not failure and write.result()
         name = (os.fspath(path) or next(iter(self.writes), "")) if wrote else ""
         full = absolute(name)
-        result = {"path": name, "wrote": wrote, "error": error[:MAX_ERROR_LENGTH]}
         self._send(
             ended=True,
+            path=name,
+            wrote=wrote,
+            error=error[:MAX_ERROR_LENGTH],
             model=(absolute(os.fspath(model)) or full) if self.final else "",
             files=[full] if name and self.removable else [],
             dcp=full in self.writes,
             overwritten=self.overwritten,
-            **result,
         )
         if channel := progress.channel():
-            if not self.own:
-                channel.send("saved", id=self.id, step=self.step, **result)
-            channel.flush()
+            channel.flush()  # the process may be about to exit
 
     def _send(self, **fields: Any) -> None:
         if channel := progress.channel():

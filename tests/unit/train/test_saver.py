@@ -32,12 +32,14 @@ class Store:
 
 
 class Wire:
+    """Records the results of requested checkpoints."""
+
     def __init__(self) -> None:
         self.sent: list[dict[str, Any]] = []
 
     def send(self, kind: str, **fields: Any) -> None:
-        if kind == "saved":
-            self.sent.append({"type": kind, **fields})
+        if kind == "checkpoint" and fields["ended"] and not fields["own"]:
+            self.sent.append({name: fields[name] for name in ("id", "step", "path", "wrote", "error")})
 
     def flush(self) -> None:
         pass
@@ -60,7 +62,7 @@ def test_single_rank_answers_a_request_once(wire: Wire) -> None:
     saver.receive_request({"id": "a"})  # said again by a controller that has not got the answer
     saver.at_step(3)
     assert steps == [2]
-    assert wire.sent == [{"type": "saved", "id": "a", "step": 2, "path": "/ckpt/2", "wrote": True, "error": ""}]
+    assert wire.sent == [{"id": "a", "step": 2, "path": "/ckpt/2", "wrote": True, "error": ""}]
 
 
 class NoException(BaseException):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.controller.deliveries import Deliveries
+from slurm_ft.core import notes
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import join_records
 from slurm_ft.core.events import Event, Kind
@@ -76,5 +77,5 @@ class History:
             self.keepers.append(event)
         elif event.kind is Kind.PROTECTION:
             self.protection = event.data
-        elif event.kind is Kind.NOTE and event.data.get("protection_verified"):
+        elif notes.topic(event) is notes.Topic.PROTECTION_VERIFIED:
             self.protection_verified = True

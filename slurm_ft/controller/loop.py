@@ -88,9 +88,9 @@ class Supervisor:
             self._apply(Kind.COMMITS, None, to_record(groups))
         self._apply(kind, replica, data)
 
-    def note(self, text: str, **data: Any) -> None:
-        """Records a message for the user."""
-        self.record(Kind.NOTE, text=text, **data)
+    def note(self, text: str) -> None:
+        """Records a plain message for the user. core/notes.py builds those that also carry state."""
+        self.record(Kind.NOTE, text=text)
 
     def queue_phase(self, replica: int, rank: int, phase: str) -> None:
         """Buffers a rank's phase change, so that changes on many replicas become one event."""

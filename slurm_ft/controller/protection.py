@@ -11,6 +11,7 @@ from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.history import History
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.core.reasons import Reason
@@ -84,7 +85,8 @@ class ProtectionTracker:
         settled = [description.settled for description in self._descriptions]
         if statement.protected and any(settled):
             self._must_verify = False
-            self._supervisor.note("--require-protection: the training state is protected", protection_verified=True)
+            note = notes.protection_verified("--require-protection: the training state is protected")
+            self._supervisor.record(Kind.NOTE, **note)
         elif not statement.protected and all(settled):
             why = f"--require-protection: a failure would cost {statement.rank.text}: {'; '.join(statement.causes)}"
             self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)

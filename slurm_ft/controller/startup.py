@@ -26,6 +26,7 @@ from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.layout import REASONS, describe
 from slurm_ft.core.spec import RunSpec
@@ -192,8 +193,8 @@ class Startup:
         if history.started is None or self._is_relaunch(history):
             return
         self.training.resume = resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
-        for note in resume.notes:
-            self.supervisor.note(note, resume=True)
+        for text in resume.notes:
+            self.supervisor.record(Kind.NOTE, **notes.resume(text))
         remove = partial(self.paths.previous_spec.unlink, missing_ok=True)
         self.files.post(remove, lambda error: log.warning("cannot remove the previous spec: %s", error))
 

@@ -7,6 +7,7 @@ from typing import Any
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.resume import Resume
+from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, expand_commits
 from slurm_ft.core.divergence import resume_source
 from slurm_ft.core.events import Event, Kind
@@ -88,7 +89,7 @@ class TrainingTracker:
 
     def on_warning(self, report: protocol.PatchWarning) -> None:
         if report["key"] not in self.progress.warnings:  # every rank and attempt repeats it
-            self._supervisor.note(f"warning: {report['text']}", warning=report["key"])
+            self._supervisor.record(Kind.NOTE, **notes.rank_warning(report["key"], report["text"]))
 
     def on_quorum(self, replica: int, report: protocol.Quorum) -> None:
         if self._is_current(replica, report["attempt"]):
@@ -175,4 +176,4 @@ class TrainingTracker:
 
     def _check_resumed(self, replica: int, step: int | None, loaded: bool | None = None) -> None:
         if self.resume and (warning := self.resume.check_start(replica, step, loaded)):
-            self._supervisor.note(warning, resume=True)
+            self._supervisor.record(Kind.NOTE, **notes.resume(warning))

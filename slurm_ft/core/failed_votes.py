@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
+from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import FINAL, RANKS_RUN, RunState, State
@@ -30,9 +30,9 @@ class FailedVotes:
     """Follows the votes in a run's events."""
 
     def __init__(self) -> None:
-        self._series: dict[int, _Series] = {}
-        self._commits: dict[int, int] = {}
-        self._error = ""
+        self._series: dict[int, _Series] = {}  # of the replicas whose votes are failing
+        self._commits: dict[int, int] = {}  # each replica's commits since its last failed vote
+        self._error = ""  # the most specific one of the current series
 
     def observe(self, event: Event) -> None:
         if event.kind is Kind.COMMITS:
@@ -55,31 +55,40 @@ class FailedVotes:
     def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
         self._on_error(commits.error)
         for replica in replicas:
-            self._commits[replica] = self._commits.get(replica, 0) + len(commits) if commits.committed else 0
-            if not commits.committed:
-                series = self._series.setdefault(replica, _Series(commits.began, commits.ended))
-                series.last = commits.ended
-                series.failures = series.failures + 1
-            elif self._commits[replica] >= RECOVERY_COMMITS and replica in self._series:
-                del self._series[replica]
-                self._error = self._error if self._series else ""
+            if commits.committed:
+                self._on_commits(replica, len(commits))
+            else:
+                self._on_failure(replica, commits)
 
-    def check(self, state: RunState, reported: bool, now: float) -> dict[str, Any] | None:
+    def _on_commits(self, replica: int, count: int) -> None:
+        self._commits[replica] = self._commits.get(replica, 0) + count
+        if replica in self._series and self._commits[replica] >= RECOVERY_COMMITS:
+            del self._series[replica]
+            if not self._series:
+                self._error = ""
+
+    def _on_failure(self, replica: int, vote: Commits) -> None:
+        self._commits[replica] = 0
+        series = self._series.setdefault(replica, _Series(vote.began, vote.ended))
+        series.last = vote.ended
+        series.failures += 1
+
+    def check(self, state: RunState, reported: bool, now: float) -> notes.Note | None:
         """Returns the data of a NOTE event if votes have begun to fail, or have recovered since that was `reported`."""
         if reported:
             recovered = not self._series and max(self._commits.values(), default=0) >= RECOVERY_COMMITS
-            return {"text": "commit votes succeed again", "failed_votes": False} if recovered else None
+            return notes.votes_recovered("commit votes succeed again") if recovered else None
         failing = {
             replica: series
             for replica, series in self._series.items()
             if series.failures >= MIN_FAILURES and series.last - series.first >= MIN_SECONDS
         }
-        if not failing or state.stop or any(r.unreachable or r.state not in SETTLED for r in state.replicas):
+        if not failing or state.stop:
             return None
+        if any(replica.unreachable or replica.state not in SETTLED for replica in state.replicas):
+            return None  # a recovery explains the failures
         subject = f"replica {min(failing)}" if len(self._series) == 1 else f"{len(self._series)} replicas"
         cause = self._error or "no rank reports an error"
-        return {
-            "text": f"commit votes of {subject} fail repeatedly ({cause}); {remedy(self._error)}",
-            "failed_votes": True,
-            "age": now - min(series.first for series in failing.values()),
-        }
+        text = f"commit votes of {subject} fail repeatedly ({cause}); {remedy(self._error)}"
+        began = min(series.first for series in failing.values())
+        return notes.votes_failing(text, now - began)

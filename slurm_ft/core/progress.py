@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING
@@ -115,11 +116,10 @@ class RunProgress:
 
     def replay(self, event: Event) -> None:
         """Applies a logged event. Tolerates missing and malformed fields."""
-        self._replay_stall(event)
-        if event.kind is Kind.NOTE and "warning" in event.data:
-            self.warnings[str(event.data["warning"])] = str(event.data.get("text", "")).removeprefix("warning: ")
-        if event.kind is Kind.NOTE and "failed_votes" in event.data:
-            self.failed_votes = str(event.data.get("text", "")) if event.data["failed_votes"] else ""
+        if event.kind is Kind.NOTE:
+            self._replay_note(event)
+        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in PROGRESS_EVENTS:
+            del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
         if event.kind is Kind.COMMITS:
             for replicas, item in from_record(event):
                 for replica in replicas:
@@ -142,13 +142,19 @@ class RunProgress:
             case Kind.SURVIVORS_TOLD if not data.get("may_return"):
                 entry.member = None
 
-    def _replay_stall(self, event: Event) -> None:
-        if event.kind is Kind.NOTE and event.data.get("still"):
-            self.stalls[event.replica] = event
-        elif event.kind is Kind.NOTE and "still" in event.data:
-            self.stalls.pop(event.replica, None)
-        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in PROGRESS_EVENTS:
-            del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
+    def _replay_note(self, event: Event) -> None:
+        match notes.topic(event):
+            case notes.Topic.STALLED:
+                self.stalls[event.replica] = event
+            case notes.Topic.STALL_ENDED:
+                self.stalls.pop(event.replica, None)
+            case notes.Topic.VOTES_FAILING:
+                self.failed_votes = notes.text_of(event)
+            case notes.Topic.VOTES_RECOVERED:
+                self.failed_votes = ""
+            case notes.Topic.RANK_WARNING:
+                key, text = notes.warning_of(event)
+                self.warnings[key] = text
 
     def optimizer_stepped(self, replica: int, index: int, count: int) -> bool:
         """Records a node's count of optimizer steps. Returns whether it is the replica's highest so far."""

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.progress import LONGEST_INTERVAL
@@ -219,7 +220,7 @@ class IncidentTracker:
         self._track_failover(event, t, commit)
         if event.kind is Kind.WEIGHTS:
             self._track_divergence(event, after)
-        if event.kind is Kind.NOTE and "failed_votes" in event.data:
+        if notes.topic(event) in (notes.Topic.VOTES_FAILING, notes.Topic.VOTES_RECOVERED):
             self._track_failed_votes(event, t)
         if event.replica is None or not 0 <= event.replica < len(before.replicas):
             return
@@ -301,8 +302,8 @@ class IncidentTracker:
             self._open_incident(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
 
     def _track_failed_votes(self, event: Event, t: float) -> None:
-        if event.data["failed_votes"]:
-            incident = Incident(VOTES, 0, t, str(event.data.get("text", "")), "failed votes")
+        if notes.topic(event) is notes.Topic.VOTES_FAILING:
+            incident = Incident(VOTES, 0, t, notes.text_of(event), "failed votes")
             incident.record_stage("detected", event.t)
             self._open_incident(incident)
         elif VOTES in self._open:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from slurm_ft.core import notes
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import from_event, from_record, join_commits, join_records
 from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
@@ -176,8 +177,8 @@ class Ledger:
         session.last = max(session.last, event.t)
         if event.kind is Kind.RUN_ENDED:
             session.ended, session.code = event.t, self.state.ended
-        elif event.kind is Kind.NOTE and event.data.get("resume"):
-            session.resume_notes.append(str(event.data.get("text", "")))
+        elif notes.topic(event) is notes.Topic.RESUME:
+            session.resume_notes.append(notes.text_of(event))
         votes: Sequence[Vote] = ()
         if event.kind is Kind.COMMITS:
             votes = self._commits(session, event)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from slurm_ft.core import notes
 from slurm_ft.core.hangs import GRACE_FACTOR, hang_timeout
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
@@ -91,7 +92,7 @@ class Alerts:
         timer = self._timers[replica]
         subject = "the run" if replica is None else f"replica {replica}"
         if timer.advance(count, now) and replica in training.stalls:
-            self._note(replica, text=f"{subject} makes progress again", still=False)
+            self._note(replica, **notes.stall_ended(f"{subject} makes progress again"))
         seconds = now - timer.step_times.moved_at
         if (
             replica in training.stalls
@@ -102,7 +103,7 @@ class Alerts:
         if (
             replica is None or now - self._timers[None].step_times.moved_at < seconds / 2
         ):  # else the run's alert covers it
-            self._note(replica, text=f"{subject} is stalled: no progress for {seconds:.0f} s", still=True, age=seconds)
+            self._note(replica, **notes.stalled(f"{subject} is stalled: no progress for {seconds:.0f} s", seconds))
 
     def _check_loss(self, training: RunProgress, now: float) -> None:
         bad = next((n for n, progress in training.replicas.items() if not math.isfinite(progress.loss or 0.0)), None)
@@ -112,7 +113,7 @@ class Alerts:
             self._bad_loss = True
             self._loss_noted = now
             progress = training.of(bad)
-            self._note(bad, text=f"the loss of replica {bad} is {progress.loss} at step {progress.step}", bad_loss=True)
+            self._note(bad, **notes.bad_loss(f"the loss of replica {bad} is {progress.loss} at step {progress.step}"))
 
 
 def _count(progress: ReplicaProgress) -> int:

@@ -101,7 +101,7 @@ class FailureDetector:
             self._supervisor.record(kind, replica, **data)
         self._alerts.check(self._supervisor.state, self._training.progress, now)
         if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
-            self._supervisor.note(**note)
+            self._supervisor.record(Kind.NOTE, **note)
 
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress

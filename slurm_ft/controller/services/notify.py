@@ -16,6 +16,7 @@ from collections import deque
 from datetime import UTC, datetime
 
 from slurm_ft import env
+from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
@@ -32,6 +33,11 @@ FINAL_TIMEOUT = 10.0
 MAX_PENDING = 20
 MAX_MESSAGE_LENGTH = 1000
 """Maximum characters in a message, which may include the program's output."""
+NOTE_KINDS: dict[notes.Topic | None, str] = {
+    notes.Topic.STALLED: "stands_still",
+    notes.Topic.VOTES_FAILING: "votes_failing",
+    notes.Topic.BAD_LOSS: "loss_not_finite",
+}
 
 
 def notice(event: Event, before: RunState) -> tuple[str, str] | None:
@@ -48,12 +54,8 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             return "slow_host", str(data["what"])
         case Kind.WEIGHTS if data["odd"] and before.divergence is None:
             return "weights_part", str(data["what"])
-        case Kind.NOTE if data.get("still"):
-            return "stands_still", str(data["text"])
-        case Kind.NOTE if data.get("failed_votes"):
-            return "votes_failing", str(data["text"])
-        case Kind.NOTE if data.get("bad_loss"):
-            return "loss_not_finite", str(data["text"])
+        case Kind.NOTE if kind := NOTE_KINDS.get(notes.topic(event)):
+            return kind, notes.text_of(event)
         case Kind.RUN_ENDED:
             return "ended", f"the run has ended with exit code {data['code']}: {data['why']}"
     return None

@@ -1,0 +1,108 @@
+"""Notes that carry state: the only place that knows their keys.
+
+A NOTE event is a message for the user. Some also mark the start or the end of a condition, which `status`,
+notifications and the next controller read from the log. Record one with `record(Kind.NOTE, **notes.stalled(...))`, and
+recognize it with `topic(event)`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NotRequired, TypedDict
+
+from slurm_ft.core.events import Event, Kind
+
+WARNING_PREFIX = "warning: "
+
+
+class Note(TypedDict):
+    """The data of a NOTE event. The keys are stored in the event log and must not change."""
+
+    text: str
+    age: NotRequired[float]  # seconds since the condition began
+    still: NotRequired[bool]
+    bad_loss: NotRequired[bool]
+    failed_votes: NotRequired[bool]
+    warning: NotRequired[str]
+    resume: NotRequired[bool]
+    protection_verified: NotRequired[bool]
+
+
+class Topic(Enum):
+    """What a note says. Each member has a constructor of the same name."""
+
+    STALLED = auto()
+    STALL_ENDED = auto()
+    BAD_LOSS = auto()
+    VOTES_FAILING = auto()
+    VOTES_RECOVERED = auto()
+    RANK_WARNING = auto()
+    RESUME = auto()
+    PROTECTION_VERIFIED = auto()
+
+
+def stalled(text: str, seconds: float) -> Note:
+    """The event's replica, or else the whole run, has made no progress for `seconds`."""
+    return {"text": text, "still": True, "age": seconds}
+
+
+def stall_ended(text: str) -> Note:
+    return {"text": text, "still": False}
+
+
+def bad_loss(text: str) -> Note:
+    """The loss is NaN or infinite."""
+    return {"text": text, "bad_loss": True}
+
+
+def votes_failing(text: str, seconds: float) -> Note:
+    """Commit votes have been failing for `seconds`, although no replica has failed."""
+    return {"text": text, "failed_votes": True, "age": seconds}
+
+
+def votes_recovered(text: str) -> Note:
+    return {"text": text, "failed_votes": False}
+
+
+def rank_warning(key: str, text: str) -> Note:
+    """A warning that every rank and attempt repeats. It is recorded once for each `key`."""
+    return {"text": f"{WARNING_PREFIX}{text}", "warning": key}
+
+
+def resume(text: str) -> Note:
+    """Says how a job continues from an earlier one."""
+    return {"text": text, "resume": True}
+
+
+def protection_verified(text: str) -> Note:
+    """The run has passed --require-protection, which later jobs do not check again."""
+    return {"text": text, "protection_verified": True}
+
+
+def topic(event: Event) -> Topic | None:
+    """Returns None for a plain message, and for any event that is no note."""
+    if event.kind is not Kind.NOTE:
+        return None
+    data = event.data
+    if "still" in data:
+        return Topic.STALLED if data["still"] else Topic.STALL_ENDED
+    if "failed_votes" in data:
+        return Topic.VOTES_FAILING if data["failed_votes"] else Topic.VOTES_RECOVERED
+    if "warning" in data:
+        return Topic.RANK_WARNING
+    if data.get("bad_loss"):
+        return Topic.BAD_LOSS
+    if data.get("resume"):
+        return Topic.RESUME
+    if data.get("protection_verified"):
+        return Topic.PROTECTION_VERIFIED
+    return None
+
+
+def text_of(event: Event) -> str:
+    return str(event.data.get("text", ""))
+
+
+def warning_of(event: Event) -> tuple[str, str]:
+    """Returns the arguments of `rank_warning`."""
+    return str(event.data["warning"]), text_of(event).removeprefix(WARNING_PREFIX)

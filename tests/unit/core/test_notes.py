@@ -1,0 +1,26 @@
+"""Notes that carry state keep the keys that stored runs have."""
+
+import pytest
+
+from slurm_ft.core import notes
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.notes import Topic
+
+STORED = {
+    Topic.STALLED: (notes.stalled("x", 5.0), {"text": "x", "still": True, "age": 5.0}),
+    Topic.STALL_ENDED: (notes.stall_ended("x"), {"text": "x", "still": False}),
+    Topic.BAD_LOSS: (notes.bad_loss("x"), {"text": "x", "bad_loss": True}),
+    Topic.VOTES_FAILING: (notes.votes_failing("x", 5.0), {"text": "x", "failed_votes": True, "age": 5.0}),
+    Topic.VOTES_RECOVERED: (notes.votes_recovered("x"), {"text": "x", "failed_votes": False}),
+    Topic.RANK_WARNING: (notes.rank_warning("torch", "x"), {"text": "warning: x", "warning": "torch"}),
+    Topic.RESUME: (notes.resume("x"), {"text": "x", "resume": True}),
+    Topic.PROTECTION_VERIFIED: (notes.protection_verified("x"), {"text": "x", "protection_verified": True}),
+}
+
+
+@pytest.mark.parametrize("topic", Topic)
+def test_note_is_written_and_recognized_by_its_stored_keys(topic):
+    built, stored = STORED[topic]
+    assert built == stored
+    assert notes.topic(Event(0.0, Kind.NOTE, data=stored)) is topic
+    assert notes.topic(Event(0.0, Kind.AGENT_JOINED, data=stored)) is None

@@ -193,6 +193,7 @@ class NodeCheckpoints:
             "all_ranks": first["all_ranks"],
             "final": first["final"],
             "files": first["files"],
+            "format": first["format"],
             "age": write.age,
             "timed": not first["ended"],
         }

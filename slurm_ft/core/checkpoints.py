@@ -70,8 +70,9 @@ def _replaces(new: Mapping[str, Any], old: Mapping[str, Any]) -> bool:
 class Checkpoint:
     """A checkpoint that was written between `since` and `t`.
 
-    `path` is as the program named it, and `files` are the absolute paths that retention may delete. With `dcp` only the
-    files of torch.distributed.checkpoint in them belong to the checkpoint. `seconds` is 0 if the write was not timed.
+    `path` is as the program named it, and `files` are the absolute paths that retention may delete. With a `format`
+    (`dcp` or `titan`), only that format's files in them belong to the checkpoint. `seconds` is 0 if the write was not
+    timed.
     """
 
     step: int
@@ -82,8 +83,13 @@ class Checkpoint:
     model: str = ""
     since: float = 0.0
     files: tuple[str, ...] = ()
-    dcp: bool = False
+    format: str = ""
     seconds: float = 0.0
+
+    @property
+    def dcp(self) -> bool:
+        """Whether it was written with torch.distributed.checkpoint."""
+        return self.format == "dcp"
 
     @staticmethod
     def of(event: Event) -> Checkpoint:
@@ -97,7 +103,7 @@ class Checkpoint:
             model=str(data.get("model", "")),
             since=float(data.get("since", event.t)),
             files=tuple(data.get("files", ())),
-            dcp=bool(data.get("dcp")),
+            format="dcp" if data.get("dcp") else str(data.get("format", "")),  # `dcp` is from earlier releases
             seconds=float(data.get("seconds", 0.0)),
         )
 

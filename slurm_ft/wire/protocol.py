@@ -261,6 +261,7 @@ class CheckpointReport(_Report):
     all_ranks: bool | None  # every rank must report, not only those that accept save requests
     final: bool | None
     files: list[str] | None
+    format: str
     timed: bool  # `age` refers to the start of the write, not to its end
     results: NotRequired[list[Packet]]
 

@@ -225,12 +225,12 @@ class Checkpoint(_Packet):
     final: bool
     ended: bool
     files: list[str]  # the absolute paths that retention may delete
+    format: str  # of the files; see `core.checkpoints.Checkpoint`
     # Only if `ended`:
     path: NotRequired[str]
     wrote: NotRequired[bool]
     error: NotRequired[str]
     model: NotRequired[str]
-    dcp: NotRequired[bool]
     overwritten: NotRequired[bool]  # a state that is not finite has replaced the checkpoint at `path`
 
 

@@ -209,7 +209,3 @@ def test_options_reach_the_config(in_fork):
 )
 def test_options_that_torchtitan_0_4_cannot_take_are_refused(in_fork, arguments, message):
     in_fork(workers.refused, arguments, message)
-
-
-def test_retention_keeps_the_resume_point_and_foreign_files(in_fork, tmp_path):
-    in_fork(workers.prunes, tmp_path)

@@ -293,20 +293,3 @@ def refused(arguments, message):
 
     with pytest.raises(UsageError, match=message):
         _config("--config", "llama3_8b_tiny", *arguments.split(), replicas=3, ranks=2)
-
-
-def prunes(folder):
-    from slurm_ft.train.titan import saves as titan_saves
-
-    for step, ranks in ((1, 2), (2, 2), (3, 2), (4, 2), (5, 1), (6, 1)):
-        for rank in range(ranks):
-            titan_saves.write(folder / f"step-{step}", rank, 2, {})
-        if step == 2:
-            (folder / "step-2" / "notes.txt").touch()
-    (folder / "best").mkdir()
-    titan_saves.prune(folder / "step-6", 2, 2, str(folder / "step-1"))
-    assert len(list(folder.iterdir())) == 7, "nothing is deleted for an incomplete checkpoint"
-    titan_saves.write(folder / "step-6", 1, 2, {})
-    titan_saves.prune(folder / "step-6", 2, 2, str(folder / "step-1"))
-    left = {path.name: len(list(path.iterdir())) for path in folder.iterdir()}
-    assert left == {"best": 0, "step-1": 2, "step-2": 1, "step-4": 2, "step-6": 2}, left

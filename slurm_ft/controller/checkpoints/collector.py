@@ -75,7 +75,8 @@ class Collector:
             write.seconds = max(write.seconds, message["age"] if message["timed"] else 0.0)
             self._end_finished(replica)
         elif (Kind.CHECKPOINT_STARTED, replica, *key) not in self._recorded:
-            self._record_write(Kind.CHECKPOINT_STARTED, replica, write, {"files": message["files"]})
+            target = {"files": message["files"], "format": message["format"]}
+            self._record_write(Kind.CHECKPOINT_STARTED, replica, write, target)
 
     def _end_finished(self, replica: int) -> None:
         writes = self._writes.get(replica, {})
@@ -120,7 +121,7 @@ def _combine(results: Sequence[Packet]) -> dict[str, Any]:
         error = next(f"rank {result['rank']}: {result['error']}" for result in results if result["error"])
     elif completion is Completion.MIXED_STEPS:
         error = "its ranks saved different steps"
-    names = ("step", "path", "model", "final", "dcp", "overwritten")
+    names = ("step", "path", "model", "final", "format", "overwritten")
     data = {name: next((result[name] for result in results if result.get(name)), None) for name in names}
     files = sorted({path for result in results for path in result.get("files", ())})
     return {**data, "files": files, "complete": completion is Completion.COMPLETE, "error": error}

@@ -23,9 +23,16 @@ from slurm_ft.util.io_thread import IOThread
 
 CLOCK_SLACK = 1.0
 """Seconds by which a file's timestamp may lie outside the write of its checkpoint. Lustre has whole seconds."""
-DCP_CLOCK_SLACK = 60.0
-"""CLOCK_SLACK for DCP files. They are recognized by name, so timestamps only detect that another run reused the
-path."""
+FORMAT_CLOCK_SLACK = 60.0
+"""CLOCK_SLACK for files of a known format. They are recognized by name, so timestamps only detect that another run
+reused the path."""
+FILE_PATTERNS = {
+    "dcp": (".metadata", ".metadata.tmp", "__*.distcp"),  # metadata first: a half-deleted one must not look complete
+    "titan": ("rank-*.pt", "rank-*.tmp"),
+}
+"""The files that belong to a checkpoint of each known format, in the order of their deletion."""
+MIN_TITAN_CHECKPOINTS = 2
+"""titan keeps the previous resume point beside the newest checkpoint, even with `--keep-saves 1`."""
 RETRY_INTERVAL = 1.0
 CLOSE_TIMEOUT = 5.0
 
@@ -43,7 +50,7 @@ class Catalog:
         self._keep = keep
         self._note = note
         self.index = Index()
-        self._partial: dict[tuple[str, ...], Event] = {}  # writes of ReplicatedOptimizer that have not completed
+        self._partial: dict[tuple[str, ...], Event] = {}  # incomplete writes of a known format, by their files
         # Deleting a large checkpoint takes long, and must not delay saved.json.
         self._writer = IOThread("saved.json")
         self._deleter = IOThread("retention")
@@ -111,7 +118,7 @@ class Catalog:
         active = state.writes.active(state.running)
         loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         old = await self._deleter.do(partial(expired, listed, keep, loading))
-        abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active))))
+        abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active, keep))))
         retained = [c for checkpoints in self.index.owners.values() for c in checkpoints.values() if c not in old]
         needed = [
             path for c in [*retained, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path
@@ -129,19 +136,34 @@ class Catalog:
                 self._note(message)
             self._refused.add(checkpoint)
 
-    def _abandoned(self, active: Collection[Event]) -> Iterator[Checkpoint]:
-        """Yields the partial checkpoints of failed writers, once a later checkpoint is complete."""
+    def _abandoned(self, active: Collection[Event], keep: int) -> Iterator[Checkpoint]:
+        """Yields the partial checkpoints of failed writers, once later checkpoints are complete."""
         busy = {tuple(event.data.get("files", ())) for event in active}
         for files, event in list(self._partial.items()):
+            if files in busy or event.data.get("final"):
+                continue
+            started = Checkpoint.of(event)
             newest = self.index.newest(owner_of(event))
-            if files not in busy and newest and newest.since > event.t and not event.data.get("final"):
-                del self._partial[files]
-                yield replace(Checkpoint.of(event), t=newest.since, dcp=True)
+            if newest is None or newest.since <= event.t:
+                continue
+            # titan has no metadata file to show whether its writer had finished before it died. If so, the checkpoint
+            # is one of those to keep.
+            later = [c for c in self.index.owners[owner_of(event)].values() if c.since > event.t and c.files]
+            if started.format == "titan" and len(later) < _at_least(keep, started):
+                continue
+            del self._partial[files]
+            # Only ReplicatedOptimizer announces files without a format.
+            yield replace(started, t=newest.since, format=started.format or "dcp")
 
 
 def _without_metadata(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
     """Drops directories with DCP metadata: a failed write may have targeted an existing, complete checkpoint."""
     return [c for c in checkpoints if not any(os.path.lexists(f"{directory}/.metadata") for directory in c.files)]
+
+
+def _at_least(keep: int, checkpoint: Checkpoint) -> int:
+    """Returns how many later checkpoints must exist before this one is deleted."""
+    return max(keep, MIN_TITAN_CHECKPOINTS) if checkpoint.format == "titan" else keep
 
 
 def expired(
@@ -166,7 +188,7 @@ def expired(
             series.add(name)
             if checkpoint.final or not checkpoint.files or checkpoint.step in steps:
                 continue
-            if len(steps) < keep:
+            if len(steps) < _at_least(keep, checkpoint):
                 if all(map(os.path.exists, checkpoint.files)):
                     steps.add(checkpoint.step)
             elif superseded and not in_use:
@@ -189,7 +211,7 @@ def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path
                 refused[checkpoint] = why
                 continue
             for path in paths:
-                _remove(path, checkpoint.dcp)
+                _remove(path, checkpoint.format)
         except OSError as error:
             refused[checkpoint] = str(error)
     return refused
@@ -199,13 +221,14 @@ def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protecte
     """Returns why `path` must not be deleted, or ''."""
     if path.is_symlink():
         return "it is a symbolic link"
-    # DCP files are recognized by name, so a DCP checkpoint may be inside the directory of another one.
-    if path.resolve() in protected or (not checkpoint.dcp and not retained.isdisjoint(path.resolve().parents)):
+    # Files of a known format are recognized by name, so such a checkpoint may be inside the directory of another one.
+    is_inside_another = not checkpoint.format and not retained.isdisjoint(path.resolve().parents)
+    if path.resolve() in protected or is_inside_another:
         return "it overlaps the run folder or a checkpoint that is kept"
-    if checkpoint.dcp:
-        files = _dcp_files(path)
+    if checkpoint.format:
+        files = _files_of_format(path, checkpoint.format)
         earliest = -math.inf
-        latest = checkpoint.t + DCP_CLOCK_SLACK
+        latest = checkpoint.t + FORMAT_CLOCK_SLACK
     else:
         files = [file for file in (path, *path.rglob("*")) if file.is_symlink() or not file.is_dir()]
         earliest = checkpoint.since - CLOCK_SLACK
@@ -214,14 +237,13 @@ def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protecte
     return f"{foreign} was not written with this checkpoint" if foreign else ""
 
 
-def _dcp_files(directory: Path) -> list[Path]:
-    """Returns a DCP checkpoint's files, metadata first, so that a half-deleted directory does not look complete."""
-    return [file for pattern in (".metadata", ".metadata.tmp", "__*.distcp") for file in directory.glob(pattern)]
+def _files_of_format(directory: Path, format: str) -> list[Path]:
+    return [file for pattern in FILE_PATTERNS.get(format, ()) for file in directory.glob(pattern)]
 
 
-def _remove(path: Path, dcp: bool) -> None:
-    if dcp:
-        for file in _dcp_files(path):
+def _remove(path: Path, format: str) -> None:
+    if format:
+        for file in _files_of_format(path, format):
             file.unlink()
         if not any(path.iterdir()):
             path.rmdir()

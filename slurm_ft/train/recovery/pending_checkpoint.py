@@ -26,12 +26,13 @@ class PendingCheckpoint:
         self.final = final
         self.removable = removable
         self.writes: dict[str, Future[bool]] = {}
+        self.format = ""  # if set, retention deletes only the files of this format
         self.overwritten = False
         self.all_ranks = True  # False if only the ranks that accept requests take part
         self._finished = False
 
     def announce(self, folder: str = "") -> None:
-        self._send(ended=False, files=[folder] if folder else [])
+        self._send(ended=False, files=[folder] if folder else [], format=self.format)
 
     def finish(
         self, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", model: str | os.PathLike[str] = ""
@@ -56,7 +57,7 @@ class PendingCheckpoint:
             error=error[:MAX_ERROR_LENGTH],
             model=(absolute(os.fspath(model)) or full) if self.final else "",
             files=[full] if name and self.removable else [],
-            dcp=full in self.writes,
+            format="dcp" if full in self.writes else self.format,
             overwritten=self.overwritten,
         )
         if channel := progress.channel():

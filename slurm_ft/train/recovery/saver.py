@@ -177,11 +177,17 @@ class Saver:
         """The ID of the unanswered periodic request, or ""."""
         return "" if self._periodic in self._done else self._periodic
 
-    def begin(self, step: int, request: str = "", final: bool = False) -> PendingCheckpoint:
-        """Starts a checkpoint that answers `request`, or one of the program's own. The caller checks that the state is
-        finite, and deletes old checkpoints."""
+    def begin(self, step: int, request: str = "", final: bool = False, titan_folder: str = "") -> PendingCheckpoint:
+        """Starts a checkpoint that answers `request`, or one of the program's own.
+
+        The caller checks that the state is finite. The controller's retention leaves the checkpoint alone, unless it
+        is written to `titan_folder` in the format of titan/saves.py.
+        """
         pending = self._open(step, request, final, removable=False)
-        pending.announce()
+        if titan_folder:
+            pending.removable = True
+            pending.format = "titan"
+        pending.announce(titan_folder)
         return pending
 
     def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:
@@ -191,7 +197,7 @@ class Saver:
             self._done.add(request)
         else:
             self._own_counts[step] = self._own_counts.get(step, 0) + 1
-            removable = removable and keep_saves() is not None  # on_save(keep=) covers only what its callback writes
+            removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
         return PendingCheckpoint(request or f"own-{step}.{self._own_counts[step]}", step, not request, final, removable)
 
     def track(self, step: int, folder: str, write: Future[bool], final: bool) -> None:
@@ -265,10 +271,9 @@ def interval_steps(default: str = "") -> int | None:
     return (interval.parse_interval(_option("every") or default) or interval.Interval()).steps or None
 
 
-def keep_saves() -> int | None:
-    """Returns how many checkpoints to keep, or None without `--keep-saves`. Its 0, for all, becomes sys.maxsize."""
+def _has_keep_saves_option() -> bool:
     keep = _option("keep")
-    return None if keep is None or keep < 0 else int(keep) or sys.maxsize
+    return keep is not None and keep >= 0
 
 
 def replica_store() -> Any:
@@ -296,11 +301,12 @@ def local_saver() -> Saver | None:
     return _saver
 
 
-def saver() -> Saver | None:
-    """Returns the saver for a trainer that uses `waiting` and `begin`. Periodic checkpoints are on by default."""
+def saver(keep: int = 0) -> Saver | None:
+    """Returns the saver for a trainer that uses `waiting` and `begin`. Periodic checkpoints are on by default, and
+    `keep` is the default for `--keep-saves`."""
     instance = local_saver()
     if instance is not None:
-        instance.register(DEFAULT_INTERVAL)
+        instance.register(DEFAULT_INTERVAL, keep)
         protection.update(resumes=True)
     return instance
 

@@ -3,6 +3,7 @@
     <run>/titan/saves/step-<n>/rank-<r>.pt      one rank's shards of the state that a peer would heal from
 
 Writing needs no collective, so it runs in a thread. A checkpoint is complete once the run's `saved.json` lists it.
+The controller deletes old ones (controller/checkpoints/retention.py).
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -144,25 +144,3 @@ def read(folder: Path, rank: int, ranks: int) -> State:
             f"resume with {saved} ranks per replica; the number of replicas may change",
         )
     return state
-
-
-def prune(newest: Path, ranks: int, keep: int, resume_point: str) -> None:
-    """Once `newest` has the files of all ranks, deletes all but the `keep` latest checkpoints and the resume point.
-    Files that `write` did not create stay."""
-
-    def complete(folder: Path) -> bool:
-        return len(list(folder.glob("rank-*.pt"))) >= ranks
-
-    with contextlib.suppress(OSError):  # another rank may be pruning too
-        if not complete(newest):
-            return
-        folders = [folder for folder in newest.parent.iterdir() if re.fullmatch(r"step-\d+", folder.name)]
-        folders.sort(key=lambda folder: (folder.stat().st_mtime_ns, int(folder.name[5:])), reverse=True)
-        older = folders[folders.index(newest) + 1 :]
-        retained = [folder for folder in older if complete(folder)][: keep - 1]
-        for folder in older:
-            if folder not in retained and folder.name != Path(resume_point).name:
-                for file in [*folder.glob("rank-*.pt"), *folder.glob("rank-*.tmp")]:
-                    file.unlink(missing_ok=True)
-                with contextlib.suppress(OSError):
-                    folder.rmdir()

@@ -24,7 +24,7 @@ from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import last_save
-from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps, keep_saves
+from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.recovery.saver import saver as request_saver
 from slurm_ft.train.replicas import lighthouse, survivors
 from slurm_ft.train.runtime import pause, protection
@@ -60,7 +60,7 @@ class Storage:
         self._trainer = trainer
         self._config = trainer.config.checkpoint
         self._info = trainer.info
-        self._saver = request_saver()
+        self._saver = request_saver(KEEP_SAVES)
         self._dcp_folder = os.path.join(trainer.config.dump_folder, self._config.folder)
         if "://" in self._config.folder:
             self._dcp_folder = self._config.folder
@@ -186,7 +186,7 @@ class Storage:
             return
         report_phase("checkpoint")
         self.wait()
-        finish = self._begin(request)
+        finish = self._begin(request, folder=str(self._own_folder()) if slurm_ft_due else "")
         state = saves.capture(trainer)
         if trainer.group.any(not all_finite(state)):
             logger.error("step %d is not saved: %s", trainer.step, NOT_FINITE)
@@ -222,20 +222,21 @@ class Storage:
         saver = self._saver
         return self._trainer.group.broadcast(lambda: saver.waiting) if saver else ""
 
-    def _begin(self, request: str, final: bool = False) -> Callable[..., None]:
+    def _begin(self, request: str, final: bool = False, folder: str = "") -> Callable[..., None]:
         """Reports the start of a checkpoint. Returns the function that reports its result."""
         if self._saver is None:
             return lambda *args, **kwargs: None
-        return self._saver.begin(self._trainer.step, request=request, final=final).finish
+        return self._saver.begin(self._trainer.step, request, final, titan_folder=folder).finish
+
+    def _own_folder(self) -> Path:
+        return (self._info.titan_folder / "saves" / f"step-{self._trainer.step}").absolute()
 
     def _start_own(self, state: State) -> Callable[[], str]:
         info = self._info
-        folder = (info.titan_folder / "saves" / f"step-{self._trainer.step}").absolute()
+        folder = self._own_folder()
 
         def write() -> str:
             saves.write(folder, info.rank, info.ranks, state)
-            last = last_save(info.run)
-            saves.prune(folder, info.ranks, keep_saves() or KEEP_SAVES, last.path if last else "")
             return str(folder)
 
         return write

@@ -3,9 +3,11 @@
 import asyncio
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.controller.checkpoints.collector import Collector, Schedule
 from slurm_ft.controller.checkpoints.retention import Catalog, delete, expired
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
@@ -74,6 +76,7 @@ class Cluster:
             "all_ranks": own,
             "final": final,
             "files": [],
+            "format": "",
             "age": 0,
             "timed": True,
         }
@@ -213,5 +216,35 @@ def test_folder_that_is_more_than_the_checkpoint_stays(tmp_path, case):
 
 
 def test_only_the_files_of_a_dcp_checkpoint_are_deleted(tmp_path):
-    assert not delete([written(tmp_path / "step", ".metadata", "__0_0.distcp", "notes.txt", dcp=True)], [], tmp_path)
-    assert [file.name for file in (tmp_path / "step").iterdir()] == ["notes.txt"]
+    checkpoint = written(tmp_path / "step", ".metadata", "__0_0.distcp", "rank-0.pt")
+    stored = Event(checkpoint.t, Kind.CHECKPOINT_ENDED, 0, {"files": checkpoint.files, "dcp": True})
+    assert not delete([Checkpoint.of(stored)], [], tmp_path)
+    assert [file.name for file in (tmp_path / "step").iterdir()] == ["rank-0.pt"]
+
+
+@pytest.mark.parametrize(("keep", "kept"), [(0, "123456"), (1, "456"), (2, "456"), (3, "23456")])
+def test_titans_checkpoints_are_deleted_from_the_ranks_reports(tmp_path, monkeypatch, keep, kept):
+    """The writers of steps 3 and 5 die before they report. Step 5 may still be one of the newest."""
+    cluster = Cluster(1)
+    cluster.state = RunState((Replica(0, ("a",), state=State.TRAINING, attempt=1),))
+    cluster.now = time.time()
+
+    def report(message):
+        cluster.now += 1
+        cluster.collector.report(0, 0, message | {"age": 0.0}, True, cluster.now)
+
+    node = NodeCheckpoints(1, 0, (0,), "", pytest.fail, pytest.fail, report)
+    channel = SimpleNamespace(send=lambda kind, **fields: node.on_checkpoint(0, {"m": 0.0, **fields}), flush=int)
+    monkeypatch.setattr(progress, "channel", lambda: channel)
+    for step in range(1, 7):
+        folder = tmp_path / "saves" / f"step-{step}"
+        pending = Saver(0, 1).begin(step, f"periodic-{step}", titan_folder=str(folder))
+        written(folder, "rank-0.pt", "notes.txt")
+        if step not in (3, 5):
+            pending.finish(folder)
+    catalog = Catalog(RunPaths(tmp_path), RunState, lambda: keep, pytest.fail)
+    for event in cluster.events:
+        catalog.observe(event)
+    asyncio.run(catalog.close())
+    assert "".join(sorted(file.parent.name[-1] for file in tmp_path.glob("saves/*/rank-0.pt"))) == kept
+    assert len(list(tmp_path.glob("saves/*/notes.txt"))) == 6

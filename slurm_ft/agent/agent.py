@@ -44,6 +44,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
 from slurm_ft.faults.inject import inject
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host
 from slurm_ft.node.gpu_visibility import bus_ids
 from slurm_ft.node.gpus import all_gpus
@@ -221,7 +222,7 @@ class Agent:
     async def _prepare_node(self) -> None:
         """Selects the network for state and restores the compile caches, while the zygote imports the program."""
         spec = self._spec
-        if spec.replicas > 1 and spec.cluster != "local":
+        if spec.replicas > 1 and not backend_of(spec.cluster).is_one_machine:
             environ = {**os.environ, **spec.replica.environment}
             nodes = spec.hosts - spec.spares
             select = partial(select_network, self._paths, environ, self._host, "agent", self._address(), nodes)

@@ -16,21 +16,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 
-from slurm_ft import env
 from slurm_ft.agent.slurm_outage import SlurmOutage, log_size, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.launch.base import Session
-from slurm_ft.launch.process import detach_srun, start_detached
-from slurm_ft.launch.slurm.srun_command import head_argv, step_environment
+from slurm_ft.launch.backend import HeadRequest
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.layout import shared_path
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp
@@ -83,10 +80,6 @@ POLL_INTERVAL = 0.5
 CHECK_LEASE_AFTER = 2.0
 """Seconds of controller silence (two missed heartbeat replies) before the agent starts polling the lease."""
 START_POLL_INTERVAL = 0.1
-START_TIMEOUT = 30.0
-"""Seconds that a new head has to take over the agent's claim."""
-POD_START_TIMEOUT = 180.0
-"""Replaces START_TIMEOUT on Kubernetes, where a pod first has to be scheduled and mount its volumes."""
 OUTAGE_POLL_INTERVAL = 10.0
 """Seconds between queries to a slurmctld that does not respond."""
 CHECKS_PER_ORPHAN_TIMEOUT = 3
@@ -115,6 +108,7 @@ class HeadFailover:
         self._address = address
         self._paths = paths
         self._spec = spec
+        self._backend = backend_of(spec.cluster)
         self._host = host
         self._silence = silence
         self._on_epoch = on_epoch
@@ -147,7 +141,7 @@ class HeadFailover:
 
     async def watch_slurmctld(self) -> None:
         """Queries slurmctld while the run has no head: rarely to notice an outage, and then often to notice its end."""
-        while self._spec.cluster == "slurm":
+        while self._backend.uses_slurm:
             await asyncio.sleep(min(self._check_interval, OUTAGE_POLL_INTERVAL))
             unchecked = min(self._silence(), time.monotonic() - self._outage.checked_at)
             due = self._outage.ongoing or unchecked >= self._check_interval
@@ -179,19 +173,17 @@ class HeadFailover:
     async def _start_head(self, claim: Claim) -> str:
         """Returns '' once the head has taken over the claim, or else what went wrong."""
         try:
-            argv, environment = self._head_command(claim.epoch)
-            process = start_detached(argv, environment, self._paths.head_log)
+            process = self._backend.start_head(self._head_request(claim.epoch))
         except (OSError, SlurmFTError) as error:
             return f"cannot start a head on this node: {error}"
         is_up = await self._is_up(claim, process)
-        if self._spec.cluster != "local" and process.poll() is None:
-            detach_srun(process.pid)
+        if process.poll() is None and self._backend.detach_head(process):
             await asyncio.to_thread(process.wait)
         return "" if is_up else f"the head on {self._host} failed to start"
 
     async def _failed_in_an_outage(self, log_offset: int) -> bool:
         """Needs both sources: an srun that hangs logs nothing, and slurmctld may be back in time for the query."""
-        if self._spec.cluster != "slurm":
+        if not self._backend.uses_slurm:
             return False
         unanswered = await asyncio.to_thread(srun_was_unanswered, self._paths.head_log, log_offset)
         await self._outage.check()
@@ -208,25 +200,17 @@ class HeadFailover:
             _log(f"cannot claim the lease: {error}")
             return False
 
-    def _head_command(self, epoch: int) -> tuple[list[str], dict[str, str]]:
+    def _head_request(self, epoch: int) -> HeadRequest:
         address = self._address()
         options = [f"--run-dir={self._paths.root}", f"--epoch={epoch}", f"--host={self._host}", f"--address={address}"]
         python = shared_path(sys.executable, os.environ)  # other nodes may lack the staged environment
         argv = [python, "-m", "slurm_ft.submit.takeover", *options]
-        if self._spec.cluster == "kubernetes":
-            from slurm_ft.launch.kubernetes.head_pod import head_argv as head_pod_argv
-
-            return head_pod_argv(self._paths, epoch), dict(os.environ)
-        if self._spec.cluster == "local":
-            # Cleanup of this job step kills all processes that have this variable.
-            return argv, {name: value for name, value in os.environ.items() if name != env.STEP}
-        allocation = dataclasses.replace(Session.read(self._paths).allocation, options=tuple(self._spec.host.srun_args))
-        return head_argv(self._host, epoch, allocation, argv), step_environment(os.environ, str(self._paths.root))
+        return HeadRequest(self._paths, self._spec, self._host, epoch, argv)
 
     async def _is_up(self, claim: Claim, process: subprocess.Popen[bytes]) -> bool:
         """Waits for the new head to take over the claim, and returns whether it did. Renews the claim meanwhile, so
         that another agent does not depose a head that starts slowly."""
-        deadline = time.monotonic() + (POD_START_TIMEOUT if self._spec.cluster == "kubernetes" else START_TIMEOUT)
+        deadline = time.monotonic() + self._backend.head_start_timeout
         renewed = time.monotonic()
         while process.poll() is None and time.monotonic() < deadline:
             await asyncio.sleep(START_POLL_INTERVAL)
@@ -275,7 +259,7 @@ class HeadFailover:
         return None
 
     async def _can_release(self, claim: Claim) -> bool:
-        if self._spec.cluster != "slurm":
+        if not self._backend.uses_slurm:
             return True
         await self._outage.check()
         return not self._outage.ongoing and await asyncio.to_thread(self._read_lease) == claim
@@ -291,17 +275,7 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     log.append(Event(clock(), Kind.RUN_ENDED, None, {"code": EXIT_TRY_AGAIN, "why": reason}, claim.epoch))
     log.close()
     leases.Lease(paths.lease, claim).release(EXIT_TRY_AGAIN)
-    if spec.cluster != "slurm":
-        return
-    from slurm_ft.slurm.client import SlurmClient, Unreachable  # slow, and most agents never need it
-
-    job = claim.job_id
-    with contextlib.suppress(SlurmFTError, OSError):
-        job = Session.read(paths).allocation.slurm_id
-    _log(f"{reason}; releasing job {job}")
-    while isinstance(result := SlurmClient().cancel(job), Unreachable):
-        _log(f"cannot cancel job {job}, retrying in 30 s: {result.reason}")
-        time.sleep(30)
+    backend_of(spec.cluster).release_job(paths, claim.job_id, reason, _log)
 
 
 def _log(message: str) -> None:

@@ -11,6 +11,9 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.launch.base import KeeperRequest
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.keeper import start_local_keeper
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.keeper_request import START_TIMEOUT
 
@@ -49,12 +52,10 @@ class KeeperRequests:
         return ""
 
     def _start(self) -> None:
-        if self._spec.cluster != "kubernetes":
-            self._send_heartbeat()
+        if backend_of(self._spec.cluster).can_overlap_steps:
+            self._send_heartbeat()  # the controller starts the keepers in their own job step
             return
-        from slurm_ft.launch.keeper import KeeperRequest, launch_local_keepers  # imports all of the Slurm client
-
-        try:  # pods cannot share memory, so each runs its own keeper
-            launch_local_keepers(KeeperRequest.of(self._paths, [self._host], 1, self._spec.policy.orphan_timeout))
+        try:
+            start_local_keeper(KeeperRequest.of(self._paths, [self._host], 1, self._spec.policy.orphan_timeout))
         except LaunchError:
             self._start_deadline = 0.0

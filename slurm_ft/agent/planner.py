@@ -24,6 +24,7 @@ from slurm_ft.core import timeouts
 from slurm_ft.core.layout import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.keeper.address import socket_path
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.layout import StagedEnvironment
 from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
@@ -141,7 +142,7 @@ class Planner:
         replica = self.spec.replica
         if "OMP_NUM_THREADS" in {*os.environ, *replica.environment} or replica.ranks_per_host > 1:
             return False
-        owns_node = self.spec.cluster != "local"
+        owns_node = not backend_of(self.spec.cluster).is_one_machine
         return needs_launcher_hook(replica.command) and (owns_node or bool(detect_launcher(replica.command)))
 
     def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
@@ -226,7 +227,7 @@ class Planner:
             scratch=config.expand_path(self.spec.host.scratch, os.environ),
             keeper=str(socket_path(self.paths.root, host)) if replica.keeper != "off" else "",
             keeper_mode=replica.keeper,
-            nodes=tuple(self.hosts) if self.spec.cluster == "slurm" else (),
+            nodes=tuple(self.hosts) if backend_of(self.spec.cluster).uses_slurm else (),
             restarts=self.spec.policy.in_place.restarts + self.spec.policy.step.restarts,
             tracked_as=self._tracked_as,
             jit_dir=self._jit_dir,

@@ -62,9 +62,9 @@ def _pod_memory(option: str, text: str | None, min_mib: int = 0) -> str:
 
 def submit_to_kubernetes(options: dict[str, Any]) -> None:
     """Submits the run as a Kubernetes Job and follows it, unless --no-wait or --parsable is set."""
+    from slurm_ft.launch.kubernetes import job as kubernetes_job
     from slurm_ft.launch.kubernetes.api import Api, default_namespace
     from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_volume
-    from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
         if item.name in SLURM_ONLY and is_explicit(item.name):

@@ -10,6 +10,7 @@ from typing import Any
 
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.errors import UsageError
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher, rank_argv
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.hostlist import expand
@@ -123,7 +124,7 @@ def _change_directory(options: dict[str, Any], directory: str) -> None:
 
 def _apply_container(options: dict[str, Any], srun: dict[str, str]) -> None:
     """Moves the options of Pyxis, or of Slurm's OCI support, from `srun` to `options`."""
-    if options["cluster"] in ("local", "kubernetes"):
+    if not backend_of(options["cluster"]).uses_slurm:
         raise UsageError("srun's container options need Slurm", "use --image and --bind instead")
     options["container_runtime"] = "pyxis" if "container-image" in srun else "oci"
     options["image"] = srun.pop("container-image", "") or srun.pop("container", "")

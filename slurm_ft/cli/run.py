@@ -23,9 +23,9 @@ from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.requeue import skip_reason
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.launch.base import StepRequest
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.layout import assign
-from slurm_ft.launch.slurm.srun_command import allocation_from, step_argv
-from slurm_ft.launch.staging.layout import staging_dir, start_argv
+from slurm_ft.launch.staging.layout import staging_dir
 from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.paths import RunPaths
@@ -105,11 +105,11 @@ def run_command(**options: Any) -> None:
         )
     given = _given_options(options)
     options |= given
-    local = options["cluster"] == "local"
+    in_job = backend_of(options["cluster"]).uses_slurm
     options["signal_is_warning"] = not options["save_signal"]
-    options["save_signal"] = options["save_signal"] or ("" if local else job_signals.checkpoint_signal(os.environ))
-    location = None if local else allocation_placement(os.environ)
-    if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
+    options["save_signal"] = options["save_signal"] or (job_signals.checkpoint_signal(os.environ) if in_job else "")
+    location = allocation_placement(os.environ) if in_job else None
+    if not options["name"] and in_job and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
     apply_launch_options(options, len(location.hosts) if location else None, given)
     spec = make_spec(options, options["cluster"], _ranks_per_node(options))
@@ -123,16 +123,16 @@ def run_command(**options: Any) -> None:
             f"the run needs {spec.hosts} nodes, but the allocation has {len(location.hosts)}",
             "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
         )
-    if not local:
+    if in_job:
         check_gpus(location, os.environ)
     job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
     root = (options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}")).replace("%j", job_id)
-    paths = RunPaths(root) if local else folder_in_job(root, spec, location.job_id)
+    paths = folder_in_job(root, spec, location.job_id) if in_job else RunPaths(root)
     spec = with_recorded_layout(spec, paths)
     if options["dry_run"]:
         click.echo(dry_run(paths, spec, location))
         return
-    if not local and is_secondary_task(os.environ):
+    if in_job and is_secondary_task(os.environ):
         wait_for_first_task(paths.lease)
         return
     if not paths.spec.exists():
@@ -153,24 +153,23 @@ def _ranks_per_node(options: dict[str, Any]) -> int:
 
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:
     """Supervises the run until it ends, and returns its exit code."""
-    local = spec.cluster == "local"
-    if not local and (reason := skip_reason(paths, os.environ)):
+    backend = backend_of(spec.cluster)
+    if backend.can_requeue and (reason := skip_reason(paths, os.environ)):
         click.echo(reason, err=True)
         return 0
     open_run(paths, spec)
-    if not local:
+    if backend.uses_slurm:
         for name, value in config.settings(os.environ, Path.cwd()).variables().items():
             os.environ.setdefault(name, value)
         for warning in job_warnings(os.environ):
             click.echo(f"warning: {warning}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
-        code = supervise_run(
-            paths, location, *(() if local else time_limit_alarm(spec.policy, location.job_id)), spec=spec
-        )
+        alarm = time_limit_alarm(spec.policy, location.job_id) if backend.has_time_limit else ()
+        code = supervise_run(paths, location, *alarm, spec=spec)
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
-    if not local:
+    if backend.uses_slurm:
         cancel_job_if_stopped(code, os.environ)
     return code
 
@@ -181,11 +180,8 @@ def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
     rank = shlex.join(rank_argv(spec.replica.command, IMAGE_PYTHON if spec.replica.image else sys.executable))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
-    local = spec.cluster == "local"
     copy = staging_dir(paths.root, spec.stage, os.environ)
     for replica, hosts in enumerate(layout.replicas):
         request = StepRequest(paths, replica, 1, tuple(hosts))
-        agent = start_argv(copy, request.agent_argv())
-        argv = agent if local else step_argv(request, allocation_from(os.environ, spec.host.srun_args), copy)
-        lines.append(shlex.join(argv))
+        lines.append(shlex.join(backend_of(spec.cluster).step_argv(request, spec, copy)))
     return "\n".join(lines)

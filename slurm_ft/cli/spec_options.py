@@ -30,6 +30,7 @@ from slurm_ft.core.spec import (
 )
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
@@ -160,7 +161,7 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
     options.
     """
     settings = config.settings(os.environ, Path.cwd())
-    if cluster != "slurm":
+    if not backend_of(cluster).uses_slurm:
         typed = {name: options[name] for name in (*HOST_SETTINGS, "container_runtime") if is_explicit(name)}
         return HostSpec(
             **typed, rank_cpus=options.get("rank_cpus", ""), spare_check=settings.single["spare_check"].value
@@ -181,7 +182,8 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
 def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> RunSpec:
     """Builds the RunSpec from the options, after `apply_launch_options`. Raises SpecError listing every problem."""
     command = tuple(options["command"])
-    image = options["image"] if cluster != "local" or is_explicit("image") else ""
+    ignores_site_image = backend_of(cluster).is_one_machine and not is_explicit("image")
+    image = "" if ignores_site_image else options["image"]
     policy = Policy(
         min_replicas=options["min_replicas"],
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),

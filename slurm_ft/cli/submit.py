@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from slurm_ft.cli.submit_script import SBATCH, build_submission
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.health.software import run_warnings
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
@@ -105,7 +107,8 @@ def submit_command(**options: Any) -> None:
     asks first.
     """
     script = scripts.find(options["command"])
-    if script is None or options["cluster"] in ("local", "kubernetes"):  # only sbatch reads a script's options
+    backend = backend_of(options["cluster"])
+    if script is None or not backend.uses_slurm:  # only sbatch reads a script's options
         apply_launch_options(options)
     if options["cluster"] == "kubernetes":
         submit_to_kubernetes(options)
@@ -113,18 +116,28 @@ def submit_command(**options: Any) -> None:
     for name in KUBERNETES_ONLY:
         if is_explicit(name):
             raise UsageError(f"--{name.replace('_', '-')} is for Kubernetes", "add `--cluster kubernetes`")
-    if options["cluster"] != "local":
-        _convert_for_sbatch(options)
-    if script is not None and options["cluster"] != "local":
-        _submit_script(script, options)
-        return
-    cluster = _cluster(options["cluster"], options["dry_run"])
-    if cluster == "local":
+    if not backend.uses_slurm:
         _reset_slurm_settings(options)
-    given = (options["ranks_per_node"], _gpus(options, cluster), 1)
+        _submit_command(options, "local", options["gpus_per_node"], _submit_local)
+        return
+    _convert_for_sbatch(options)
+    _check_sbatch(options["dry_run"])
+    if script is None:
+        _submit_command(options, "slurm", _gpus_of_job(options), _submit_slurm)
+    else:
+        _submit_script(script, options)
+
+
+def _submit_command(
+    options: dict[str, Any],
+    cluster: str,
+    gpus: int | None,
+    submit: Callable[[dict[str, Any], RunSpec], Submitted | None],
+) -> None:
+    """Submits a command and follows its run. `submit` returns None after a dry run."""
+    given = (options["ranks_per_node"], gpus, 1)
     ranks = next(number for number in given if number is not None)
     spec = make_spec(options, cluster, ranks)
-    submit = _submit_local if cluster == "local" else _submit_slurm
     since = _existing_log_size(options["run_dir"])
     if options["no_wait"] or options["parsable"] or options["dry_run"]:  # otherwise the ranks' own warnings follow
         warn(*run_warnings(spec))
@@ -143,10 +156,8 @@ def _convert_for_sbatch(options: dict[str, Any]) -> None:
             raise UsageError(f"{flag}: {error.message}", error.hint) from None
 
 
-def _gpus(options: dict[str, Any], cluster: str) -> int | None:
+def _gpus_of_job(options: dict[str, Any]) -> int | None:
     """Returns the GPUs per node that the job requests through any sbatch option. The last option wins."""
-    if cluster == "local":
-        return options["gpus_per_node"]  # type: ignore[no-any-return]
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
     site = config.settings(os.environ, Path.cwd()).get_list("sbatch_args")
     more = sbatch_lines.parse_options(arg for option in (*site, *options["sbatch_args"]) for arg in option.split())
@@ -164,7 +175,6 @@ def _existing_log_size(run_dir: str | None) -> int:
 
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
     """Submits the user's sbatch script and follows its run."""
-    _cluster("slurm", options["dry_run"])
     request, run_dir, nodes = build_submission(script, options)
     check_allowed(options["sbatch_args"], config.settings(os.environ, Path.cwd()).get_list("allowed_sbatch_args"))
     if options["dry_run"]:
@@ -210,21 +220,22 @@ def _show(
     if options["parsable"]:
         click.echo(job_id)
         return
-    click.echo(f"submitted {name} as {'job ' if cluster == 'slurm' else ''}{job_id}", err=True)
+    uses_slurm = backend_of(cluster).uses_slurm
+    click.echo(f"submitted {name} as {'job ' if uses_slurm else ''}{job_id}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     if options["no_wait"]:
         return
     code = follow_run(paths, job_id, cluster, slurm_cluster, since, options["verbose"])
-    if 0 < code < 128 and cluster == "slurm":  # a setup line may have failed without ending the script
+    if 0 < code < 128 and uses_slurm:  # a setup line may have failed without ending the script
         for log in SlurmClient(cluster=slurm_cluster).log_files(job_id)[-1:]:
             click.echo(f"job log: {log}", err=True)
     sys.exit(code)
 
 
-def _cluster(choice: str, dry_run: bool) -> str:
-    """Resolves --cluster to "slurm" or "local". A dry run does not need sbatch."""
-    if choice == "local" or dry_run or shutil.which("sbatch"):
-        return "local" if choice == "local" else "slurm"
+def _check_sbatch(dry_run: bool) -> None:
+    """Raises UsageError if sbatch is missing. A dry run does not need it."""
+    if dry_run or shutil.which("sbatch"):
+        return
     raise UsageError(
         "there is no Slurm here (no sbatch on the PATH)",
         "load your site's Slurm module, or run on this machine with `--cluster local`",

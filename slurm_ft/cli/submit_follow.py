@@ -14,6 +14,7 @@ from slurm_ft.control import commands as control
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import wait_for_next_job, wait_for_resume
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
@@ -30,16 +31,15 @@ def follow_run(
     paths: RunPaths, job_id: str, cluster: str, slurm_cluster: str = "", since: int = 0, verbose: bool = False
 ) -> int:
     """Follows the run and returns its exit code. Events before byte offset `since` belong to earlier jobs."""
-    gone: Callable[[], bool] = (
-        _watch(paths, job_id, slurm_cluster) if cluster == "slurm" else liveness.AbandonedCheck(paths)
-    )
+    uses_slurm = backend_of(cluster).uses_slurm
+    gone: Callable[[], bool] = _watch(paths, job_id, slurm_cluster) if uses_slurm else liveness.AbandonedCheck(paths)
     terminal = sys.stderr.isatty() and sys.stdin.isatty()
     history: int | None = None
     while True:
         try:
             since = _await_start(paths, since, gone) if since else 0
             code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since, verbose=verbose)
-            next_job = _next_job(paths, job_id, code, slurm_cluster, since) if cluster == "slurm" else ""
+            next_job = _next_job(paths, job_id, code, slurm_cluster, since) if uses_slurm else ""
         except KeyboardInterrupt:
             history = 0  # what was shown is not shown again
             answer = click.prompt("\nstop the run, leave it running, or keep watching?", default="leave", err=True,
@@ -57,7 +57,7 @@ def follow_run(
             gone = _watch(paths, next_job, slurm_cluster)
             continue
         if code is None:
-            raise diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster) if cluster == "slurm" else None)
+            raise diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster) if uses_slurm else None)
         for line in exit_summary(paths, code):
             click.echo(line, err=True)
         return code

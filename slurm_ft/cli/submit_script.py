@@ -20,6 +20,7 @@ from slurm_ft.controller.resume import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import srun_syntax
@@ -201,7 +202,7 @@ def _nodes(script: Script, effective: dict[str, Any], typed: bool, script_spares
     minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
     number = int(minimum[0]) if minimum else 0
     known = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
-    if effective.get("cluster") == "local":
+    if backend_of(effective.get("cluster") or "").is_one_machine:
         return number
     if not known or not effective.get("replicas") or ("nodes_per_replica" not in effective and _spans_job(script)):
         spares = effective.get("spares") or 0

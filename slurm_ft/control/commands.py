@@ -24,6 +24,7 @@ from typing import Any
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
 from slurm_ft.head import requeue
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import Snapshot
@@ -246,7 +247,8 @@ def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
 
     Queries Slurm if the run folder names no such job, because Slurm also requeues jobs itself, as after a preemption.
     """
-    if snapshot.ended is None or snapshot.cluster != "slurm":
+    can_requeue = bool(snapshot.cluster) and backend_of(snapshot.cluster).can_requeue
+    if snapshot.ended is None or not can_requeue:
         return ""
     job = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
     return job or ("" if snapshot.ended in requeue.FINISHED else _if_pending(job_of(paths, snapshot), cluster))
@@ -265,11 +267,10 @@ def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
         RunFailed: The run has no known job or head process.
         UsageError: The run is on Kubernetes, or is a local run on another machine.
     """
-    if snapshot.cluster == "kubernetes":
-        hint = f"`kubectl delete job {snapshot.job_id or paths.root.name}` cancels it; `slurm-ft stop` is graceful"
-        raise UsageError("this run is a Job on Kubernetes", hint)
+    backend = backend_of(snapshot.cluster)
+    backend.check_cancel(snapshot.job_id or paths.root.name)
     holder = liveness.holder(paths)
-    if snapshot.cluster != "local":
+    if backend.uses_slurm:
         job = job_of(paths, snapshot)
         if not job:
             raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")

@@ -58,6 +58,7 @@ from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.launch.base import Ended, Launcher
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.event_log import Clock, EventLog
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
@@ -88,6 +89,7 @@ class Controller:
     ) -> None:
         """`session` is the session's ID, and `copy` the node-local directory for `--stage`."""
         policy = spec.policy
+        is_one_machine = backend_of(spec.cluster).is_one_machine
         clock = Clock()
         agent_count = spec.replicas * spec.replica.hosts
         self.paths = paths
@@ -119,7 +121,7 @@ class Controller:
         self.staging = staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, recorder.wakeup.set)
         effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
         supervisor.effects = effects
-        self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers), spec.cluster == "local")
+        self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers), is_one_machine)
         save_time = SaveTime(policy, checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
         self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)
@@ -127,7 +129,7 @@ class Controller:
         self.protection = ProtectionTracker(spec, supervisor, peers, checkpoints, keepers.copies)
 
         # Input
-        majority = 0 if spec.cluster == "local" else agent_count // 2 + 1  # one machine cannot be partitioned
+        majority = 0 if is_one_machine else agent_count // 2 + 1  # one machine cannot be partitioned
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
             standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,

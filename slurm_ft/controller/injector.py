@@ -19,6 +19,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.faults.kinds import FAULTS
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import procfs
 from slurm_ft.wire.protocol import FaultRequest
@@ -111,6 +112,6 @@ class Injector:
         return f"the kind `{request.kind}` is unknown"
 
     def _kill_client(self, replica: Replica) -> str:
-        if self._spec.cluster != "slurm":
+        if not backend_of(self._spec.cluster).uses_slurm:
             return f"a {self._spec.cluster} run has no srun; use `agent`"
         return "the replica's job step is not running" if replica.pid is None else kill(replica.pid)

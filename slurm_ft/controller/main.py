@@ -11,7 +11,6 @@ import argparse
 import asyncio
 import atexit
 import contextlib
-import dataclasses
 import gc
 import logging
 import logging.handlers
@@ -26,8 +25,7 @@ from slurm_ft.controller.exits import EXIT_CRASHED
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.local.launcher import LocalLauncher
-from slurm_ft.launch.slurm.srun import SrunLauncher
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.lease import Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import garbage, log_level
@@ -66,35 +64,16 @@ def prepare(hosts: int) -> None:
     gc.set_threshold(garbage.YOUNG_OBJECTS + 50 * hosts, 10, 500)
 
 
-def _kubernetes_controller(
-    paths: RunPaths, spec: RunSpec, session: Session, server: AgentServer, holder: LeaseHolder
-) -> Controller:
-    # Imported here, so that a controller on Slurm starts without them.
-    from slurm_ft.controller.kubernetes import KubernetesWatch
-    from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher
-
-    launcher = KubernetesLauncher(spec, session)
-    controller = Controller(paths, spec, launcher, server, session.id, holder)
-    watch = KubernetesWatch(paths, spec, launcher, controller.supervisor, controller.stopper, holder.epoch)
-    launcher.avoided_nodes = watch.avoided_nodes
-    controller.standbys.is_usable = watch.is_usable
-    controller.services.append(watch.run)
-    return controller
-
-
 async def _main(options: argparse.Namespace) -> int:
     paths = RunPaths(options.run_dir)
     spec = RunSpec.from_json(retry(read_json, paths.spec))
     session = retry(Session.read, paths)
     prepare(spec.replicas * spec.replica.hosts + spec.spares)
     holder = LeaseHolder(retry(Lease.share, paths.lease, options.epoch))
-    allocation = dataclasses.replace(session.allocation, options=tuple(spec.host.srun_args))
     server = AgentServer(paths, options.address, holder.epoch)
-    if spec.cluster == "kubernetes":
-        controller = _kubernetes_controller(paths, spec, session, server, holder)
-    else:
-        launcher = LocalLauncher(session.copy) if spec.cluster == "local" else SrunLauncher(allocation, session.copy)
-        controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
+    launcher = backend_of(spec.cluster).launcher(spec, session)
+    controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
+    controller.services += launcher.watch(paths, controller.supervisor, controller.stopper, holder.epoch)
     code = await controller.run(list(session.hosts), session.job_id, options.host)
     if not holder.deposed_by and controller.supervisor.state.ended is not None:
         with contextlib.suppress(BrokenPipeError):  # the head has died

@@ -8,7 +8,6 @@ import os
 import secrets
 import signal
 import time
-from dataclasses import replace
 from functools import partial
 
 from slurm_ft.controller.exits import SIGNALS
@@ -17,16 +16,14 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.head import Head, HeadLocation, WarnIn, print_status
 from slurm_ft.head.requeue import continued_jobs, requeue_or_end
-from slurm_ft.launch.base import Allocation, Session
-from slurm_ft.launch.local import launcher as local
-from slurm_ft.launch.slurm.srun_command import allocation_from
+from slurm_ft.launch.base import Session
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.layout import staging_dir
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.submission import begin_submission
-from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.util import log_level
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
@@ -78,7 +75,8 @@ def supervise_run(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
         ) from None
     copy = staging_dir(paths.root, spec.stage, os.environ)
-    session = _begin_session(spec, location, copy)
+    backend = backend_of(spec.cluster)
+    session = backend.with_resources(Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy))
     retry(session.write, paths)
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED
@@ -89,7 +87,7 @@ def supervise_run(
 
             check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
-        if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
+        if backend.can_requeue and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
             print_status(message)
         return code
     except Deposed:
@@ -109,10 +107,7 @@ def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
             return leases.acquire(paths.lease, location.host, location.job_id)
         except leases.Held:
             claim = leases.newest(paths.lease)
-            if spec.cluster != "slurm" or claim is None or not claim.job_id.isdigit() or time.monotonic() > deadline:
-                raise
-            view = SlurmClient().job(claim.job_id)
-            if not isinstance(view, JobView) or not (view.state.state.final or view.state.state.name == "COMPLETING"):
+            if claim is None or time.monotonic() > deadline or not backend_of(spec.cluster).is_job_ending(claim.job_id):
                 raise
             print_status(f"waiting for job {claim.job_id} to release the run folder")
             time.sleep(PREVIOUS_JOB_POLL)
@@ -137,35 +132,11 @@ def run_head(
 
 
 def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> None:
-    if spec.cluster == "kubernetes":  # a Job replaces its own head
+    if backend_of(spec.cluster).restarts_head:
         begin_submission(paths, location.job_id, [location.job_id])
     else:
         job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
         begin_submission(paths, job_id, continued_jobs(paths, job_id, os.environ))
-
-
-def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:
-    session = Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy)
-    if spec.cluster != "slurm":
-        return session
-    allocation = allocation_from(os.environ)
-    return replace(
-        session,
-        cpus_per_host=allocation.cpus_per_host,
-        gpus_per_host=allocation.gpus_per_host,
-        task=_array_task(allocation),
-    )
-
-
-def _array_task(allocation: Allocation) -> str:
-    """Returns the job's array task ID, or ''.
-
-    Checks with Slurm, because a job submitted from an array task may have inherited that task's variables.
-    """
-    if not allocation.task:
-        return ""
-    view = SlurmClient().job(allocation.job_id)
-    return "" if isinstance(view, JobView) and view.array_id != allocation.task else allocation.task
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:
@@ -176,8 +147,7 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
             return
         lease.release(code)
     lease.close()
-    if spec.cluster == "local":
-        local.sweep(paths.root)
+    backend_of(spec.cluster).clean_up(paths)
 
 
 def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:

@@ -1,1 +1,4 @@
-"""Launchers, which start job steps with srun (srun.py), as local processes (local.py) or as pods (kubernetes/)."""
+"""The back ends: slurm/, local/ and kubernetes/.
+
+Each has a `Backend` (backend.py) with its capabilities, and a `Launcher` (base.py) that starts its job steps.
+"""

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
 from slurm_ft.util.files import read_json, write_json
+
+if TYPE_CHECKING:  # agents import this module, and start faster without these
+    from slurm_ft.core.events import Kind
+    from slurm_ft.core.state import RunState
+
+KEEPER_MODULE = "slurm_ft.keeper.server"
 
 
 @dataclass(frozen=True)
@@ -160,6 +167,36 @@ class StandbyRequest:
 
 
 @dataclass(frozen=True)
+class KeeperRequest:
+    """A request for one keeper on each of `hosts`. `start` numbers the keeper launches of a run, from 1."""
+
+    paths: RunPaths
+    hosts: tuple[str, ...]
+    start: int
+    orphan_timeout: float
+    copies: int = 1
+
+    @classmethod
+    def of(
+        cls, paths: RunPaths, hosts: Sequence[str], start: int, orphan_timeout: float, copies: int = 1
+    ) -> KeeperRequest:
+        return cls(paths, tuple(hosts), start, orphan_timeout, copies)
+
+    @property
+    def name(self) -> str:
+        return f"sft-keeper-{self.start}"
+
+    @property
+    def log(self) -> Path:
+        return self.paths.root / "keeper.log"
+
+    def agent_argv(self) -> list[str]:
+        options = (f"--run-dir={self.paths.root}", f"--orphan-timeout={self.orphan_timeout:g}")
+        copies = (f"--copies={self.copies}",) if self.copies > 1 else ()
+        return [sys.executable, "-m", KEEPER_MODULE, *options, *copies]
+
+
+@dataclass(frozen=True)
 class Ended:
     """The result of a job step.
 
@@ -200,33 +237,71 @@ class StepHandle(Protocol):
         ...
 
 
-class Launcher(Protocol):
-    """Starts job steps, and adopts those that an earlier controller started.
+class Supervisor(Protocol):
+    """What a launcher's services may use of the controller's decision loop."""
+
+    @property
+    def state(self) -> RunState: ...
+
+    def note(self, message: str, /) -> object: ...
+
+    def record(self, kind: Kind, /, **data: Any) -> object: ...
+
+
+class Stopper(Protocol):
+    """How a launcher's services ask for a checkpoint, or for the end of the run."""
+
+    def save(self, why: str, within: float, /) -> object: ...
+
+    def stop(self, why: str, code: int, /) -> object: ...
+
+
+Service = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Launcher(abc.ABC):
+    """Starts job steps, and adopts those that an earlier controller started. Use it only on the event loop.
 
     Attributes:
         can_probe_hosts: Whether a network probe can determine if a node is up.
-        note: Called with a message for the user when a job step is slow to start.
         allocation: The Slurm job, or None for launchers that do not use Slurm.
+        note: Called with a message for the user when a job step is slow to start.
     """
 
-    can_probe_hosts: bool
-    note: Callable[[str], None]
+    can_probe_hosts = False
+    allocation: Allocation | None = None
 
-    @property
-    def allocation(self) -> Allocation | None: ...
+    def __init__(self) -> None:
+        self.note: Callable[[str], None] = print
 
-    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
-        """Groups `hosts` into the keeper job steps that the controller must start."""
-        ...
-
+    @abc.abstractmethod
     def launch(self, request: Request) -> StepHandle:
         """Starts a job step. Raises LaunchError if its first process cannot be created."""
-        ...
 
-    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]] | None:
-        """Returns the argv and environment that run `command` on an idle node, or None if that is unsupported."""
-        ...
-
+    @abc.abstractmethod
     def adopt(self, request: Request, pid: int) -> StepHandle:
         """Returns a handle for an existing job step. Its first process, `pid`, may be dead or on another node."""
-        ...
+
+    @abc.abstractmethod
+    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]] | None:
+        """Returns the argv and environment that run `command` on an idle node, or None if that is unsupported."""
+
+    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
+        """Groups `hosts` into the requests for `start_keepers`. Returns none if the agents start the keepers."""
+        return []
+
+    def start_keepers(self, request: KeeperRequest) -> StepHandle:
+        """Starts the keepers of one group from `keeper_steps`. Raises LaunchError."""
+        raise NotImplementedError
+
+    def adopt_keepers(self, request: KeeperRequest, pid: int) -> StepHandle:
+        """Returns a handle for the keepers that an earlier controller started with `start_keepers`."""
+        raise NotImplementedError
+
+    def watch(self, paths: RunPaths, supervisor: Supervisor, stopper: Stopper, epoch: int) -> list[Service]:
+        """Returns the services that report the cluster's own actions to the controller of the lease `epoch`."""
+        return []
+
+    def is_usable(self, standby: StandbyRequest) -> bool:
+        """Returns False if the cluster has made a connected standby agent unfit for a replica."""
+        return True

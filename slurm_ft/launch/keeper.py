@@ -4,87 +4,34 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
-from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Allocation, Ended, Request, StepHandle
-from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
-from slurm_ft.launch.slurm.srun import SrunStep, StepListing, watch_if_same
-from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv, step_environment
-from slurm_ft.run_folder.paths import RunPaths
-
-KEEPER_MODULE = "slurm_ft.keeper.server"
+from slurm_ft.launch.base import Ended, KeeperRequest
+from slurm_ft.launch.detached import start_detached
+from slurm_ft.launch.process import WatchedProcess, describe_exit
 
 
-@dataclass(frozen=True)
-class KeeperRequest:
-    """A request for one keeper on each of `hosts`. `start` numbers the keeper launches of a run, from 1."""
-
-    paths: RunPaths
-    hosts: tuple[str, ...]
-    start: int
-    orphan_timeout: float
-    copies: int = 1
-
-    @classmethod
-    def of(
-        cls, paths: RunPaths, hosts: Sequence[str], start: int, orphan_timeout: float, copies: int = 1
-    ) -> KeeperRequest:
-        return cls(paths, tuple(hosts), start, orphan_timeout, copies)
-
-    @property
-    def name(self) -> str:
-        return f"sft-keeper-{self.start}"
-
-    @property
-    def log(self) -> Path:
-        return self.paths.root / "keeper.log"
-
-    def agent_argv(self) -> list[str]:
-        options = (f"--run-dir={self.paths.root}", f"--orphan-timeout={self.orphan_timeout:g}")
-        copies = (f"--copies={self.copies}",) if self.copies > 1 else ()
-        return [sys.executable, "-m", KEEPER_MODULE, *options, *copies]
+def start_local_keeper(request: KeeperRequest) -> LocalKeeper:
+    """Starts the keeper of the request's only node, marked so that `local.sweep` finds it. Raises LaunchError."""
+    (host,) = request.hosts
+    environ = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
+    return LocalKeeper(start_service([*request.agent_argv(), f"--host={host}"], environ, request.log))
 
 
-def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list[str]:
-    """Returns the srun command line for keepers, or for another service that runs beside the replicas.
-
-    This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup.
-    """
-    options = ("--gres=none", "--exact", "--no-kill", *INDEPENDENT_TASKS)
-    return helper_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
-
-
-def launch_service_step(request: Request, allocation: Allocation, cpus: int = 1) -> list[StepHandle]:
-    """Starts a job step for keepers or a similar service. Raises LaunchError if srun cannot start."""
-    environ = step_environment(os.environ, str(request.paths.root))
-    process = _start_keeper(keeper_argv(request, allocation, cpus), environ, request.log)
-    return [SrunStep(request, StepListing(allocation.slurm_id), WatchedProcess(process.pid, process))]
-
-
-def launch_local_keepers(request: KeeperRequest) -> list[StepHandle]:
-    """Starts one local keeper per node name, marked so that `local.sweep` finds it. Raises LaunchError."""
-    handles: list[StepHandle] = []
-    for host in request.hosts:
-        environ = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
-        process = _start_keeper([*request.agent_argv(), f"--host={host}"], environ, request.log)
-        handles.append(LocalKeeper(WatchedProcess(process.pid, process)))
-    return handles
-
-
-def _start_keeper(argv: list[str], environ: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
+def start_service(argv: list[str], environ: dict[str, str], log: Path) -> WatchedProcess:
+    """Starts a keeper or a similar service, or its srun client. Raises LaunchError."""
     try:
-        return start_detached(argv, environ, log)
+        process = start_detached(argv, environ, log)
     except OSError as error:
         raise LaunchError(f"`{argv[0]}` cannot be started: {error.strerror}") from None
+    return WatchedProcess(process.pid, process)
 
 
 class LocalKeeper:
+    """The StepHandle of a keeper that is a process on this machine."""
+
     def __init__(self, watched: WatchedProcess) -> None:
         self.pid = watched.pid
         self._watched = watched
@@ -104,9 +51,3 @@ class LocalKeeper:
 
     def detach(self) -> None:
         """Does nothing: a local keeper has no client process."""
-
-
-def adopt_keeper(request: KeeperRequest, allocation: Allocation | None, pid: int) -> StepHandle:
-    """Returns a handle for a local keeper or a keeper job step that an earlier controller started."""
-    watched = watch_if_same(pid, KEEPER_MODULE)
-    return LocalKeeper(watched) if allocation is None else SrunStep(request, StepListing(allocation.slurm_id), watched)

@@ -1,26 +1,13 @@
-"""Starts processes that outlive the controller, and waits for them in asyncio."""
+"""Waits for processes in asyncio, whether or not they are children of this one."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import signal
 import subprocess
-from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from slurm_ft.util import procfs
-from slurm_ft.util.processes import open_log, signal_name
+from slurm_ft.util.processes import signal_name
 from slurm_ft.util.syscalls import ProcessHandle
-
-
-def start_detached(argv: Sequence[str], environ: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
-    """Starts a process in a new session, so that it outlives the caller. Raises OSError."""
-    with open_log(log) as out:
-        return subprocess.Popen(
-            argv, env=environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
-        )
 
 
 class WatchedProcess:
@@ -56,21 +43,18 @@ class WatchedProcess:
             self._handle.send_signal(number)
 
 
+def watch_if_same(pid: int, argument: str) -> WatchedProcess:
+    """Watches a PID from the event log. It counts as exited unless its command line still contains `argument`."""
+    try:
+        same = argument in procfs.argv(pid)
+    except OSError:
+        same = False
+    return WatchedProcess(pid if same else 0)
+
+
 def describe_exit(code: int | None) -> str:
     if code is None:
         return "ended"
     if code < 0:
         return f"was killed by {signal_name(-code)}"
     return f"exited with code {code}"
-
-
-def detach_srun(pid: int) -> None:
-    """Kills an srun client without ending its job step.
-
-    srun forks a watchdog that cancels the job step when srun dies, so the watchdog is killed first.
-    """
-    with contextlib.suppress(OSError):
-        for watchdog in procfs.main_thread_children(pid):
-            os.kill(watchdog, signal.SIGKILL)
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)

@@ -15,6 +15,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Launcher
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.layout import assign
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.local.launcher import hosts as local_hosts
@@ -62,6 +63,10 @@ class Allocation:
         """The environment variables that describe the Slurm job, or None for a local allocation."""
         return self.surroundings
 
+    @property
+    def _is_local(self) -> bool:
+        return backend_of(self.kind).is_one_machine
+
     @staticmethod
     def local(hosts: int = 1) -> Allocation:
         """Returns an allocation that simulates nodes on this machine.
@@ -102,7 +107,7 @@ class Allocation:
 
     def launcher(self) -> Launcher:
         """Returns the launcher that starts job steps on these nodes."""
-        if self.kind == "local":
+        if self._is_local:
             return LocalLauncher()
         return SrunLauncher(site_allocation(self.environ or os.environ))
 
@@ -150,7 +155,7 @@ class Allocation:
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         mesh_id = secrets.token_hex(4)
-        temporary = folder is None and self.kind == "local"
+        temporary = folder is None and self._is_local
         paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
         paths.create()
         make_keys(paths)
@@ -177,7 +182,7 @@ class Allocation:
         return ProcessMesh(runtime, extent.region, started)
 
     def _default_directory(self, mesh_id: str) -> Path:
-        if self.kind == "local":
+        if self._is_local:
             return Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
         job_environ = self.environ or os.environ
         return Path(job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe.goodput import Goodput
 from slurm_ft.observe.incidents import REFUSED, VOTES, Incident
 from slurm_ft.observe.status import Snapshot
@@ -31,7 +32,8 @@ def advise(
 
 
 def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
-    if snapshot.cluster == "local" or len({host for row in snapshot.replicas for host in row.hosts}) < 2:
+    backend = backend_of(snapshot.cluster)
+    if backend.is_one_machine or len({host for row in snapshot.replicas for host in row.hosts}) < 2:
         return ""  # no other node to compare with
     hosts = Counter(incident.host for incident in incidents if incident.host and not incident.injected)
     if len(incidents) < 3 or not hosts:
@@ -39,8 +41,7 @@ def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
     host, count = hosts.most_common(1)[0]
     if count < 3 or count * 2 <= len(incidents):
         return ""
-    how = "a nodeAffinity in --pod-template" if snapshot.cluster == "kubernetes" else f"sbatch's --exclude={host}"
-    return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {how}"
+    return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {backend.exclude_hint(host)}"
 
 
 def _given_up(incidents: tuple[Incident, ...]) -> str:

@@ -5,7 +5,6 @@ Reasons come from `state.json`, or else from running the controller's `decide` o
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +13,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import jit, text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
@@ -167,8 +167,7 @@ def unhealthy_node_lines(unhealthy: Mapping[str, str], cluster: str = "slurm") -
     """Lists the unhealthy nodes, each with the command to drain it. Only administrators may run that command."""
     output = ["", "unhealthy nodes; ask your administrators to check or drain them:"] if unhealthy else []
     for host, what in sorted(unhealthy.items()):
-        reason = shlex.quote(text.clean(f"slurm-ft: {what}"))  # the prefix shows administrators the source
-        drain = f"scontrol update NodeName={host} State=DRAIN Reason={reason}"
-        command = f"kubectl cordon {host}" if cluster == "kubernetes" else drain
+        reason = text.clean(f"slurm-ft: {what}")  # the prefix shows administrators the source
+        command = backend_of(cluster).drain_command(host, reason)
         output += [f"  {text.clean(f'{host}: {what}')}", f"      {command}"]
     return output

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot
@@ -22,7 +23,7 @@ def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
     holder = liveness.holder(paths)
     job = snapshot.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
     job = job or next(iter(requeue.links(paths)), "")
-    return "" if snapshot.cluster in ("local", "kubernetes") or job.startswith("L") else job
+    return job if backend_of(snapshot.cluster).uses_slurm and not job.startswith("L") else ""
 
 
 def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:

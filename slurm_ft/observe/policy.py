@@ -8,6 +8,7 @@ from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.core.timeout_settings import SETTINGS, Feature
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
@@ -30,6 +31,7 @@ def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
     has_manager = ledger.state.uses_torchft or bool(ledger.training.members)
     torchft = has_manager or (several_replicas and not ledger.state.separate)
     keeper = spec.replica.keeper != "off" or spec.replica.on_demand_copies > 0
+    backend = backend_of(spec.cluster)
     used = {
         Feature.TORCHFT: torchft,
         Feature.PEERS: torchft and several_replicas,
@@ -37,8 +39,8 @@ def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
         Feature.NODES: spec.hosts > 1,
         Feature.TRANSFERS: (torchft or keeper) and spec.hosts > 1,
         Feature.KEEPER: keeper,
-        Feature.SLURM: spec.cluster == "slurm",
-        Feature.NETWORK: spec.cluster != "local",
+        Feature.SLURM: backend.uses_slurm,
+        Feature.NETWORK: not backend.is_one_machine,
         Feature.STAGING: bool(spec.stage),
         Feature.ON_EVENT: bool(spec.on_event),
     }
@@ -56,7 +58,8 @@ def ordered_timeouts(policy: Policy, ledger: Ledger) -> list[timeouts.Timeout]:
     Values that the program reported override the defaults. All replicas run the same program, so any replica's will do.
     """
     reported = next((progress.timeouts for progress in ledger.training.replicas.values() if progress.timeouts), None)
-    return timeouts.hierarchy(policy, reported, in_a_job=ledger.run_info.get("cluster") != "local")
+    backend = backend_of(ledger.run_info.get("cluster", ""))
+    return timeouts.hierarchy(policy, reported, in_a_job=not backend.is_one_machine)
 
 
 def lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:

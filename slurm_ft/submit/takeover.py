@@ -20,6 +20,7 @@ from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.requeue import requeue_or_end
 from slurm_ft.head.session import release_run, run_head
 from slurm_ft.launch.base import Session
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.lease import Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
@@ -68,16 +69,16 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     lease = retry(Lease.resume, paths.lease, epoch)
     spec = RunSpec.from_json(retry(read_json, paths.spec))
     session = retry(Session.read, paths)
-    on_slurm = spec.cluster == "slurm"
+    backend = backend_of(spec.cluster)
     placement = HeadLocation(session.job_id, session.hosts, host, address)
     try:
         warn_in = partial(seconds_until_warning, session.allocation.slurm_id, warning_seconds(spec.policy))
         with continue_job_log(paths):
-            code = run_head(paths, spec, placement, lease, warn_in if on_slurm else lambda: None)
+            code = run_head(paths, spec, placement, lease, warn_in if backend.has_time_limit else lambda: None)
     except Deposed:
         return 0
     release_run(paths, spec, lease, code)
-    if on_slurm:
+    if backend.uses_slurm:
         requeued = False
         try:
             requeued = _finish_job(paths, spec, session, code)

@@ -29,9 +29,8 @@ import pytest
 from slurm_ft.agent import leftovers, network, rank_socket, stacks, unattached
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
-from slurm_ft.launch import process
+from slurm_ft.launch import detached, process
 from slurm_ft.launch.process import WatchedProcess
-from slurm_ft.launch.slurm import srun
 from slurm_ft.node import gpus, oom
 from slurm_ft.run_folder import lease
 from slurm_ft.slurm import client
@@ -122,8 +121,8 @@ def _slurm_ft(net: Network, slurm: Slurm) -> list[tuple[object, Callable]]:
         (processes.signal_main_thread, lambda pid, number: True),
         (processes.raise_open_file_limit, _nothing),
         (stdio.ignore_stdio_errors, _nothing),
-        (process.detach_srun, detach_srun),
-        (srun.watch_if_same, watch_if_same),
+        (detached.detach_srun, detach_srun),
+        (process.watch_if_same, watch_if_same),
         (lease.machine, lambda: this_process().host),
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=_nothing)),

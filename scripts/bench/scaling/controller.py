@@ -7,14 +7,13 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Sequence
 
 from agents import RANKS  # in this directory
 
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.main import prepare
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
-from slurm_ft.launch.base import Ended, Request
+from slurm_ft.launch.base import Ended, Launcher, Request
 from slurm_ft.run_folder.lease import Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import Server
@@ -42,18 +41,11 @@ class Step:
     detach = mark_agents_exited
 
 
-class FakeLauncher:
-    allocation = None
-    can_probe_hosts = False
-
+class FakeLauncher(Launcher):
     def __init__(self, pipe: int) -> None:
-        # above any real pid
+        super().__init__()
         self._pipe = pipe
-        self._pid = 1 << 22
-        self.note = print
-
-    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
-        return []
+        self._pid = 1 << 22  # above any real pid
 
     def launch(self, request: Request) -> Step:
         self._pid += 1

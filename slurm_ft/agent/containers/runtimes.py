@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft.agent.containers import oci_bundle
@@ -20,6 +20,8 @@ from slurm_ft.agent.containers.environ import HOST_ONLY
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import Session
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.slurm.backend import allocation_of
 from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, srun_argv, step_environment
 from slurm_ft.node.rank_command import (
     BOOTSTRAP,
@@ -165,9 +167,9 @@ def _job_step_container(
     With an OCI bundle, srun's environment replaces the image's, so srun is given `image_environ`. Raises UsageError
     outside Slurm.
     """
-    if spec.cluster != "slurm":
+    if not backend_of(spec.cluster).uses_slurm:
         raise UsageError("the pyxis and oci container runtimes need a Slurm job")
-    allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
+    allocation = allocation_of(spec, Session.read(paths))
     cpus = allocation.cpus_per_host
     options = (*options, *spec.host.container_args)
     argv = srun_argv(

@@ -20,6 +20,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_number, write_atomic
 from slurm_ft.util.io_thread import IOThread
@@ -54,7 +55,7 @@ class SaveDeadline:
         if state.save is None or state.save.due - now > policy.save_within / 2:
             return
         # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
-        warned = self.spec.cluster == "slurm" and state.stop_code == EXIT_TRY_AGAIN
+        warned = backend_of(self.spec.cluster).has_time_limit and state.stop_code == EXIT_TRY_AGAIN
         due = min(self.estimate.deadline(state, now), self.limit or (0.0 if warned else math.inf))
         if due > max(now, state.save.due) + 1.0:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
@@ -62,7 +63,7 @@ class SaveDeadline:
     async def exchange(self, paths: RunPaths, files: IOThread) -> None:
         """Publishes the estimate, and reads the head's deadline while the run saves or stops."""
         published = 0.0
-        while self.spec.cluster == "slurm":
+        while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
                 seconds = self.estimate.seconds if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):

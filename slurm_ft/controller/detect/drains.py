@@ -9,12 +9,13 @@ from slurm_ft.controller.loop import Record
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RunState
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 
 
 async def watch_drains(spec: RunSpec, state: Callable[[], RunState], record: Record) -> None:
     """Calls sinfo periodically until cancelled. Slurm does not notify a job of a drain."""
-    while spec.cluster == "slurm" and spec.policy.drain_interval:
+    while backend_of(spec.cluster).uses_slurm and spec.policy.drain_interval:
         await asyncio.sleep(spec.policy.drain_interval)
         before = state()
         if not before.spares and not before.moves.drained:

@@ -10,6 +10,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, with_node_names
+from slurm_ft.launch.clusters import backend_of
 
 RESPONSIVE_WINDOW = 4.0
 """An agent counts as responsive for this many seconds after a heartbeat."""
@@ -33,7 +34,7 @@ class LivenessMonitor:
 
     def is_connected(self) -> bool:
         """Returns whether at least half of the agents are responsive. If not, this node may be partitioned."""
-        if self._spec.cluster == "local":
+        if backend_of(self._spec.cluster).is_one_machine:
             return True
         return self._peers.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
 

@@ -13,8 +13,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Launcher, StepHandle
-from slurm_ft.launch.keeper import KeeperRequest, adopt_keeper, launch_local_keepers, launch_service_step
+from slurm_ft.launch.base import KeeperRequest, Launcher, StepHandle
 from slurm_ft.run_folder.paths import RunPaths
 
 MAX_STARTS = 4
@@ -34,7 +33,6 @@ class Keepers:
         self._enabled = spec.replica.keeper != "off"
         self.copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
         self._launcher = launcher
-        self._allocation = launcher.allocation
         self._running: dict[int, Mapping[str, Any]] = {}
         self._handles: list[StepHandle] = []
         self._watching: set[asyncio.Task[None]] = set()
@@ -58,7 +56,7 @@ class Keepers:
             return
         for pid, data in self._running.items():
             request = self._request(data["hosts"], int(data["start"]))
-            self._watch(adopt_keeper(request, self._allocation, pid), data["hosts"])
+            self._watch(self._launcher.adopt_keepers(request, pid), data["hosts"])
         if not self._running:
             self._launch(list(hosts))
 
@@ -79,16 +77,13 @@ class Keepers:
                 shutil.rmtree(directory, ignore_errors=True)
         self._starts += 1
         for group in self._launcher.keeper_steps(hosts):
-            request = self._request(group, self._starts)
-            allocation = self._allocation
             try:
-                handles = launch_service_step(request, allocation) if allocation else launch_local_keepers(request)
+                handle = self._launcher.start_keepers(self._request(group, self._starts))
             except LaunchError as error:
                 self._record(Kind.KEEPER, what="failed", hosts=group, why=error.message)
                 continue
-            for handle in handles:
-                self._record(Kind.KEEPER, what="started", hosts=group, pid=handle.pid, start=self._starts)
-                self._watch(handle, group)
+            self._record(Kind.KEEPER, what="started", hosts=group, pid=handle.pid, start=self._starts)
+            self._watch(handle, group)
 
     def _watch(self, handle: StepHandle, hosts: list[str]) -> None:
         self._handles.append(handle)

@@ -24,9 +24,11 @@ from pathlib import Path
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Allocation, Ended, StepHandle
-from slurm_ft.launch.keeper import LocalKeeper, launch_service_step
-from slurm_ft.launch.process import WatchedProcess, start_detached
+from slurm_ft.launch.detached import start_detached
+from slurm_ft.launch.keeper import LocalKeeper
+from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.slurm import srun_command
+from slurm_ft.launch.slurm.srun import launch_service_step
 from slurm_ft.launch.staging.host import LOCAL_HOST
 from slurm_ft.launch.staging.layout import broadcast_path
 from slurm_ft.launch.staging.pack import Archive
@@ -150,7 +152,7 @@ class Staging:
         if code:
             log.warning("sbcast failed, so nodes read the packed environment from the shared file system: %s", stderr)
         cpus = self._allocation.cpus_per_host
-        (self._holders,) = launch_service_step(replace(request, sent=sent), self._allocation, cpus)
+        self._holders = launch_service_step(replace(request, sent=sent), self._allocation, cpus)
         return await self._collect_errors(self._holders, hosts, request.log, offset)
 
     async def _collect_errors(

@@ -17,6 +17,7 @@ from slurm_ft.core.state import Replica, RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.health.slingshot import on_slingshot
 from slurm_ft.launch.base import Launcher, StandbyRequest, StepHandle
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
@@ -37,7 +38,7 @@ def _standby_hosts(spec: RunSpec) -> str:
     wanted = spec.replica.standby if spec.replica.zygote else "off"
     if spec.replica.hosts == 1:
         return wanted
-    if spec.cluster == "kubernetes":  # a second pod would need GPUs of its own
+    if not backend_of(spec.cluster).can_overlap_steps:
         return "off"
     if wanted != "spares":
         return wanted
@@ -58,7 +59,6 @@ class Standbys:
         self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
         self._ready: dict[str, bytes] = {}
         self._starts = Counter[str]()
-        self.is_usable: Callable[[StandbyRequest], bool] = lambda request: True
 
     async def run(self, state: Callable[[], RunState], hold: Callable[[], str]) -> None:
         """Launches missing standby agents one at a time, while the run is in a steady state and launches are not on
@@ -101,7 +101,7 @@ class Standbys:
     def take(self, replica: Replica, step: int) -> tuple[str, StepHandle] | None:
         """Turns standby agents into the replica's new job step. Returns its name and handle, or None unless all are
         ready."""
-        if not all(host in self._ready and self.is_usable(self._steps[host][0]) for host in replica.hosts):
+        if not all(host in self._ready and self._launcher.is_usable(self._steps[host][0]) for host in replica.hosts):
             return None
         command: Assign = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
         log = self._steps[replica.hosts[0]][0].log

@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.launch.base import Allocation, Request, Session, StepRequest
-from slurm_ft.launch.keeper import KeeperRequest
+from slurm_ft.launch.base import (
+    KeeperRequest,
+    Launcher,
+    Request,
+    Service,
+    Session,
+    StandbyRequest,
+    StepRequest,
+    Stopper,
+    Supervisor,
+)
 from slurm_ft.launch.kubernetes.affinity import avoid_nodes, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, step_pod
-from slurm_ft.launch.kubernetes.pods import PodCache
+from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.step import KubernetesStep
+from slurm_ft.launch.kubernetes.watch import KubernetesWatch
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
 
@@ -24,34 +34,32 @@ def hosts(count: int) -> list[str]:
     return [f"pod{index}" for index in range(count)]
 
 
-def pod_names(run: str, request: Request) -> dict[str, str]:
-    """Maps each node of a job step to the name of its pod."""
-    step = f"{run}-{request.name.removeprefix('sft-')}"
-    return {host: step if len(request.hosts) == 1 else f"{step}-{index}" for index, host in enumerate(request.hosts)}
+class KubernetesLauncher(Launcher):
+    """Starts no job steps for keepers: pods cannot share memory, so each agent pod runs its own keeper."""
 
-
-class KubernetesLauncher:
-    allocation: Allocation | None = None
     can_probe_hosts = False  # a pod's address disappears with it, and the API server reports its exit
 
     def __init__(self, spec: RunSpec, session: Session) -> None:
+        super().__init__()
         self._spec = spec
         self.run = session.job_id
         self.api = Api()
         self._template = read_json(Path(SECRET_DIR, POD_FILE))
         self.pods = PodCache(self.api, f"{RUN}={self.run}")
-        self.note: Callable[[str], None] = print
-        self.avoided_nodes: Callable[[], frozenset[str]] = frozenset
+        self._watch: KubernetesWatch | None = None
         self._without_room: set[tuple[str, ...]] = set()  # job steps, by their hosts, that found no other node
 
-    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
-        """Returns no job steps: pods cannot share memory, so each agent pod runs its own keeper."""
-        return []
+    def watch(self, paths: RunPaths, supervisor: Supervisor, stopper: Stopper, epoch: int) -> list[Service]:
+        self._watch = KubernetesWatch(paths, self._spec, self, supervisor, stopper, epoch)
+        return [self._watch.run]
+
+    def is_usable(self, standby: StandbyRequest) -> bool:
+        return self._watch is None or self._watch.is_usable(standby)
 
     def launch(self, request: Request) -> KubernetesStep:
         """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
         manifests = self._manifests(request)
-        nodes = self.avoided_nodes()
+        nodes = self._watch.avoided_nodes() if self._watch else frozenset()
         strict = request.hosts not in self._without_room
         self._without_room.discard(request.hosts)
         for manifest in manifests:

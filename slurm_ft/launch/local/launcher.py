@@ -12,16 +12,18 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.base import KEEPER_MODULE, Ended, KeeperRequest, Launcher, Request
 from slurm_ft.launch.coupling import CoupledStep
+from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
-from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
+from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper
+from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
 from slurm_ft.launch.staging.layout import start_argv
 from slurm_ft.util import procfs
 from slurm_ft.util.syscalls import ProcessHandle
@@ -34,16 +36,19 @@ def hosts(count: int) -> list[str]:
     return [f"local{index}" for index in range(count)]
 
 
-class LocalLauncher:
-    allocation: Allocation | None = None
-    can_probe_hosts = False
-
+class LocalLauncher(Launcher):
     def __init__(self, staging_dir: str = "") -> None:
+        super().__init__()
         self._staging_dir = staging_dir
-        self.note: Callable[[str], None] = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [[host] for host in hosts]
+
+    def start_keepers(self, request: KeeperRequest) -> LocalKeeper:
+        return start_local_keeper(request)
+
+    def adopt_keepers(self, request: KeeperRequest, pid: int) -> LocalKeeper:
+        return LocalKeeper(watch_if_same(pid, KEEPER_MODULE))
 
     def launch(self, request: Request) -> LocalStep:
         agent = start_argv(self._staging_dir, request.agent_argv())

@@ -14,19 +14,20 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from slurm_ft import env
 from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
-from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.base import KEEPER_MODULE, Allocation, Ended, KeeperRequest, Launcher, Request
 from slurm_ft.launch.coupling import CoupledStep
+from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
-from slurm_ft.launch.process import WatchedProcess, describe_exit, detach_srun, start_detached
-from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_argv, step_environment
+from slurm_ft.launch.keeper import start_service
+from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
+from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, keeper_argv, step_argv, step_environment
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
-from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
@@ -50,17 +51,24 @@ POLL_INTERVAL = 60.0
 """Seconds between polls of Slurm for detached job steps."""
 
 
-class SrunLauncher:
+class SrunLauncher(Launcher):
     can_probe_hosts = True
+    allocation: Allocation
 
     def __init__(self, allocation: Allocation, staging_dir: str = "") -> None:
+        super().__init__()
         self.allocation = allocation
         self._staging_dir = staging_dir
         self._listing = StepListing(allocation.slurm_id)
-        self.note: Callable[[str], None] = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [list(hosts)]
+
+    def start_keepers(self, request: KeeperRequest) -> SrunStep:
+        return launch_service_step(request, self.allocation)
+
+    def adopt_keepers(self, request: KeeperRequest, pid: int) -> SrunStep:
+        return SrunStep(request, StepListing(self.allocation.slurm_id), watch_if_same(pid, KEEPER_MODULE))
 
     def launch(self, request: Request) -> SrunStep:
         environ = step_environment(os.environ, str(request.paths.root))
@@ -79,13 +87,11 @@ class SrunLauncher:
         return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"), coupled=True)
 
 
-def watch_if_same(pid: int, argument: str) -> WatchedProcess:
-    """Watches a PID from the event log. It counts as exited unless its command line still contains `argument`."""
-    try:
-        same = argument in procfs.argv(pid)
-    except OSError:
-        same = False
-    return WatchedProcess(pid if same else 0)
+def launch_service_step(request: Request, allocation: Allocation, cpus: int = 1) -> SrunStep:
+    """Starts a job step for keepers or a similar service. Raises LaunchError if srun cannot start."""
+    environ = step_environment(os.environ, str(request.paths.root))
+    client = start_service(keeper_argv(request, allocation, cpus), environ, request.log)
+    return SrunStep(request, StepListing(allocation.slurm_id), client)
 
 
 class StepListing:

@@ -90,6 +90,15 @@ def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
+def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list[str]:
+    """Returns the srun command line for keepers, or for another service that runs beside the replicas.
+
+    This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup.
+    """
+    options = ("--gres=none", "--exact", "--no-kill", *INDEPENDENT_TASKS)
+    return helper_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
+
+
 def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
     """Returns the sbcast command line that copies a file to each node's local disk.
 

@@ -18,9 +18,10 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
-from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
+from slurm_ft.launch.base import KeeperRequest
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import Allocation
+from slurm_ft.launch.slurm.srun_command import keeper_argv
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_json, incident_lines

@@ -48,6 +48,9 @@ class World:
         send = lambda name, message: self.sent.append((name, message))  # noqa: E731
         self.standbys = Standbys(RunPaths(folder), spec, self, send, self.do)  # type: ignore[arg-type]
 
+    def is_usable(self, standby) -> bool:
+        return True
+
     def launch(self, request: Request) -> Step:
         self.launched.append(Step(request))
         return self.launched[-1]

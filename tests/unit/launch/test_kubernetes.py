@@ -27,7 +27,7 @@ from slurm_ft.launch.kubernetes import pods
 from slurm_ft.launch.kubernetes.affinity import REQUIRED, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
 from slurm_ft.launch.kubernetes.head_pod import replacement_pod
-from slurm_ft.launch.kubernetes.launcher import pod_names
+from slurm_ft.launch.kubernetes.job import follow, prepare, read_template, submit
 from slurm_ft.launch.kubernetes.manifests import (
     HEAD_FILE,
     JOB_UID,
@@ -43,12 +43,11 @@ from slurm_ft.launch.kubernetes.manifests import (
     rbac_manifests,
     step_pod,
 )
-from slurm_ft.launch.kubernetes.pods import PodCache
+from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, pending_reason
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.kubernetes_job import follow, prepare, read_template, submit
 from tests.kubernetes_api import PODS, KubernetesApi
 from tests.waiting import run, until
 

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.launch.base import Allocation, Ended, StepRequest
-from slurm_ft.launch.process import WatchedProcess, detach_srun
+from slurm_ft.launch.detached import detach_srun
+from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.slurm import srun
 from slurm_ft.launch.slurm.srun import SrunStep, StepListing
 from slurm_ft.launch.slurm.srun_command import head_argv

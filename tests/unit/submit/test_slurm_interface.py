@@ -22,9 +22,8 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.health.slingshot import compare_vnis
-from slurm_ft.launch.base import Allocation
-from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
-from slurm_ft.launch.slurm.srun_command import head_argv, srun_argv, step_environment
+from slurm_ft.launch.base import Allocation, KeeperRequest
+from slurm_ft.launch.slurm.srun_command import head_argv, keeper_argv, srun_argv, step_environment
 from slurm_ft.node.gpu_visibility import shared_vni
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of

@@ -114,7 +114,9 @@ def prepare(
     policy = replace(spec.policy, requeue=False)
     spec = replace(spec, policy=policy)
     install_dir = folder.parent / ".slurm-ft" / __version__
-    script = "\n".join([EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("submit", HEAD_SCRIPT).read_text()])
+    script = "\n".join(
+        [EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("launch", "kubernetes", HEAD_SCRIPT).read_text()]
+    )
     options = replace(options, hosts=spec.hosts, grace=math.ceil(policy.save_within + policy.stop_grace + GRACE_MARGIN))
     head_args = [str(folder), run, tail, *(["--verbose"] if verbose else [])]
     replacement = head_pod(options, run, account or APP_NAME)

@@ -7,17 +7,16 @@ import contextlib
 import math
 import time
 from collections.abc import Mapping
+from typing import Protocol
 
-from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, Replica, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.launch.base import StandbyRequest, StepRequest
-from slurm_ft.launch.kubernetes.api import Busy, Refused
-from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher, pod_names
+from slurm_ft.launch.base import StandbyRequest, StepRequest, Stopper, Supervisor
+from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, MAY_EXIT, STEP, Manifest
+from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, node_of
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -27,6 +26,14 @@ JOB_INTERVAL = 2.0
 REFUSED_INTERVAL = 600.0
 
 
+class PodSource(Protocol):
+    """The launcher's view of the run's pods. `run` is the name of the Job."""
+
+    run: str
+    api: Api
+    pods: PodCache
+
+
 class KubernetesWatch:
     """A service of the controller whose lease has the number `epoch`."""
 
@@ -34,7 +41,7 @@ class KubernetesWatch:
         self,
         paths: RunPaths,
         spec: RunSpec,
-        launcher: KubernetesLauncher,
+        launcher: PodSource,
         supervisor: Supervisor,
         stopper: Stopper,
         epoch: int,

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from slurm_ft.controller.kubernetes import KubernetesWatch
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core.events import Kind
@@ -15,6 +14,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.launch.base import StandbyRequest
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP
+from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines
 from slurm_ft.run_folder.paths import RunPaths

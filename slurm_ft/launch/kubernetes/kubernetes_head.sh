@@ -1,6 +1,6 @@
 #!/bin/sh
 # The command of a head pod: kubernetes_head.sh VERSION INSTALL_DIR ARGUMENTS...
-# Runs the head (kubernetes.py) with a Python that has slurm-ft VERSION. If the image lacks it, this script creates a
+# Runs the head (submit/kubernetes.py) with a Python that has slurm-ft VERSION. If the image lacks it, this script creates a
 # virtual environment in INSTALL_DIR. The run's agents use the same Python.
 set -u
 version=$1 install_dir=$2

@@ -12,14 +12,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from slurm_ft.controller.save_requests import save_request
-from slurm_ft.core import decide, move_decisions, phases
+from slurm_ft.core import actions, decide, move_decisions, phases
 from slurm_ft.core.commits import OpenCommits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.replica_transitions import is_behind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import IN_PLACE, Replica, RunState, State
-from slurm_ft.core.transitions import is_behind, observe
+from slurm_ft.core.transitions import observe
 from slurm_ft.errors import LaunchError
 
 REPLICA_LOCAL = frozenset({
@@ -131,56 +132,57 @@ class Supervisor:
     def act(self) -> None:
         """Performs all actions that are due. After MAX_ROUNDS, the rest waits for the next tick."""
         for _ in range(MAX_ROUNDS):
-            actions, reasons = decide.decide(self._clock(), self.state, self._policy)
-            self.reasons = self.reasons if self.state.ended is not None else reasons
-            actions = self._drop_held_launches(actions)
-            if not actions:
+            due, reasons = decide.decide(self._clock(), self.state, self._policy)
+            if self.state.ended is None:  # otherwise the last reasons stay, for the final state.json
+                self.reasons = reasons
+            due = self._drop_held_launches(due)
+            if not due:
                 return
-            for action in actions:
+            for action in due:
                 self._perform(action)
 
-    def _drop_held_launches(self, actions: list[decide.Action]) -> list[decide.Action]:
+    def _drop_held_launches(self, due: list[actions.Action]) -> list[actions.Action]:
         """Returns the actions, without the launches if those are on hold."""
-        launches = {action.replica for action in actions if isinstance(action, decide.LaunchStep)}
+        launches = {action.replica for action in due if isinstance(action, actions.LaunchStep)}
         why = self.effects.hold() if launches else ""
         if not why:
-            return actions
+            return due
         self.reasons |= {replica: f"{self.reasons[replica]}, but the launch is on hold: {why}" for replica in launches}
-        return [action for action in actions if not isinstance(action, decide.LaunchStep)]
+        return [action for action in due if not isinstance(action, actions.LaunchStep)]
 
-    def _perform(self, action: decide.Action) -> None:
+    def _perform(self, action: actions.Action) -> None:
         match action:
-            case decide.LaunchStep(replica, free):
+            case actions.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)
-            case decide.TakeSpare(replica, bad, spare, trial):
+            case actions.TakeSpare(replica, bad, spare, trial):
                 self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial))
-            case decide.DropAgent(replica, host):
+            case actions.DropAgent(replica, host):
                 self._drop_agent(self.state.replicas[replica], host)
-            case decide.SaveAndStop(code, why, within):
+            case actions.SaveAndStop(code, why, within):
                 if self.state.save is None:
                     self.record(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
                 self.record(
                     Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code, within=within, giving_up=True
                 )
-            case decide.LowerQuorum():
+            case actions.LowerQuorum():
                 self.record(Kind.QUORUM_LOWERED)
-            case decide.Park(replica, why):
+            case actions.Park(replica, why):
                 self.record(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
-            case decide.Delay(replica, until, why):
+            case actions.Delay(replica, until, why):
                 self.record(Kind.DELAYED, replica, until=until, why=why)
-            case decide.StartRanks(replica, attempt, level, free):
+            case actions.StartRanks(replica, attempt, level, free):
                 self._start_ranks(replica, attempt, level, **_nonempty(free=free))
-            case decide.ClearRanks(replica):
+            case actions.ClearRanks(replica):
                 self.record(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
                 self.effects.clear_ranks(self.state.replicas[replica])
-            case decide.EndStep(replica, then, why, grace, reason):
+            case actions.EndStep(replica, then, why, grace, reason):
                 before = self.state.replicas[replica]
                 self.record(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why, reason_code=reason)
                 if before.pid is not None:
                     self.effects.end_step(before, grace)
-            case decide.EndSave(id, outcome):
+            case actions.EndSave(id, outcome):
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
-            case decide.EndRun(code, why):
+            case actions.EndRun(code, why):
                 self.record(Kind.RUN_ENDED, code=code, why=why)
             case _:
                 self._perform_move(action)
@@ -196,7 +198,7 @@ class Supervisor:
                     request = save_request(self.state, "; ".join(hosts.values()), within)
                     self.record(Kind.SAVE_REQUESTED, **request | {"id": id})
             case move_decisions.StopRanks(replica, why):
-                self._perform(decide.EndStep(replica, State.PENDING, why, self._policy.kill_grace, Reason.MOVE))
+                self._perform(actions.EndStep(replica, State.PENDING, why, self._policy.kill_grace, Reason.MOVE))
             case move_decisions.SwapNode(replica, host, spare, planned):
                 self.record(Kind.HOST_REPLACED, replica, bad=host, spare=spare, **_nonempty(planned=planned))
             case move_decisions.EndMove():

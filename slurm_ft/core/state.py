@@ -11,7 +11,7 @@ from typing import Any
 
 from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.checkpoints import Writes
-from slurm_ft.core.events import fast_replace
+from slurm_ft.core.events import Event, fast_replace
 from slurm_ft.core.jit import JitStatus
 from slurm_ft.core.move_state import Moves
 from slurm_ft.core.phases import CHECKPOINT
@@ -20,7 +20,7 @@ from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
 
 class State(StrEnum):
-    """The state of a replica. transitions.py defines the transitions."""
+    """The state of a replica. replica_transitions.py defines the transitions."""
 
     PENDING = "PENDING"  # no job step; one is launched after any backoff
     PARKED = "PARKED"  # waits for a missing node because no spare is left
@@ -111,13 +111,19 @@ class Replica:
     """The state of one replica.
 
     Attributes:
+        since: When it entered its state.
         attempt: How many times its ranks have been started.
         step: The number of its current job step, from 1; 0 before the first launch.
+        pid: The process that represents its job step, such as srun. None if it has no job step.
         step_name: Slurm's name for the job step, if that began as a standby on a spare node.
         agents: Maps the index of each ready node to the rendezvous port that it offers for the next attempt.
+        addresses: Maps the index of each connected node to its network address.
+        then: The state that follows ENDING.
         restarts: The time and the level of every restart.
         streak: The number of failures since the last progress.
+        failure: Its latest failure. This stays set after it has recovered.
         ever_joined: Whether any attempt has made progress.
+        progressed: When an attempt last made its first progress.
         furthest: The highest training step of any attempt.
         committed: The latest sync step that this attempt committed.
         phases: The phase that each rank last reported.
@@ -185,7 +191,28 @@ class Replica:
 
     @property
     def complete(self) -> bool:
+        """Whether the agents of all its nodes are ready for the next attempt."""
         return len(self.agents) == len(self.hosts)
+
+    @property
+    def is_donor(self) -> bool:
+        """Whether it holds a current training state that a torchft peer could heal from."""
+        return self.state is State.TRAINING and not self.unreachable
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it is FAILED, or will be when its job step has exited."""
+        return State.FAILED in (self.state, self.then)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether all its ranks have exited with code 0. Its job step may still exist."""
+        return self.state in (State.FINISHED, State.DONE) or self.then is State.DONE
+
+    @property
+    def launch_failed(self) -> bool:
+        """Whether its last failure was that of a job step to start."""
+        return self.failure is not None and self.failure.launch
 
     @property
     def refusal(self) -> str:
@@ -351,8 +378,20 @@ class RunState:
     relaunch: int | None = None
 
     @property
+    def training_is_finished(self) -> bool:
+        """Whether a replica of a torchft run has finished. All train one model, so the others have nothing to add."""
+        return self.uses_torchft and self.first_done is not None
+
+    @property
+    def has_donor(self) -> bool:
+        """Whether a restarted replica could heal from a peer."""
+        return self.uses_torchft and any(replica.is_donor for replica in self.replicas)
+
+    @property
     def ready_to_relaunch(self) -> bool:
-        return self.relaunch is not None and not self.stop and all(r.state in FINAL for r in self.replicas)
+        if self.relaunch is None or self.stop:
+            return False
+        return all(replica.state in FINAL for replica in self.replicas)
 
     @property
     def bad_hosts(self) -> frozenset[str]:
@@ -379,6 +418,14 @@ class RunState:
         """The first spare that has not been found bad, or ''."""
         return next((host for host in self.spares if host not in self.faulty), "")
 
+    def replica_of(self, event: Event) -> Replica | None:
+        """Returns None for an event of the whole run, or of a replica that this session does not have."""
+        number = event.replica
+        return self.replicas[number] if number is not None and 0 <= number < len(self.replicas) else None
+
+    def last_failure_of(self, replica: int) -> repeated_failures.PastFailure | None:
+        return next((past for past in reversed(self.failures) if past.replica == replica), None)
+
     def has_overcome(self, failure: repeated_failures.PastFailure) -> bool:
         """Returns whether the replica has trained past the step at which it failed."""
         replica = self.replicas[failure.replica]
@@ -389,11 +436,15 @@ class RunState:
     @property
     def running(self) -> dict[int, int]:
         """Maps each replica with running ranks to its attempt."""
-        return {r.id: r.attempt for r in self.replicas if r.state in RANKS_RUN}
+        return {replica.id: replica.attempt for replica in self.replicas if replica.state in RANKS_RUN}
 
     def is_writing(self, replica: Replica) -> bool:
         """Returns whether the replica has begun a checkpoint and not finished it."""
         return replica.state in RANKS_RUN and bool(self.writes.active({replica.id: replica.attempt}))
+
+    def is_saving(self, replica: Replica) -> bool:
+        """Like `is_writing`, but also for a program that reports only the phase, and not the checkpoint itself."""
+        return replica.state in RANKS_RUN and (replica.writing or self.is_writing(replica))
 
     def with_replica(self, replica: Replica) -> RunState:
         return fast_replace(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))

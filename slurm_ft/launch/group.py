@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from slurm_ft.core.transitions import NODE_FAILURE
+from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.launch.base import Ended, StepHandle
 from slurm_ft.launch.coupling import CoupledStep
 

@@ -18,8 +18,8 @@ from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State, with_node_names
-from slurm_ft.core.transitions import NODE_FAILURE
 from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
 
 HEAD = -1

@@ -2,6 +2,7 @@
 
 import pytest
 
+from slurm_ft.core.blame import Suspect
 from tests.outage_simulation import OutageSimulation
 from tests.simulation import Broken
 
@@ -18,10 +19,10 @@ def test_the_invariants_hold_under_random_outages(seed):
     ("invariant", "faults", "shape", "code", "result"),
     [
         (1, ["head"], (3, 1, 0, 1), "controller.lighthouse.confirmations.Confirmations._proven", True),
-        (2, ["unknown gpu"], ONE, "core.blame._suspect", ("", 0)),
+        (2, ["unknown gpu"], ONE, "core.blame._suspect", Suspect()),
         (3, ["storage"], ONE, "core.known_errors.classify", ""),
-        (3, ["endless switch"], MANY, "core.decide._is_awaited", False),
-        (4, ["blip"] * 4, MANY, "core.decide._keeps_ranks", False),
+        (3, ["endless switch"], MANY, "core.missing_nodes._is_awaited", False),
+        (4, ["blip"] * 4, MANY, "core.missing_nodes._keeps_ranks", False),
         (5, ["endless switch"], MANY, "core.decide._quorum_blocks_save", False),
         (6, ["rare"] * 4, (1, 2, 0, 1), "core.spec.Budget.used", 3),
     ],

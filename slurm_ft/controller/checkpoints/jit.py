@@ -10,8 +10,8 @@ from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
+from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import RANKS_RUN, Replica, State
-from slurm_ft.core.transitions import NODE_FAILURE
 from slurm_ft.launch.base import Ended
 from slurm_ft.wire.protocol import JitReport
 

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 
 from slurm_ft import env
-from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
+from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
 from slurm_ft.launch.base import KEEPER_MODULE, Allocation, Ended, KeeperRequest, Launcher, Request
 from slurm_ft.launch.coupling import CoupledStep

@@ -10,8 +10,9 @@ from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.controller.stopping import Stopper
+from slurm_ft.core.actions import EndSave, LowerQuorum
 from slurm_ft.core.checkpoints import Index
-from slurm_ft.core.decide import EndSave, LowerQuorum, decide
+from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.save_time import SaveTime

@@ -10,24 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.controller.dispatch import is_out_of_sync
-from slurm_ft.core.decide import (
-    ClearRanks,
-    EndRun,
-    EndStep,
-    LaunchStep,
-    SaveAndStop,
-    StartRanks,
-    TakeSpare,
-    decide,
-    due,
-    explain,
-    is_steady,
-)
+from slurm_ft.core.actions import ClearRanks, EndRun, EndStep, LaunchStep, SaveAndStop, StartRanks, TakeSpare
+from slurm_ft.core.decide import decide, explain, is_steady
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.replica_transitions import TRANSITIONS
+from slurm_ft.core.restart_decisions import due
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Replica, RunState, State
-from slurm_ft.core.transitions import TRANSITIONS, fold, observe
+from slurm_ft.core.transitions import fold, observe
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 
 S = State

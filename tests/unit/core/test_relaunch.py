@@ -1,6 +1,7 @@
 """A relaunch follows from the event log alone, so that any controller can finish it."""
 
-from slurm_ft.core.decide import EndRun, EndStep, decide
+from slurm_ft.core.actions import EndRun, EndStep
+from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy

@@ -1,0 +1,133 @@
+"""The actions that `decide` returns. controller/loop.py performs each one and records it as an event.
+
+After that event, `decide` must not return the same action again, or the loop would never settle.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from slurm_ft.core import move_decisions, saves
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.state import State
+
+
+@dataclass(frozen=True)
+class LaunchStep:
+    """Launch the replica's job step, with one agent on each node. A `free` launch costs no restart budget."""
+
+    replica: int
+    free: bool = False
+
+
+@dataclass(frozen=True)
+class TakeSpare:
+    """Replace a bad node with a spare node. The replica has no job step at this point."""
+
+    replica: int
+    bad: str
+    spare: str
+    trial: bool = False
+
+
+@dataclass(frozen=True)
+class DropAgent:
+    """Stop waiting for an unreachable node to reconnect."""
+
+    replica: int
+    host: str
+
+
+@dataclass(frozen=True)
+class SaveAndStop:
+    """End a run that cannot recover, after the remaining ranks have saved a checkpoint."""
+
+    code: int
+    why: str
+    within: float
+
+
+@dataclass(frozen=True)
+class LowerQuorum:
+    """Let fewer than `min_replicas` form a quorum: ranks cannot save while they wait for one."""
+
+
+@dataclass(frozen=True)
+class Park:
+    """Make the replica wait for its missing node, because no spare node is left."""
+
+    replica: int
+    why: str
+
+
+@dataclass(frozen=True)
+class Delay:
+    """Record when the backoff before the replica's next restart ends."""
+
+    replica: int
+    until: float
+    why: str
+
+
+@dataclass(frozen=True)
+class StartRanks:
+    """Make the replica's agents start its ranks. `level` is IN_PLACE for an in-place restart, otherwise ''."""
+
+    replica: int
+    attempt: int
+    level: str
+    free: bool = False
+
+
+@dataclass(frozen=True)
+class ClearRanks:
+    """Make the replica's agents stop the remaining ranks of a failed attempt."""
+
+    replica: int
+
+
+@dataclass(frozen=True)
+class EndStep:
+    """Stop the replica's ranks (SIGTERM, then SIGKILL after `grace` seconds), its agents and its job step. The replica
+    then enters the state `then`."""
+
+    replica: int
+    then: State
+    why: str
+    grace: float
+    reason_code: Reason = Reason.OTHER
+
+
+@dataclass(frozen=True)
+class EndSave:
+    """Close a checkpoint request and record its outcome."""
+
+    id: str
+    outcome: saves.Outcome
+
+
+@dataclass(frozen=True)
+class EndRun:
+    """End the run with this exit code."""
+
+    code: int
+    why: str
+
+
+Action = (
+    LaunchStep
+    | TakeSpare
+    | Park
+    | Delay
+    | StartRanks
+    | ClearRanks
+    | EndStep
+    | EndSave
+    | EndRun
+    | DropAgent
+    | SaveAndStop
+    | LowerQuorum
+    | move_decisions.Action
+)
+Choice = tuple[Action | None, str]
+"""The next action for a replica, or None if it waits, and its status message."""

@@ -1,0 +1,101 @@
+"""Records the evidence from which blame.py later tells a bad node, an outage and a bug in the program apart.
+
+The functions compare a replica `before` and `after` an event. It has failed anew if `failure` is another object.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_failures
+from slurm_ft.core.events import Event, Kind, occurred_at
+from slurm_ft.core.repeated_failures import PastFailure
+from slurm_ft.core.replica_transitions import is_failed_jit_resume, ran_long
+from slurm_ft.core.state import RANKS_RUN, Failure, Outage, Replica, RunState, State
+
+
+def _new_failure(before: Replica, after: Replica) -> Failure | None:
+    return after.failure if after.failure is not before.failure else None
+
+
+def record(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
+    """Adds a new failure to the run's history, and records a checkpoint that a failure or a stop interrupted."""
+    failure = _new_failure(before, after)
+    was_stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
+    if (failure or was_stopped) and before.writing and before.committed is not None:
+        state = replace(state, interrupted_write=(before.id, before.committed))
+    if failure is None:
+        return state
+
+    past = _past_failure(before, event, failure.cause)
+    state = replace(state, failures=(*state.failures, past)[-repeated_failures.MAX_HISTORY :])
+    state = _clear_suspicion(state, past)
+    if past.cause == known_errors.GPU and past.host:
+        state = replace(state, faulty=state.faulty | {past.host})
+    if failure.nonfinite:
+        state = nonfinite.mark_blamed(state, past.host, event.t)
+    return state
+
+
+def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
+    step = event.data.get("train_step")
+    signature = ""
+    if event.kind is Kind.RANK_FAILED and not is_failed_jit_resume(before, event):  # else the program is not at fault
+        signature = repeated_failures.signature(event.data, ran_long=step is None and ran_long(before, event))
+    return PastFailure(
+        t=event.t,
+        replica=before.id,
+        host=str(event.data.get("host", "")),
+        signature=signature,
+        step=step if isinstance(step, int) else None,
+        cause=cause,
+    )
+
+
+def _clear_suspicion(state: RunState, new: PastFailure) -> RunState:
+    """Makes a suspected node a spare again if the same failure recurs without it."""
+    for host, lost in state.lost.items():
+        old = lost.suspected_of
+        if old is None or not old.signature:
+            continue
+        has_recurred = old.replica == new.replica and old.signature == new.signature
+        if has_recurred and not state.has_overcome(old):
+            state = host_transitions.make_spare(state, host)
+    return state
+
+
+def track_outage(before: Replica, after: Replica, event: Event, trained: bool) -> Replica:
+    """Starts or extends the replica's outage if the event is a failure of the infrastructure. `trained` says whether
+    the run has ever made progress."""
+    failure = _new_failure(before, after)
+    agent_went_silent = event.kind is Kind.AGENT_LOST and not event.data.get("exited")
+    agent_lost = agent_went_silent or event.data.get("evicted")
+    if failure is None and not agent_lost:
+        return after
+
+    outage = None if failure and _has_recovered(before, event) else before.outage
+    node_lost = agent_lost or (before.state in RANKS_RUN and after.suspects)
+    is_transient = failure and (failure.launch or failure.cause in known_errors.TRANSIENT)
+    # In a run that has never trained, such an error is more likely a mistake in its setup, which waiting cannot cure.
+    is_outage = node_lost or (is_transient and (trained or outage))
+    if not is_outage:
+        return replace(after, outage=outage)
+
+    step = event.data.get("train_step")
+    if outage is None:
+        return replace(after, outage=Outage(first=occurred_at(event), last=event.t, step=step))
+    failures = outage.failures + 1 if failure else outage.failures
+    return replace(after, outage=replace(outage, last=event.t, failures=failures, step=step or outage.step))
+
+
+def _has_recovered(replica: Replica, failure: Event) -> bool:
+    """Returns whether the failed attempt had overcome the last outage. Resuming from a checkpoint and failing at the
+    same step again, as on an unreadable file, does not count."""
+    step = failure.data.get("train_step")
+    outage_step = replica.outage.step if replica.outage else None
+    if isinstance(step, int) and isinstance(outage_step, int):
+        return step > outage_step or (step < outage_step and ran_long(replica, failure))
+    reports_no_steps = replica.furthest is None
+    if reports_no_steps and (failure.kind is Kind.RANK_FAILED or replica.state is State.RUNNING):
+        return ran_long(replica, failure)
+    return replica.state is State.TRAINING

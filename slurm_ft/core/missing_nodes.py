@@ -1,0 +1,73 @@
+"""Decides how long a replica waits for a node that is unreachable or down.
+
+There are two waits. While a node is *unreachable*, the ranks keep running, because they hold the training state and the
+network may recover. Once the job step is gone and no spare is left, the replica is *parked* until a node returns.
+"""
+
+from __future__ import annotations
+
+from slurm_ft.core import jit
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
+
+
+def must_drop_agent(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the replica has an unreachable node that is no longer worth waiting for."""
+    if not replica.unreachable:
+        return False
+    if replica.state is State.BROKEN:  # its agent would not get the command to stop the ranks
+        return True
+    return replica.state in RANKS_RUN and not _keeps_ranks(now, replica, state, policy)
+
+
+def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    timed_out = now >= reconnect_deadline(replica, state, policy)
+    removed_by_slurm = not state.removed.isdisjoint(replica.unreachable)
+    if timed_out or removed_by_slurm:
+        return False
+    if state.stop:
+        others_can_save = state.has_donor or replica.survivors_armed
+        return not others_can_save
+    is_synced_with_peers = state.uses_torchft and len(state.replicas) > 1 and replica.state is State.TRAINING
+    if is_synced_with_peers and not state.has_donor:
+        return True  # a spare would have no peer to heal from
+    # Without enough spares, stopping the ranks gains nothing.
+    reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL)
+    return len(state.spares) - reserved < len(replica.unreachable)
+
+
+def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> float:
+    """Returns when to stop waiting for the replica's unreachable nodes. It must have one."""
+    last_heard = min(replica.unreachable.values())
+    if replica.survivors_armed:
+        return last_heard + min(policy.reconnect_timeout, jit.MAX_RECONNECT_WAIT)
+    holds_last_copy = not state.has_donor
+    if holds_last_copy and policy.reconnect_timeout:  # 0 turns the wait off
+        return last_heard + max(policy.reconnect_timeout, policy.outage_timeout)
+    return last_heard + policy.reconnect_timeout
+
+
+def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the replica may wait for a missing node: indefinitely while enough other replicas remain,
+    otherwise for `outage_timeout`."""
+    if not replica.suspects:
+        return False
+    if _is_awaited(now, replica, state, policy):
+        return True
+    # Parked replicas that are past their own timeout must not keep each other waiting.
+    others = [
+        other
+        for other in state.replicas
+        if other.id != replica.id and (other.state is not State.PARKED or _is_awaited(now, other, state, policy))
+    ]
+    run_continues = any(other.state not in FINAL for other in others)
+    remaining = sum(not other.is_given_up and other.state is not State.STOPPED for other in others)
+    return run_continues and remaining >= policy.min_replicas
+
+
+def _is_awaited(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether it is worth pausing the run for the replica's missing nodes."""
+    in_time = replica.outage is not None and now - replica.outage.first < policy.outage_timeout
+    away = {host for host, lost in state.lost.items() if lost.away}
+    may_return = {*replica.suspects, *away} - state.removed
+    return in_time and len(may_return) + len(state.spares) >= len(replica.suspects)

@@ -1,0 +1,432 @@
+"""The state machine of one replica.
+
+    replica = TRANSITIONS[replica.state][event.kind](replica, event)
+
+An event that is not listed for the replica's state is stale and changes nothing. So only the first failure of an
+attempt is recorded, and not those that it causes in other ranks. A handler sees only its replica; transitions.py
+applies the consequences for the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from slurm_ft.core import known_errors
+from slurm_ft.core.events import Event, Kind, get_int, get_reason, occurred_at
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
+from slurm_ft.core.state import (
+    ASSUME_PROGRESS_AFTER,
+    BY_STEP,
+    FREE,
+    IN_PLACE,
+    RANKS_RUN,
+    SPARE,
+    Failure,
+    Replica,
+    State,
+)
+from slurm_ft.errors import EXIT_LAUNCH
+
+Handler = Callable[[Replica, Event], Replica]
+
+LAUNCH_BACKOFF = 2.0
+MAX_LAUNCH_BACKOFF = 30.0
+"""The initial and the maximum delay, in seconds, before retrying a launch that Slurm did not respond to."""
+MAX_REFUSALS = 12
+"""After a Slurm outage, refused launches count as failures only from this many consecutive tries on."""
+
+
+def _without(hosts: Iterable[str], host: object) -> tuple[str, ...]:
+    return tuple(other for other in hosts if other != host)
+
+
+def _distinct(*hosts: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(hosts))
+
+
+# --- Starting --------------------------------------------------------------------------------------------------------
+
+
+def _step_launched(replica: Replica, event: Event) -> Replica:
+    restarts = replica.restarts
+    if replica.failure and not _took_spare_since(replica, replica.failure):  # otherwise the spare was the restart
+        restarts += ((event.t, FREE if event.data.get("free") else BY_STEP),)
+    return replica.to(
+        State.LAUNCHING,
+        event.t,
+        step=int(event.data["step"]),
+        step_name=str(event.data.get("name", "")),
+        pid=event.data.get("pid"),
+        restarts=restarts,
+        agents={},
+        addresses={},
+        phases={},
+        unreachable={},
+    )
+
+
+def _took_spare_since(replica: Replica, failure: Failure) -> bool:
+    if not replica.restarts:
+        return False
+    restarted_at, level = replica.restarts[-1]
+    return level == SPARE and restarted_at > failure.t
+
+
+def _agent_joined(replica: Replica, event: Event) -> Replica:
+    index = int(event.data["index"])
+    host = replica.hosts[index] if index in range(len(replica.hosts)) else None
+    replica = replace(
+        replica,
+        suspects=_without(replica.suspects, host),
+        untested=_without(replica.untested, host),
+        agents={**replica.agents, index: int(event.data["port"])},
+        addresses={**replica.addresses, index: str(event.data.get("address", ""))},
+        unanswered=0,
+        launch_at=0.0,
+    )
+    return replica.to(State.READY, event.t) if replica.complete else replica
+
+
+def _ranks_started(replica: Replica, event: Event) -> Replica:
+    restarts = replica.restarts
+    if event.data.get("rung") == IN_PLACE:  # any other restart was counted when its job step was launched
+        restarts += ((event.t, FREE if event.data.get("free") else IN_PLACE),)
+    if replica.rank_counts:  # undo the last attempt's launcher
+        replica = replace(replica, ranks_per_host=replica.rank_counts[0], rank_counts=())
+    return replica.to(
+        State.RUNNING,
+        event.t,
+        attempt=int(event.data["attempt"]),
+        restarts=restarts,
+        done_ranks=frozenset(),
+        committed=None,
+        phases={},
+    )
+
+
+def is_behind(replica: Replica, attempt: int) -> bool:
+    """Returns whether the recorded state must catch up with agents that are already at `attempt`."""
+    return attempt > replica.attempt and replica.state in RANKS_RUN | {State.READY, State.BROKEN, State.CLEARING}
+
+
+def ranks_taken_over(replica: Replica, event: Event) -> Replica:
+    """Adopts an attempt that the previous controller started but crashed before logging. The agents then resend their
+    messages. The field `meet` is the rendezvous address."""
+    if not is_behind(replica, int(event.data["attempt"])):
+        return replica
+    address, port = event.data["meet"]
+    started = _ranks_started(replica, event)
+    return replace(started, agents={**replica.agents, 0: int(port)}, addresses={**replica.addresses, 0: str(address)})
+
+
+def _launcher(replica: Replica, event: Event) -> Replica:
+    """Takes the number of ranks per node from the first node that reports each launcher."""
+    counts = replica.rank_counts or (replica.ranks_per_host,)
+    if event.data.get("stage") != len(counts):
+        return replica
+    count = int(event.data["ranks_per_host"])
+    return replace(replica, ranks_per_host=count, rank_counts=(*counts, count))
+
+
+# --- Running ---------------------------------------------------------------------------------------------------------
+
+
+def _progressed(replica: Replica, event: Event) -> Replica:
+    return replica.to(State.TRAINING, event.t, streak=0, ever_joined=True, progressed=event.t)
+
+
+def _rank_done(replica: Replica, event: Event) -> Replica:
+    replica = replace(replica, done_ranks=replica.done_ranks | {int(event.data["rank"])})
+    return replica.to(State.FINISHED, event.t) if len(replica.done_ranks) == replica.ranks else replica
+
+
+def _unreachable(replica: Replica, event: Event) -> Replica:
+    unreachable = {str(event.data.get("host", "")): occurred_at(event), **replica.unreachable}  # the first time stays
+    return replace(replica, unreachable=unreachable, survivors_armed=bool(event.data.get("survivors_armed")))
+
+
+def _reconnected(replica: Replica, event: Event) -> Replica:
+    unreachable = {host: t for host, t in replica.unreachable.items() if host != event.data.get("host")}
+    return replace(replica, unreachable=unreachable)
+
+
+# --- Failing ---------------------------------------------------------------------------------------------------------
+
+
+def ran_long(replica: Replica, event: Event) -> bool:
+    """Returns whether the ranks had run for long enough to count as progress, even if they reported none."""
+    return replica.state in RANKS_RUN and event.t - replica.since > ASSUME_PROGRESS_AFTER
+
+
+def is_failed_jit_resume(replica: Replica, event: Event) -> bool:
+    """Returns whether the just-in-time checkpoint that the attempt resumed from may have caused this failure."""
+    if event.kind is not Kind.RANK_FAILED:
+        return False
+    return replica.jit.may_have_caused(replica.attempt, get_int(event.data, "train_step"))
+
+
+def _parse_failure(event: Event, launch: bool) -> Failure:
+    data = event.data
+    return Failure(
+        t=event.t - float(data.get("age", 0.0)),
+        what=str(data.get("what", "the replica exited")),
+        host=str(data.get("host", _died_on(event))),
+        rank=data.get("rank"),
+        attempt=int(data.get("attempt", 0)),
+        log=str(data.get("log", "")),
+        traceback=str(data.get("traceback", "")),
+        launch=launch,
+        hung=data.get("hung") is True,
+        nonfinite=data.get("nonfinite") is True,
+        diverged=data.get("parted") is True,
+        refused=data.get("refused") is True,
+        cause=known_errors.classify(data) if event.kind is Kind.RANK_FAILED else "",
+    )
+
+
+def _died_on(event: Event) -> str:
+    """Returns the node that srun blames for the exit of a job step, or ''."""
+    named = AGENT_DIED.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
+    return named.group(1) if named else ""
+
+
+def _with_failure(replica: Replica, failure: Failure) -> Replica:
+    return replace(
+        replica,
+        failure=failure,
+        first_failure=replica.first_failure or failure,
+        streak=replica.streak + 1,
+        suspects=_suspects_of_launch(replica) if failure.launch else (),
+        agents={},
+        phases={},
+    )
+
+
+def _suspects_of_launch(replica: Replica) -> tuple[str, ...]:
+    """Returns the nodes that may have made the launch fail."""
+    if replica.pid is None:  # the launcher has failed, not a node
+        return replica.suspects
+    silent = tuple(host for index, host in enumerate(replica.hosts) if index not in replica.agents)
+    if len(silent) > 1 and len(silent) == len(replica.hosts):
+        return replica.suspects or replica.untested  # one bad node keeps the whole job step from starting
+    return silent
+
+
+def _fail(replica: Replica, event: Event, then: State) -> Replica:
+    """Records the event as the attempt's failure, and moves the replica to the state `then`."""
+    failure = _parse_failure(event, launch=replica.state is State.LAUNCHING)
+    failure = replace(failure, jit_resume=is_failed_jit_resume(replica, event))
+    failed = _with_failure(replica, failure).to(then, event.t)
+    trained_silently = replica.state is State.RUNNING and ran_long(replica, event) and not event.data.get("hung")
+    if trained_silently:
+        return replace(failed, ever_joined=True, progressed=replica.since + ASSUME_PROGRESS_AFTER, streak=1)
+    return failed
+
+
+def _rank_failed(replica: Replica, event: Event) -> Replica:
+    return _fail(replica, event, State.BROKEN)
+
+
+def _agent_lost(replica: Replica, event: Event) -> Replica:
+    """Marks the node of an agent without heartbeats as suspect. An agent that has `exited` counts like the exit of
+    its job step, which is only delayed for a just-in-time checkpoint."""
+    has_failed_already = replica.state in (State.BROKEN, State.CLEARING)
+    lost = replica.to(State.LOST, event.t) if has_failed_already else _fail(replica, event, State.LOST)
+    suspects = lost.suspects
+    deaths = lost.deaths
+    if "host" in event.data:
+        host = str(event.data["host"])
+        if event.data.get("exited"):
+            deaths += ((event.t, host),)
+        else:
+            suspects += (host,)
+    return replace(lost, suspects=_distinct(*suspects, *replica.unreachable), deaths=deaths)
+
+
+def _one_more_lost(replica: Replica, event: Event) -> Replica:
+    """Marks another node as suspect while the job step is already being stopped."""
+    host = str(event.data.get("host", ""))
+    is_last_step = replica.state is State.ENDING and replica.then is not State.PENDING
+    if not host or host in replica.suspects or is_last_step:
+        return replica
+    return replace(replica, suspects=(*replica.suspects, host))
+
+
+def _host_unhealthy(replica: Replica, event: Event) -> Replica:
+    """Gives up the job step because a node failed its health check before the ranks started."""
+    host = str(event.data.get("host", replica.hosts[0]))
+    if replica.state is State.LAUNCHING:  # otherwise the failure that led to this check stays the root cause
+        failure = _parse_failure(event, launch=True)
+        failure = replace(failure, what=f"{host} failed its health check: {failure.what}", unhealthy=True)
+        replica = _with_failure(replica, failure)
+    return replica.to(State.LOST, event.t, suspects=(host,))
+
+
+def _launch_failed(replica: Replica, event: Event) -> Replica:
+    """Handles a job step that exited before its agents connected. If Slurm did not respond, that costs no restart
+    budget, and the launch is retried with exponential backoff."""
+    # Right after a restart, slurmctld does not know all job steps yet and refuses some launches.
+    slurm_is_recovering = 0 < replica.unanswered < MAX_REFUSALS and event.data.get("code") == EXIT_LAUNCH
+    if not event.data.get("unanswered") and not slurm_is_recovering:
+        return _step_gone(replica, event)
+    restarts = replica.restarts
+    if restarts and restarts[-1] in ((replica.since, BY_STEP), (replica.since, FREE)):  # counted for this launch
+        restarts = restarts[:-1]
+    backoff = min(LAUNCH_BACKOFF * 2.0 ** min(replica.unanswered, 10), MAX_LAUNCH_BACKOFF)
+    return replica.to(
+        State.PENDING,
+        event.t,
+        restarts=restarts,
+        unanswered=replica.unanswered + 1,
+        launch_at=event.t + backoff,
+        pid=None,
+        agents={},
+    )
+
+
+def _step_gone(replica: Replica, event: Event) -> Replica:
+    """Handles an unexpected exit of the job step. In a multi-node replica, the nodes that srun reports as failed become
+    suspects. For a single node, the next launch shows whether it is down."""
+    failed = _step_gone_after_failure(_fail(replica, event, State.PENDING), event)
+    named = NODE_FAILURE.findall(str(event.data.get("what", ""))) if len(replica.hosts) > 1 else ()
+    down = (host for host in replica.hosts if host in named or host in replica.unreachable)
+    return replace(failed, suspects=_distinct(*failed.suspects, *down))
+
+
+def _step_gone_after_failure(replica: Replica, event: Event) -> Replica:
+    deaths = replica.deaths
+    if host := _died_on(event):
+        deaths += ((event.t, host),)
+    return replica.to(State.PENDING, event.t, pid=None, agents={}, deaths=deaths)
+
+
+# --- Recovering and ending -------------------------------------------------------------------------------------------
+
+
+def _clearing(replica: Replica, event: Event) -> Replica:
+    return replica.to(State.CLEARING, event.t, agents={})
+
+
+def _agent_cleared(replica: Replica, event: Event) -> Replica:
+    replica = replace(replica, agents={**replica.agents, int(event.data["index"]): int(event.data["port"])})
+    return replica.to(State.READY, event.t) if replica.complete else replica
+
+
+def _cleared_already(replica: Replica, event: Event) -> Replica:
+    """Handles the response to a clear command that the previous controller sent but did not log."""
+    return _agent_cleared(_clearing(replica, event), event)
+
+
+def _step_ending(replica: Replica, event: Event) -> Replica:
+    then = State(event.data["then"])
+    why = str(event.data.get("why", ""))
+    reason = get_reason(event.data)
+    if reason is Reason.MOVE:  # without a failure, the next launch is no restart
+        replica = replace(replica, failure=None, outage=None, phases={})
+    elif replica.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
+        replica = _with_failure(replica, Failure(t=event.t, what=why, attempt=replica.attempt))
+    if replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
+        replica = _with_failure(replica, Failure(t=event.t, what=why, launch=True))
+    has_job_step = replica.pid is not None  # otherwise no STEP_EXITED will follow
+    return replica.to(State.ENDING if has_job_step else then, event.t, then=then, why=why, reason_code=reason)
+
+
+def _step_ended(replica: Replica, event: Event) -> Replica:
+    then = State.DONE if replica.state is State.FINISHED else replica.then
+    return replica.to(then, event.t, pid=None, agents={})
+
+
+def _delayed(replica: Replica, event: Event) -> Replica:
+    return replace(replica, due=float(event.data.get("until", 0.0)))
+
+
+def _parked(replica: Replica, event: Event) -> Replica:
+    return replica.to(State.PARKED, event.t, why=str(event.data.get("why", "")))
+
+
+def _host_replaced(replica: Replica, event: Event) -> Replica:
+    """Swaps in a spare node and resets the failure streak. A planned move is no restart."""
+    bad = event.data["bad"]
+    spare = str(event.data["spare"])
+    return replace(
+        replica,
+        hosts=tuple(spare if host == bad else host for host in replica.hosts),
+        suspects=_without(replica.suspects, bad),
+        streak=0,
+        restarts=replica.restarts if event.data.get("planned") else (*replica.restarts, (event.t, SPARE)),
+        unreachable={host: t for host, t in replica.unreachable.items() if host != bad},
+        untested=(*_without(replica.untested, bad), spare),
+        trials={**replica.trials, spare: event.t} if event.data.get("trial") else replica.trials,
+    )
+
+
+def _unparked(replica: Replica, event: Event) -> Replica:
+    """Swaps in a spare node, and unparks the replica if no other node is missing."""
+    replaced = _host_replaced(replica, event)
+    return replaced if replaced.suspects else replaced.to(State.PENDING, event.t, why="")
+
+
+# --- The table -------------------------------------------------------------------------------------------------------
+
+_END: dict[Kind, Handler] = {Kind.STEP_ENDING: _step_ending}
+_WITH_A_STEP: dict[Kind, Handler] = {Kind.AGENT_LOST: _agent_lost, Kind.STEP_EXITED: _step_gone, **_END}
+_AFTER_FAILURE: dict[Kind, Handler] = {**_WITH_A_STEP, Kind.STEP_EXITED: _step_gone_after_failure}
+_RANKS_RUN: dict[Kind, Handler] = {
+    Kind.RANK_FAILED: _rank_failed,
+    Kind.RANK_DONE: _rank_done,
+    Kind.LAUNCHER: _launcher,
+    Kind.AGENT_UNREACHABLE: _unreachable,
+    Kind.AGENT_RECONNECTED: _reconnected,
+    **_WITH_A_STEP,
+}
+
+TRANSITIONS: dict[State, dict[Kind, Handler]] = {
+    State.PENDING: {
+        Kind.STEP_LAUNCHED: _step_launched,
+        Kind.HOST_REPLACED: _host_replaced,
+        Kind.DELAYED: _delayed,
+        Kind.PARKED: _parked,
+        **_END,
+    },
+    State.PARKED: {Kind.HOST_REPLACED: _unparked, **_END},
+    State.LAUNCHING: {
+        **_WITH_A_STEP,
+        Kind.AGENT_JOINED: _agent_joined,
+        Kind.HOST_UNFIT: _host_unhealthy,
+        Kind.STEP_EXITED: _launch_failed,
+    },
+    State.READY: {Kind.RANKS_STARTED: _ranks_started, Kind.DELAYED: _delayed, **_WITH_A_STEP},
+    State.RUNNING: {Kind.PROGRESSED: _progressed, **_RANKS_RUN},
+    State.TRAINING: _RANKS_RUN,
+    State.BROKEN: {Kind.CLEARING: _clearing, Kind.AGENT_CLEARED: _cleared_already, **_AFTER_FAILURE},
+    State.CLEARING: {Kind.AGENT_CLEARED: _agent_cleared, Kind.HOST_UNFIT: _host_unhealthy, **_AFTER_FAILURE},
+    State.LOST: {Kind.STEP_EXITED: _step_gone_after_failure, Kind.AGENT_LOST: _one_more_lost, **_END},
+    State.FINISHED: {Kind.STEP_EXITED: _step_ended, **_END},
+    State.ENDING: {Kind.STEP_EXITED: _step_ended, Kind.STEP_ENDING: _step_ending, Kind.AGENT_LOST: _one_more_lost},
+    State.DONE: {},
+    State.FAILED: {},
+    State.STOPPED: {},
+}
+
+_ATTEMPT_EVENTS = frozenset(
+    {Kind.PROGRESSED, Kind.RANK_FAILED, Kind.RANK_DONE, Kind.AGENT_CLEARED, Kind.COMMIT, Kind.PHASE, Kind.LAUNCHER}
+)
+_JOB_STEP_EVENTS = frozenset(
+    {
+        Kind.AGENT_JOINED,
+        Kind.AGENT_LOST,
+        Kind.AGENT_UNREACHABLE,
+        Kind.AGENT_RECONNECTED,
+        Kind.STEP_EXITED,
+        Kind.HOST_UNFIT,
+    }
+)
+
+
+def is_stale(replica: Replica, event: Event) -> bool:
+    """Returns whether the event belongs to an attempt or job step other than the current one."""
+    if event.kind in _ATTEMPT_EVENTS and event.data.get("attempt", replica.attempt) != replica.attempt:
+        return True
+    return event.kind in _JOB_STEP_EVENTS and event.data.get("step", replica.step) != replica.step

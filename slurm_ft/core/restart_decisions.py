@@ -1,0 +1,127 @@
+"""Decides whether and how a failed replica restarts. Nothing else restarts a replica or gives one up.
+
+1. A replica whose rank has refused to continue the training is given up at once.
+2. Otherwise its remaining ranks are stopped, after their just-in-time checkpoint.
+3. blame.py sums up what is known about the failure, and restart_policy.py picks the cheapest remedy within the budgets:
+   in place, in a new job step, or on a spare node.
+4. A replica that lacks a node and has no spare is parked for as long as missing_nodes.py allows.
+5. A replica without a remedy is given up. run_end.py decides what that means for the run.
+
+A restart takes several calls, because each returns one action and the next sees its result.
+"""
+
+from __future__ import annotations
+
+from slurm_ft.core import blame, missing_nodes
+from slurm_ft.core.actions import Choice, ClearRanks, Delay, EndStep, LaunchStep, Park, StartRanks, TakeSpare
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.restart_policy import GIVE_UP, Remedy
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import FINAL, IN_PLACE, SPARE, Replica, RunState, State
+
+
+def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
+    """Returns the next action for a replica that has failed, and whose job step is not being stopped."""
+    if replica.refusal:  # without a grace period, in which the ranks might save the wrong state over the right one
+        return EndStep(replica.id, State.FAILED, replica.refusal, 0.0, Reason.REFUSED), replica.refusal
+    match replica.state:
+        case State.BROKEN:
+            what = replica.failure.what if replica.failure else "a rank failed"
+            return ClearRanks(replica.id), f"{what}; stopping the remaining ranks"
+        case State.CLEARING if replica.jit.writing or now < _clearing_deadline(replica, policy):
+            return None, "waiting for the remaining ranks to exit"
+        case State.PARKED:
+            return _unpark(now, replica, state, policy)
+    return _apply_remedy(now, replica, state, policy)
+
+
+def due(replica: Replica, policy: Policy) -> float:
+    """Returns the time at which the replica's backoff ends and it may restart."""
+    failure = replica.failure
+    if failure is None:
+        return replica.since
+    # Progress resets the streak, but not the backoff of a known infrastructure error that keeps recurring.
+    failures = replica.outage.failures if replica.outage and failure.cause else replica.streak
+    pause = policy.pause(failures)
+    return max(replica.since, failure.t + pause) if pause else replica.since
+
+
+def _clearing_deadline(replica: Replica, policy: Policy) -> float:
+    """Returns when to give up on an in-place restart. When a just-in-time checkpoint is complete, an agent may still be
+    waiting for a rank that has stalled."""
+    since = replica.since
+    if replica.jit.since and replica.jit.attempt == replica.attempt:
+        since = max(since, replica.jit.since + policy.jit_timeout)
+    return since + policy.kill_grace + policy.agent_timeout
+
+
+def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
+    remedy, bad_host = blame.remedy(now, replica, state, policy)
+    what = replica.failure.what if replica.failure else "its job step exited"
+    if remedy.level == IN_PLACE:
+        return _restart_in_place(now, replica, policy, remedy, what)
+
+    lacks_node = remedy.level != SPARE and _has_lost_node(replica, policy)
+    cannot_restart = lacks_node or remedy.level == GIVE_UP
+    if cannot_restart and not missing_nodes.may_park(now, replica, state, policy):
+        if lacks_node:
+            return _give_up(replica, policy, f"{what}; no spare node is left")
+        return _give_up(replica, policy, f"{what}; restart budget exhausted after {len(replica.restarts)} restarts")
+
+    # All that follows needs a replica without a job step, so that two attempts never run at once.
+    if replica.state is not State.PENDING:
+        return EndStep(replica.id, State.PENDING, what, policy.kill_grace), f"{what}; relaunching its job step"
+    if cannot_restart:
+        return Park(replica.id, what), what
+    if remedy.level == SPARE:
+        spare = state.good_spare or state.spares[0]
+        return TakeSpare(replica.id, bad_host, spare, remedy.trial), f"{what}; spare node {spare} replaces {bad_host}"
+    return _restart_by_step(now, replica, policy, remedy, what)
+
+
+def _has_lost_node(replica: Replica, policy: Policy) -> bool:
+    """Missing heartbeats may only mean a hung agent, so one launch is tried on its node before it counts as lost."""
+    if not replica.suspects:
+        return False
+    launch_failed_in_outage = replica.outage is not None and replica.launch_failed
+    return bool(replica.unreachable) or (launch_failed_in_outage and blame.node_is_missing(replica, policy))
+
+
+def _restart_in_place(now: float, replica: Replica, policy: Policy, remedy: Remedy, what: str) -> Choice:
+    at = due(replica, policy)
+    if at > now:
+        return _delay(replica, at, what), f"{what}; restarting in place in {at - now:.1f} s ({remedy.cost})"
+    return StartRanks(replica.id, replica.attempt + 1, IN_PLACE, remedy.free), f"{what}; restarting in place"
+
+
+def _restart_by_step(now: float, replica: Replica, policy: Policy, remedy: Remedy, what: str) -> Choice:
+    at = due(replica, policy)
+    if at > now:
+        return _delay(replica, at, what), f"{what}; relaunching its job step in {at - now:.1f} s ({remedy.cost})"
+    return LaunchStep(replica.id, remedy.free), f"{what}; relaunching its job step ({remedy.cost})"
+
+
+def _delay(replica: Replica, until: float, why: str) -> Delay | None:
+    """Returns None once the backoff is recorded."""
+    return Delay(replica.id, until, why) if replica.due != until else None
+
+
+def _give_up(replica: Replica, policy: Policy, why: str) -> Choice:
+    return EndStep(replica.id, State.FAILED, why, policy.kill_grace), why
+
+
+def _unpark(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
+    if state.spares and replica.suspects:
+        # A node that has returned is a spare. If it is one of this replica's, it takes its own place again.
+        returned = next((host for host in state.spares if host in replica.suspects), None)
+        spare = returned or state.spares[0]
+        bad_host = returned or replica.suspects[0]
+        return TakeSpare(replica.id, bad_host, spare), f"spare node {spare} replaces {bad_host}"
+    if not missing_nodes.may_park(now, replica, state, policy):
+        return _give_up(replica, policy, f"{replica.why}; the missing node did not return")
+
+    waits = f"{replica.why}; no spare node is left, so the replica waits for {', '.join(replica.suspects)}"
+    active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)
+    if active >= policy.min_replicas:
+        return None, f"{waits} while the other replicas continue"
+    return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"

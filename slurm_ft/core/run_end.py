@@ -1,0 +1,144 @@
+"""Decides when a run ends, and with which exit code. head/requeue.py decides from that code whether a job follows.
+
+All replicas of a torchft run train one model, so the training is complete when one finishes. Independent replicas must
+all finish.
+"""
+
+from __future__ import annotations
+
+from slurm_ft.core import blame
+from slurm_ft.core.actions import EndRun
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.timeouts import heartbeat_interval
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
+
+PEERS_FINISHED = "other replicas finished the training"
+
+
+def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
+    """Returns why the run must end before its training does, or '' if it can continue."""
+    if state.stop:
+        return state.stop
+    if persistent := blame.persistent_failure(now, state, policy):
+        return persistent
+    total = len(state.replicas)
+    left = sum(not replica.is_given_up for replica in state.replicas)
+    if left < total and left < policy.min_replicas:
+        why = f"only {left} of {total} replicas are left and --min-replicas is {policy.min_replicas}"
+        return _final_refusal(state) or why
+    return ""
+
+
+def why_left_behind(now: float, replica: Replica, state: RunState, policy: Policy) -> str:
+    """Returns why the replica should be stopped now that a torchft peer has finished, or ''."""
+    if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
+        return ""
+    if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
+        return PEERS_FINISHED
+
+    has_committed = replica.committed is not None
+    missed = _missed_steps(replica, state)
+    is_near_end = has_committed and missed <= 1
+    if is_near_end and (missed < 1 or not replica.phases):
+        return ""  # it has the final weights, or may be writing a checkpoint without reporting that phase
+
+    ago = now - state.first_done
+    message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
+    is_still_healing = replica.attempt > 1 and not is_near_end
+    if is_still_healing and (not has_committed or ago > 1.0 + message_delay):
+        return PEERS_FINISHED
+
+    # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message
+    # arrives within the agent timeout.
+    grace = policy.agent_timeout + message_delay - 1.0 if has_committed else policy.finish_grace
+    return f"{PEERS_FINISHED} {grace:g} s ago" if ago >= grace else ""
+
+
+def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
+    """Returns the exit code and message of a run whose replicas are all in a final state."""
+    done = [replica for replica in state.replicas if replica.state is State.DONE]
+    if done and (missing := _missing_result(state)):
+        code = state.stop_code if state.stop else EXIT_FAILED
+        return EndRun(code, f"{_describe_finished(state, done)}, but {missing}")
+    if len(done) == len(state.replicas) or (done and state.uses_torchft):
+        return EndRun(EXIT_DONE, _describe_finished(state, done))
+    all_refused = all(replica.refusal for replica in state.replicas)  # then a requeued job would have nothing to do
+    if state.stop and not all_refused:
+        return EndRun(state.stop_code, state.stop)
+    return failure_verdict(now, state, policy)
+
+
+def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
+    """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
+    infrastructure error never gets it."""
+    if refusal := _final_refusal(state):
+        return EndRun(EXIT_PERMANENT, refusal)
+    if persistent := blame.persistent_failure(now, state, policy):
+        is_infrastructure = bool(state.failures[-1].cause)
+        return EndRun(EXIT_FAILED if is_infrastructure else EXIT_PERMANENT, persistent)
+
+    failed = [replica for replica in state.replicas if replica.is_given_up]
+    if not failed:
+        why = next((replica.why for replica in state.replicas if replica.why), "not all replicas finished")
+        return EndRun(EXIT_FAILED, why)
+    if any(map(_rules_out_crash_loop, failed)):
+        return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
+    if all(replica.launch_failed for replica in failed):
+        return EndRun(EXIT_LAUNCH, "no job step could be launched")
+    return EndRun(EXIT_PERMANENT, "crash loop: the program kept failing without making progress")
+
+
+def _rules_out_crash_loop(replica: Replica) -> bool:
+    has_known_cause = replica.outage or replica.refusal or (replica.failure and replica.failure.cause)
+    return replica.ever_joined or bool(has_known_cause)
+
+
+def _final_refusal(state: RunState) -> str:
+    """Returns the refusal of the replica that was given up last, or '' if that one failed for another reason."""
+    failures = [
+        (replica.failure.t, replica.id) for replica in state.replicas if replica.failure and replica.is_given_up
+    ]
+    if not failures:
+        return ""
+    _, number = max(failures)
+    refusal = state.replicas[number].refusal
+    return f"replica {number} {refusal}" if refusal and len(state.replicas) > 1 else refusal
+
+
+def _describe_finished(state: RunState, done: list[Replica]) -> str:
+    behind = [replica for replica in done if state.uses_torchft and _missed_steps(replica, state) > 1]
+    why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
+    for replica in behind:
+        step = f"{replica.committed} of {_finished_step(state)}"
+        why += f"; replica {replica.id} exited at sync step {step} with different weights"
+    return why
+
+
+def _missing_result(state: RunState) -> str:
+    """Returns why the result of a finished training is not on disk, or ''. Such a run must not exit with code 0."""
+    if state.writes.final_error:
+        return f"the final checkpoint is missing: {next(iter(state.writes.final_error.values()))}"
+    if not state.uses_torchft:
+        return ""
+    if state.interrupted_write:
+        writer, step = state.interrupted_write
+        if step >= _finished_step(state) - 1:
+            return f"replica {writer} did not finish writing the last checkpoint"
+    if state.writes.final_writer:
+        return ""
+    for replica in state.replicas:
+        if replica.id in state.late_writers and replica.state is not State.DONE and _missed_steps(replica, state) > 0:
+            return f"replica {replica.id} fell behind while it wrote a checkpoint, and has not written the result"
+    return ""
+
+
+def _finished_step(state: RunState) -> int:
+    """Returns the highest sync step that a finished replica committed. A replica that restarted just before the end may
+    finish alone at a lower one."""
+    return max((replica.committed or 0 for replica in state.replicas if replica.has_finished), default=0)
+
+
+def _missed_steps(replica: Replica, state: RunState) -> int:
+    """Returns how many sync steps the replica is behind the finished replicas, or 0 if it has committed none."""
+    return 0 if replica.committed is None else _finished_step(state) - replica.committed

@@ -131,9 +131,9 @@ def _apply_patches() -> None:
         return url_host(state_address(os.environ))
 
     def peer_state(*parts: Any) -> Any:
-        from slurm_ft.train.titan.state import PeerState
+        from slurm_ft.train.titan.state import TitanState
 
-        return PeerState(*parts)
+        return TitanState(*parts)
 
     after_import("torch.nn.parallel.distributed", torch_patches.patch_ddp_teardown)
     after_import("torch.distributed.rendezvous", torch_patches.patch_env_rendezvous)

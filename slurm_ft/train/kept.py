@@ -44,9 +44,9 @@ from slurm_ft.train.runtime.keeper_request import request_keeper
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import digest
-from slurm_ft.train.state.records import UnsupportedValue
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import Stateful, wait_for_gpu
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors

@@ -21,9 +21,9 @@ from slurm_ft.train.recovery.memory.mapping import KeptMemory
 from slurm_ft.train.recovery.memory.selection import Candidate
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshots import KINDS, Snapshots, checksum, readable, verify_checksum
+from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import ALIGNMENT, MemoryLayout, digest, plan
-from slurm_ft.train.state.records import UnsupportedValue, decode, encode
 from slurm_ft.util.syscalls import memfd_create, seal_size
 
 

@@ -82,7 +82,7 @@ def _observe(name, kill_at=None):
     import torch
     from torchtitan.trainer import Trainer
 
-    from slurm_ft.train.titan.state import model_state
+    from slurm_ft.train.state.training_state import TrainingState
 
     generator = "microbatch_generator" if V0_4 else "batch_generator"
     generate = getattr(Trainer, generator)
@@ -99,7 +99,7 @@ def _observe(name, kill_at=None):
 
     def closing(trainer):
         parts = (trainer.engine if V0_4 else trainer).model_parts
-        state = {key: value for part in model_state(parts) for key, value in part.items()}
+        state = {key: value for part in TrainingState(parts, []).weights() for key, value in part.items()}
         torch.save(state, Path(os.environ["SLURM_FT_RUN"], f"weights.{name}.{os.environ['RANK']}"))
         close(trainer)
 

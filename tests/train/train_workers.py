@@ -34,10 +34,10 @@ def send(kind: str, **fields: Any) -> None:
 
 
 def digest(parts: Any) -> str:
-    from slurm_ft.train.titan import state as titan_state
+    from slurm_ft.train.state.training_state import TrainingState
 
     total = hashlib.sha256()
-    for state in titan_state.model_state(list(parts)):
+    for state in TrainingState(parts, []).weights():
         for name, tensor in sorted(state.items()):
             total.update(name.encode())
             total.update(tensor.contiguous().cpu().numpy().tobytes())
@@ -406,7 +406,7 @@ def peer_states() -> None:
     """Model and optimizer state: sent without copies, loaded in place, refused when it is another model's."""
     import torch
 
-    from slurm_ft.train.titan import state as titan_state
+    from slurm_ft.train.titan.state import TitanState
 
     def create(seed: int) -> Any:
         torch.manual_seed(seed)
@@ -420,11 +420,12 @@ def peer_states() -> None:
 
     (donor_model, donor_optimizer) = create(3)
     (model, optimizer) = create(1)
-    state = titan_state.model_state([donor_model])
+    stateless = SimpleNamespace(state_dict=dict, load_state_dict=len)
+    sent = TitanState([donor_model], [donor_optimizer], stateless, stateless).state_dict()
+    state = sent["model"]
     assert state[0]["0.weight"].data_ptr() == donor_model[0].weight.data_ptr()
     pointers = [parameter.data_ptr() for parameter in model.parameters()]
-    titan_state.load_model_state([model], state)
-    titan_state.load_optimizer_state(optimizer, titan_state.optimizer_state(donor_optimizer))
+    TitanState([model], [optimizer], stateless, stateless).load_state_dict(sent)
     assert pointers == [parameter.data_ptr() for parameter in model.parameters()]
     assert digest([model]) == digest([donor_model])
     assert "1.running_mean" in state[0]
@@ -432,7 +433,7 @@ def peer_states() -> None:
     step = optimizer.state[model[0].weight]["step"]
     assert step == 3 and step is not donor_optimizer.state[donor_model[0].weight]["step"]
     try:
-        titan_state.load_model_state([torch.nn.Linear(3, 3)], state)
+        TitanState([torch.nn.Linear(3, 3)], [], stateless, stateless).load_state_dict(sent)
     except ValueError as refusal:
         assert "another model" in str(refusal)
     else:
@@ -837,7 +838,7 @@ def peer_progress() -> None:
     """A heal transfers the learning rate schedule and the trainer's counters."""
     import torch
 
-    from slurm_ft.train.titan.state import PeerState
+    from slurm_ft.train.titan.state import TitanState
 
     def create(steps: int) -> Any:
         model = torch.nn.Linear(2, 2)
@@ -849,7 +850,7 @@ def peer_progress() -> None:
             schedule.step()
         counters = {"step": steps}
         trainer = SimpleNamespace(state_dict=counters.copy, load_state_dict=counters.update)
-        return PeerState([model], [optimizer], schedule, trainer), schedule, counters
+        return TitanState([model], [optimizer], schedule, trainer), schedule, counters
 
     donor, _, _ = create(steps=6)
     healed, schedule, counters = create(steps=1)

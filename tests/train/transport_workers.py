@@ -25,7 +25,7 @@ from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTrans
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
-from slurm_ft.train.state.skeleton import flatten, unflatten
+from slurm_ft.train.state.codec import flatten, unflatten
 
 KEY = b"k" * 32
 OTHER_KEY = b"o" * 32
@@ -434,11 +434,11 @@ def a_donor_cannot_run_code_here() -> None:
 
 def damaged_skeletons_are_errors() -> None:
     good, _ = flatten({"a": [torch.zeros(2), 1]})
-    for bad in ({}, {"?": 1}, {"d": 3}, {"x": {"n": 0}}, {"x": {"n": 0, "dtype": "zip", "shape": []}}, {"l": [1]}):
+    tensor = {"~": "tensor", "n": 0, "dtype": "float32", "shape": [1]}
+    damaged = [tensor | change for change in ({"n": 5}, {"dtype": "zip"}, {"shape": [-1]}, {"~": "?"})]
+    for bad in (*damaged, {"~": "tensor", "n": 0}, {"~": "dict", "k": [1], "v": []}, [{"~": "tuple"}], {"~": "own"}):
         with expect(TransportError, ""):
             unflatten(bad)
-    with expect(TransportError, ""):
-        unflatten({"x": {"n": 5, "dtype": "float32", "shape": [1]}})
     assert same(unflatten(good)[0]["a"][1], 1)
 
 

@@ -6,7 +6,6 @@ import time
 
 from slurm_ft.train import config_registry
 from slurm_ft.train.titan import save_agreement
-from slurm_ft.train.titan.state import model_state
 from slurm_ft.train.titan.trainer import Trainer
 
 
@@ -15,7 +14,7 @@ def trace_after(method):
 
     def traced(trainer, *args):
         original(trainer, *args)
-        weights = sum(float(t.double().sum()) for state in model_state(trainer.model_parts) for t in state.values())
+        weights = sum(float(t.double().sum()) for state in trainer.state.weights() for t in state.values())
         entry = {"at": method, "step": trainer.step, "weights": weights, "batches": trainer.dataloader.count}
         if trainer.info.rank == 0:
             with open(f"{os.environ['SLURM_FT_RUN']}/trace.{trainer.info.replica}", "a") as file:

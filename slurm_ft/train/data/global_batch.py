@@ -163,7 +163,7 @@ class GlobalBatchLoader:
         committed = yield from self._commit()
         sync.state.buffers = None
         # Equal in all ranks, or stochastic rounding and gradient noise would give DDP's ranks different weights.
-        seed_all(self._seed, "update", sync.current_step(), device=sync.state.device)
+        seed_all(self._seed, "update", sync.current_step(), device=sync.state.device())
         sync.conclude(committed)
 
     def _drop(self) -> None:
@@ -177,7 +177,7 @@ class GlobalBatchLoader:
         for number, slot in enumerate(slots):
             batch = self._batches.load(self._forecast(slots[number:]))
             last = slot == slots[-1]
-            seed_all(self._seed, "compute", self._start() + self._offset(slot), device=sync.state.device)
+            seed_all(self._seed, "compute", self._start() + self._offset(slot), device=sync.state.device())
             sync.expect_backward(last)
             with contextlib.nullcontext() if last else sync.ddp.no_sync():
                 yield batch
@@ -255,7 +255,7 @@ class GlobalBatchLoader:
         """Sums the gradients, and returns the buffers that the step's first micro-batch has changed."""
         sync = self._sync
         buffers = self._buffers
-        device = self._sync.state.device
+        device = self._sync.state.device()
         changed = sync.reduce(len(self._held), flags=buffers.changed(device))
         if not sync.failed and sync.batches != self._slots():
             sync.manager.reject("the global batch is incomplete")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.state.skeleton import deserialize, serialize
+from slurm_ft.train.state.codec import deserialize, serialize
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer

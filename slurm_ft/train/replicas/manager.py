@@ -45,7 +45,7 @@ from slurm_ft.train.runtime.address import own_address, state_address, url_host
 from slurm_ft.train.runtime.progress import report_phase, report_vote_error
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
-from slurm_ft.train.state.skeleton import deserialize
+from slurm_ft.train.state.codec import deserialize
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from slurm_ft.keeper.memory_format import PAGE, round_up
-from slurm_ft.train.state.records import dtype_of
+from slurm_ft.train.state.codec import dtype_of
 
 ALIGNMENT = 64
 """Tensor alignment in bytes: one cache line, which suffices for every dtype and vector instruction."""

@@ -43,28 +43,6 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _tensors(part: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Returns the parameters and persistent buffers by name."""
-    return dict(part.named_parameters()) | module_buffers(part)
-
-
-def model_state(part: torch.nn.Module) -> State:
-    """Returns this rank's shards of a module by name."""
-    with torch.no_grad():
-        return {name: local_shard(tensor) for name, tensor in _tensors(part).items()}
-
-
-def load_model_state(part: torch.nn.Module, state: State) -> None:
-    """Copies the result of `model_state` into a module. Raises ValueError if it belongs to another model."""
-    own = _tensors(part)
-    if own.keys() != state.keys():
-        names = ", ".join(sorted(own.keys() ^ state.keys())[:5])
-        raise ValueError(f"the peer trains another model; the first differences: {names}")
-    with torch.no_grad():
-        for name, tensor in own.items():
-            local_shard(tensor).copy_(state[name])
-
-
 def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
     """Returns `optimizer.state_dict()` with local shards instead of DTensors."""
     with torch.no_grad():

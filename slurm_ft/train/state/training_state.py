@@ -1,4 +1,5 @@
-"""Collects the tensors and values that make up a kept training state.
+"""What a training state consists of. Every front end describes its state with a `TrainingState`, and every store and
+the transfer between peers read it from there.
 
 For DiLoCo, the state includes the weights of the last sync step, the outer optimizers and the number of training steps
 since then. For LocalSGD it includes only that number.
@@ -16,11 +17,11 @@ from slurm_ft.train.patches.deepspeed import partition
 from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards
 from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.layout import Entry
-from slurm_ft.train.state.records import UnsupportedValue
 from slurm_ft.train.state.rng import load_random_states, random_states
-from slurm_ft.train.state.shards import State, Stateful, local, module_buffers, parameters_of
+from slurm_ft.train.state.shards import State, Stateful, local, local_shard, module_buffers, parameters_of
 
 BUFFER = "buffer."
 """The name prefix of buffers. A forward pass may write them at any time, as BatchNorm does, so they are always copied
@@ -73,6 +74,29 @@ class TrainingState:
             tensors |= {f"model.{index}.{name}": tensor for name, tensor in self.parameters(module).items()}
             tensors |= {f"{BUFFER}{index}.{name}": tensor for name, tensor in module_buffers(module).items()}
         return tensors
+
+    def weights(self) -> list[State]:
+        """Returns this rank's shards of each module's parameters and persistent buffers by name, without copying."""
+        with torch.no_grad():
+            named = [self.parameters(module) | module_buffers(module) for module in self.modules]
+            return [{name: local_shard(tensor) for name, tensor in tensors.items()} for tensors in named]
+
+    def load_weights(self, weights: list[State]) -> None:
+        """Copies the result of `weights` in place. Raises ValueError if it belongs to another model."""
+        for own, received in zip(self.weights(), weights, strict=True):
+            if own.keys() != received.keys():
+                names = ", ".join(sorted(own.keys() ^ received.keys())[:5])
+                raise ValueError(f"the peer trains another model; the first differences: {names}")
+            with torch.no_grad():
+                for name, tensor in own.items():
+                    tensor.copy_(received[name])
+
+    def extra_state(self) -> State:
+        return {name: part.state_dict() for name, part in self.extra.items()}
+
+    def load_extra_state(self, state: State) -> None:
+        for name, part in self.extra.items():
+            part.load_state_dict(state[name])
 
     def optimizer_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the optimizers' state tensors, which they create in their first step."""
@@ -168,7 +192,7 @@ class TrainingState:
             "rng": random_states(),
             "groups": self.hyperparameters(),
             "data": self.position.state_dict(),
-            "extra": {name: part.state_dict() for name, part in self.extra.items()},
+            "extra": self.extra_state(),
             **self.deferred_state(),
         }
 
@@ -182,8 +206,7 @@ class TrainingState:
         self.load_hyperparameters(record["groups"])
         self.load_deferred_state(record)
         self.position.load_state_dict(record.get("data", {}))
-        for name, part in self.extra.items():
-            part.load_state_dict(record["extra"][name])
+        self.load_extra_state(record["extra"])
         load_random_states(record["rng"])
 
 

@@ -21,7 +21,6 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.state.shards import State, local_shard, parameters_of
-from slurm_ft.train.titan.state import model_state
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan.trainer import Trainer
@@ -36,7 +35,7 @@ def capture(trainer: Trainer) -> State:
     """Returns this rank's state. The tensors are the live shards."""
     if torch.accelerator.is_available():
         torch.accelerator.synchronize()  # torchft copies DiLoCo's shared weights to the host without blocking
-    user = {"titan": trainer.peer_state.state_dict(), "data": trainer.dataloader.state_dict()}
+    user = {"titan": trainer.state.state_dict(), "data": trainer.dataloader.state_dict()}
     for index, fragment in enumerate(fragments(trainer.sync)):
         outer = map_tensors(local_shard, fragment.outer_optimizer.state_dict())
         user[FRAGMENT.format(index)] = {"original_parameters": fragment.original_parameters, "outer_optimizer": outer}
@@ -53,9 +52,9 @@ def stage(state: State) -> State:
 def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -> None:
     """Loads a state that `capture` returned. Raises UsageError if it belongs to another model."""
     user = state["user"]
-    own = trainer.peer_state.state_dict()
+    own = trainer.state.state_dict()
     saved = user["titan"]
-    if [*map(_shapes, saved["model"])] != [*map(_shapes, model_state(trainer.model_parts))]:
+    if [*map(_shapes, saved["model"])] != [*map(_shapes, own["model"])]:
         raise UsageError(
             f"the checkpoint in {folder} belongs to another model or parallelism",
             "resume with the model and parallelism that wrote it, or start a new training in another --run-dir",
@@ -68,7 +67,7 @@ def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -
             f"the checkpoint in {folder} has other optimizer parameter groups than the config",
             "restore the groups, or reset the optimizer with --checkpoint.exclude_from_loading optimizer",
         )
-    trainer.peer_state.load_state_dict(saved)
+    trainer.state.load_state_dict(saved)
     for index, fragment in enumerate(fragments(trainer.sync)):
         _restore_fragment(fragment, user.get(FRAGMENT.format(index)))
     if trainer.manager is not None:

@@ -1,26 +1,14 @@
-"""The state of a torchtitan trainer that a healing peer receives: this rank's shards, read without collectives or
-copies."""
+"""The training state of a torchtitan trainer, in the form that peers and `titan`'s own checkpoints get."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.state import shards
-from slurm_ft.train.state.shards import State, local_shard
-
-
-def model_state(parts: list[torch.nn.Module]) -> list[State]:
-    return [shards.model_state(part) for part in parts]
-
-
-def load_model_state(parts: list[torch.nn.Module], state: list[State]) -> None:
-    """Copies the result of `model_state` into the model. Raises ValueError if it belongs to another model."""
-    for part, received in zip(parts, state, strict=True):
-        shards.load_model_state(part, received)
+from slurm_ft.train.state.shards import State, Stateful, local_shard, module_buffers, parameters_of
+from slurm_ft.train.state.training_state import TrainingState
 
 
 def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
@@ -33,60 +21,58 @@ def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
             state["step"] *= 0
 
 
-def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
-    """Returns this rank's shards of the optimizer state, and the current hyperparameters."""
-    upstream.init_optim_state(optimizer)
-    groups = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
-    with torch.no_grad():
-        tensors = [
-            {key: local_shard(value) for key, value in optimizer.state[parameter].items()}
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-        ]
-    return {"groups": groups, "tensors": tensors}
+class TitanState(TrainingState):
+    """A trainer's weights, inner optimizers, learning rate schedule and counters.
 
-
-def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None:
-    upstream.init_optim_state(optimizer)
-    for group, received in zip(optimizer.param_groups, state["groups"], strict=True):
-        group.update(received)
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    with torch.no_grad():
-        for parameter, received in zip(parameters, state["tensors"], strict=True):
-            own = optimizer.state[parameter]
-            for key, value in received.items():
-                if isinstance(own.get(key), torch.Tensor):
-                    local_shard(own[key]).copy_(value)
-                else:
-                    own[key] = value
-
-
-class PeerState:
-    """A trainer's weights, optimizers, learning rate schedule and step. `state_dict` copies only the buffers,
-    which a forward pass may change while a peer reads them."""
+    The keys of `state_dict` are a stored format (saves.py).
+    """
 
     def __init__(
-        self, parts: list[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer], schedules: Any, trainer: Any
+        self,
+        parts: Iterable[torch.nn.Module],
+        optimizers: Iterable[torch.optim.Optimizer],
+        schedules: Stateful,
+        counters: Stateful,
     ) -> None:
-        self._parts = parts
-        self._optimizers = optimizers
-        self._schedules = schedules
-        self._trainer = trainer
+        super().__init__(parts, optimizers, extra={"schedules": schedules, "train": counters})
 
     def state_dict(self) -> State:
-        model = model_state(self._parts)
-        for part, state in zip(self._parts, model, strict=True):
-            state.update({name: state[name].clone() for name in shards.module_buffers(part)})
-        return {
-            "model": model,
-            "optimizers": [optimizer_state(optimizer) for optimizer in self._optimizers],
-            "schedules": self._schedules.state_dict(),
-            "train": self._trainer.state_dict(),
-        }
+        """Returns this rank's live shards, without a collective. It copies only the buffers, which a forward pass may
+        change while a peer reads them."""
+        model = self.weights()
+        for part, weights in zip(self.modules, model, strict=True):
+            weights.update({name: weights[name].clone() for name in module_buffers(part)})
+        optimizers = [
+            {"groups": groups, "tensors": _shards(optimizer)}
+            for optimizer, groups in zip(self.optimizers, self.hyperparameters(), strict=True)
+        ]
+        return {"model": model, "optimizers": optimizers, **self.extra_state()}
 
     def load_state_dict(self, state: State) -> None:
-        load_model_state(self._parts, state["model"])
-        for optimizer, received in zip(self._optimizers, state["optimizers"], strict=True):
-            load_optimizer_state(optimizer, received)
-        self._schedules.load_state_dict(state["schedules"])
-        self._trainer.load_state_dict(state["train"])
+        """Loads in place, because the keeper may own the memory. Raises ValueError for another model's state."""
+        self.load_weights(state["model"])
+        self.load_hyperparameters([optimizer["groups"] for optimizer in state["optimizers"]])
+        for optimizer, received in zip(self.optimizers, state["optimizers"], strict=True):
+            _load_shards(optimizer, received["tensors"])
+        self.load_extra_state(state)
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def _shards(optimizer: torch.optim.Optimizer) -> list[State]:
+    upstream.init_optim_state(optimizer)
+    return [
+        {key: local_shard(value) for key, value in optimizer.state[parameter].items()}
+        for parameter in parameters_of(optimizer)
+    ]
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def _load_shards(optimizer: torch.optim.Optimizer, shards: list[State]) -> None:
+    upstream.init_optim_state(optimizer)
+    for parameter, received in zip(parameters_of(optimizer), shards, strict=True):
+        own = optimizer.state[parameter]
+        for key, value in received.items():
+            if isinstance(own.get(key), torch.Tensor):
+                local_shard(own[key]).copy_(value)
+            else:
+                own[key] = value

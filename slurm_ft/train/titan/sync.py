@@ -82,7 +82,11 @@ class SyncManager(ft.Manager):
 
     def _gather(self, message: bytes) -> dict[int, bytes]:
         """Returns the message of each replica in the quorum. Sums stand in for an all-gather, which torchft does not
-        guard. Messages are signed, because loader states are pickles and the process group is not authenticated."""
+        guard.
+
+        Messages are signed, because the process group is not authenticated, and no safe codec could protect them:
+        the state of torchtitan's loaders is itself a pickle, which they load.
+        """
         tolerance = self._trainer.config.fault_tolerance
         device = self._trainer.device
         signed = bytearray(self._sign(message) + message)

@@ -48,7 +48,7 @@ from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
-from slurm_ft.train.titan.state import PeerState, create_optimizer_state, model_state
+from slurm_ft.train.titan.state import TitanState, create_optimizer_state
 from slurm_ft.train.titan.storage import ResumePoint, Storage
 from slurm_ft.train.titan.sync import SyncManager, connect
 
@@ -158,9 +158,9 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
                 module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
         for optimizer in self.optimizers:
             create_optimizer_state(optimizer)
-        self.peer_state = PeerState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
         if self.manager is not None:
-            self.manager.register_state_dict_fn("titan", self.peer_state.load_state_dict, self.peer_state.state_dict)
+            self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
             self.manager.attach(self)
 
     def _step_function(self) -> Callable[[Any], None]:
@@ -542,7 +542,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if ManagerView(self.manager).quorum_id == self._logged_quorum:
             return
         self._logged_quorum = ManagerView(self.manager).quorum_id
-        states = model_state(self.model_parts)
+        states = self.state.weights()
         total = sum(float(tensor.double().sum()) for state in states for tensor in state.values())
         rate = self.lr_schedulers.schedulers[0].get_last_lr()[0]
         text = "quorum %d: step %d committed, learning rate %.6g, sum of weights %.9f"

@@ -16,7 +16,8 @@ from typing import Any
 
 from slurm_ft.train import config_registry, ft
 from slurm_ft.train.replicas.healing.catch_up import joiner
-from slurm_ft.train.titan import state as titan_state
+from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.titan.trainer import Trainer
 
 KILLS = json.loads(os.environ.get("KILLS", "[]"))
@@ -39,12 +40,12 @@ def small() -> Any:
 
 def _digest(trainer: Any) -> str:
     total = hashlib.sha256()
-    states = [*titan_state.model_state(trainer.model_parts)]
-    for optimizer in trainer.optimizers:
-        states += titan_state.optimizer_state(optimizer)["tensors"]
+    states = trainer.state.weights()
+    optimizers = list(trainer.optimizers)
     for fragment in getattr(trainer.sync, "_fragments", ()):
         states.append(fragment.original_parameters)
-        states += titan_state.optimizer_state(fragment._outer_optimizer)["tensors"]
+        optimizers.append(fragment._outer_optimizer)
+    states.append({name: local(tensor) for name, tensor in TrainingState([], optimizers).optimizer_tensors().items()})
     for state in states:
         for name, tensor in state.items():
             total.update(name.encode())

@@ -20,10 +20,10 @@ import torch.distributed as dist
 from slurm_ft.train.recovery.memory.snapshots import checksum, verify_checksum
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.layout import Entry, MemoryLayout
-from slurm_ft.train.state.records import dtype_of
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry

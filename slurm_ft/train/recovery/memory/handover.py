@@ -18,8 +18,8 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import agree_on_step
 from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.records import UnsupportedValue
 
 _open: weakref.WeakSet[Handover] = weakref.WeakSet()
 """One for each state of this process that has snapshots. The rank pauses when all of them are copied."""

@@ -24,9 +24,9 @@ from slurm_ft.keeper.memory_format import MORE, ON_DEVICE, PAGE, TENSORS
 from slurm_ft.native import Library, NativeError
 from slurm_ft.native.memory import DEFAULT_STREAM
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
+from slurm_ft.train.state.codec import dtype_of, encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import Entry, MemoryLayout, plan
-from slurm_ft.train.state.records import dtype_of, encode
 
 RING = 2
 DEVICE_RING = 8

@@ -14,9 +14,9 @@ from slurm_ft.train.recovery.memory.live import Live
 from slurm_ft.train.recovery.memory.selection import LIVE, Candidate
 from slurm_ft.train.recovery.memory.snapshots import copy
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
+from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import Entry, plan
-from slurm_ft.train.state.records import encode
 from slurm_ft.train.state.shards import local, wait_for_gpu
 from slurm_ft.train.state.training_state import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage
 

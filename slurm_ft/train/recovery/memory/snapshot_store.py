@@ -16,9 +16,9 @@ from slurm_ft.train.recovery.memory.selection import SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.snapshots import Snapshot, Snapshots, copy, readable
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import plan
-from slurm_ft.train.state.records import encode
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import BUFFER, TrainingState, sharded
 

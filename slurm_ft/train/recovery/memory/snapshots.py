@@ -24,9 +24,9 @@ import torch
 
 from slurm_ft.keeper.memory_format import COPIES, SLOTS
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
+from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import MemoryLayout
-from slurm_ft.train.state.records import UnsupportedValue, decode, encode
 
 
 def _xxh3(data: memoryview) -> str:

@@ -39,7 +39,7 @@ class Checkpoints:
     def _contents(self) -> State:
         state = self._state
         model, optimizer = get_state_dict(state.model, state.optimizers)
-        extra = {name: part.state_dict() for name, part in state.extra.items()}
+        extra = state.extra_state()
         return {"model": model, "optimizer": optimizer, "extra": extra, "torchft": self._manager.state_dict()}
 
     def _contents_to_write(self) -> State:
@@ -53,7 +53,7 @@ class Checkpoints:
         loop = self._state.loop_state()
         # Each rank has current stream positions only for its own index.
         merged: State = {}
-        for rank, data in enumerate(DistributedGroup(self._state.device).gather(loop["data"])):
+        for rank, data in enumerate(DistributedGroup(self._state.device()).gather(loop["data"])):
             merged |= {key: value for key, value in data.items() if key not in merged or key.endswith(f".{rank}")}
         stateless = len(unstepped) == len(self._state.optimizers)
         return contents | {"loop": json.dumps(loop | {"data": merged, "stateless": stateless})}
@@ -79,11 +79,11 @@ class Checkpoints:
     def _is_finite(self) -> bool:
         """Returns whether the state is finite in all ranks of the replica. This is a collective."""
         state = self._state
-        trained = [parameter for parameter in state.parameters() if parameter.requires_grad]
+        trained = [parameter for parameter in state.optimized() if parameter.requires_grad]
         averages = [part.state_dict() for part in state.extra.values() if isinstance(part, torch.nn.Module)]
         finite = all_finite([trained, [optimizer.state for optimizer in state.optimizers]])
         finite = finite and all_finite([list(state.model.buffers()), averages], allow_inf=True)
-        return all(DistributedGroup(state.device).gather(finite))
+        return all(DistributedGroup(state.device()).gather(finite))
 
     def load(self, path: str) -> None:
         state = self._state
@@ -117,8 +117,7 @@ class Checkpoints:
         loop = json.loads(contents.get("loop", "{}"))
         if expected and not any(moments.values()) and not loop.get("stateless"):
             warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=3)
-        for name, part in state.extra.items():
-            part.load_state_dict(contents["extra"][name])
+        state.load_extra_state(contents["extra"])
         self._manager.load_state_dict(contents["torchft"])
         state.load_loop_state(loop)
 

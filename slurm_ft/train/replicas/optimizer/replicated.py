@@ -81,7 +81,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             raise UsageError("the list of optimizers is empty: pass at least one")
         state = ReplicatedState(model, optimizers, dict(extra or {}))
         if manager is None:
-            manager = make_manager(state.device.type)
+            manager = make_manager(state.device().type)
             manager.receive_in_place()
         super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
         self.model = model

@@ -18,22 +18,22 @@ from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
+from slurm_ft.train.state.codec import SCALARS
 from slurm_ft.train.state.shards import (
     State,
     Stateful,
     load_optimizer_state,
     local_shard,
-    module_buffers,
     optimizer_state,
     parameters_of,
 )
+from slurm_ft.train.state.training_state import TrainingState
 
-SCALARS = (bool, int, float, str, type(None))
 MAX_SMALL_VALUES = 1000
 """An entry of `extra` with more values is too expensive to copy at every step."""
 
 
-class ReplicatedState:
+class ReplicatedState(TrainingState):
     """A model, its optimizers, the script's `extra` objects, the loss scale and the data position.
 
     Attributes:
@@ -45,12 +45,11 @@ class ReplicatedState:
     def __init__(
         self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], extra: dict[str, Stateful]
     ) -> None:
+        super().__init__([model], optimizers, extra=extra)
         self.model = model
-        self.optimizers = optimizers
-        self.extra = extra
         # FSDP swaps a module's parameters during a pass, and peers read the state then.
         self._named = dict(model.named_parameters())
-        self.device = self.parameters()[0].device
+        self._device = self.optimized()[0].device
         self.loss_scale = LossScale()
         self.data: State = {}
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -60,32 +59,29 @@ class ReplicatedState:
         self._rollback: State | None = None
         self._reserved: list[dict[int, State]] = []
 
-    def parameters(self) -> list[torch.Tensor]:
+    def device(self) -> torch.device:
+        return self._device
+
+    def optimized(self) -> list[torch.Tensor]:
+        """Returns the parameters of all optimizers, each once."""
         return list(dict.fromkeys(p for optimizer in self.optimizers for p in parameters_of(optimizer)))
 
     def _groups(self) -> list[State]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
-    def named_parameters(self) -> dict[str, torch.Tensor]:
+    def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Includes those that only an optimizer has, such as a loss function's temperature."""
         known = set(self._named.values())
-        others = (parameter for parameter in self.parameters() if parameter not in known)
+        others = (parameter for parameter in self.optimized() if parameter not in known)
         return self._named | {f"<optimizer>.{number}": parameter for number, parameter in enumerate(others)}
 
-    def weights(self) -> State:
-        """Returns this rank's shards of the parameters and persistent buffers."""
-        with torch.no_grad():
-            tensors = self.named_parameters() | module_buffers(self.model)
-            shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
-        return shards | (self.buffers.before if self.buffers else {})
+    def weights(self) -> list[State]:
+        """During a step of a GlobalBatchLoader, the buffers are those from before its passes."""
+        [shards] = super().weights()
+        return [shards | (self.buffers.before if self.buffers else {})]
 
-    def load_weights(self, weights: State) -> None:
-        own = self.weights()
-        if own.keys() != weights.keys():
-            names = ", ".join(sorted(own.keys() ^ weights.keys())[:5])
-            raise ValueError(f"the peer trains another model; the first differences: {names}")
-        for name, tensor in own.items():
-            tensor.copy_(weights[name])
+    def load_weights(self, weights: list[State]) -> None:
+        super().load_weights(weights)
         if self.buffers:
             self.buffers.assign(self.buffers.before)
 
@@ -96,7 +92,7 @@ class ReplicatedState:
         ranks = info.ranks
         for name, part in self.extra.items():
             if isinstance(part, torch.optim.Optimizer):
-                if replicas > 1 and not set(parameters_of(part)) <= set(self.parameters()):
+                if replicas > 1 and not set(parameters_of(part)) <= set(self.optimized()):
                     raise UsageError(f"the gradients of extra[{name!r}] are not averaged: {ONE_WRAPPER}")
             elif isinstance(part, torch.utils.data.DataLoader):
                 streams = isinstance(part.dataset, torch.utils.data.IterableDataset)
@@ -143,7 +139,7 @@ class ReplicatedState:
             sampler.seek(self._received)
 
     def for_peer(self) -> State:
-        names = {parameter: name for name, parameter in self.named_parameters().items()}
+        names = {parameter: name for name, parameter in self.parameters(self.model).items()}
         optimizers = [optimizer_state(optimizer) for optimizer in self.optimizers]
         for state, reserved in zip(optimizers, self._reserved, strict=False):
             state["state"] = reserved
@@ -152,7 +148,7 @@ class ReplicatedState:
             "optimizers": optimizers,
             "groups": [[[names[p] for p in group["params"]] for group in o.param_groups] for o in self.optimizers],
             "trainable": [name for parameter, name in names.items() if parameter.requires_grad],
-            "extra": {name: part.state_dict() for name, part in self.extra.items()},
+            "extra": self.extra_state(),
             "loop": self.loop_state(),
             "positions": self.positions(),
         }
@@ -160,7 +156,7 @@ class ReplicatedState:
     def load_from_peer(self, state: State) -> None:
         self.load_weights(state["model"])
         # The peer may have unfrozen layers at a step that this process never ran.
-        parameters = self.named_parameters()
+        parameters = self.parameters(self.model)
         trainable = set(state["trainable"])
         for name, parameter in parameters.items():
             parameter.requires_grad_(name in trainable)
@@ -168,8 +164,7 @@ class ReplicatedState:
             for names in groups[len(optimizer.param_groups) :]:
                 optimizer.add_param_group({"params": [parameters[name] for name in names]})
             load_optimizer_state(optimizer, own)
-        for name, part in self.extra.items():
-            part.load_state_dict(state["extra"][name])
+        self.load_extra_state(state["extra"])
         self._received = state["positions"]
         self.load_loop_state(state["loop"])
 
@@ -199,10 +194,10 @@ class ReplicatedState:
 
     def digest(self) -> int:
         """Returns a checksum of the parameters and `extra`. It waits for the device."""
-        values = list(_leaves([self.parameters(), [part.state_dict() for part in self.extra.values()]]))
+        values = list(_leaves([self.optimized(), self.extra_state()]))
         tensors = [local_shard(value) for value in values if torch.is_tensor(value)]
         sums = [
-            checksum(t).to(self.device) for t in tensors if type(t) is torch.Tensor and t.numel() and not t.is_sparse
+            checksum(t).to(self._device) for t in tensors if type(t) is torch.Tensor and t.numel() and not t.is_sparse
         ]
         scalars = [value for value in values if isinstance(value, SCALARS)]
         return zlib.crc32(repr([scalars, torch.stack(sums).tolist() if sums else []]).encode())

@@ -78,7 +78,7 @@ class SyncStep:
         self.state = state
         self._view = ManagerView(manager)
         self.ddp = DataParallelRanks(state.model)
-        self._reducer = GradientReducer(manager, self.ddp, state.device)
+        self._reducer = GradientReducer(manager, self.ddp, state.device())
         self.outcome: bool | None = None
         self.applies = self.steady = self.jumped = self.nonfinite = self.rejected = self.culprit = False
         self.global_batch = self.unscaled = False
@@ -96,7 +96,7 @@ class SyncStep:
         manager.computes_before_quorum = True
         manager.checks_gradients = False
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
-        if manager.joining and (summary := DistributedGroup(state.device).gather(manager.peer_summary())[0]):
+        if manager.joining and (summary := DistributedGroup(state.device()).gather(manager.peer_summary())[0]):
             self.preview = Preview(state, summary)
 
     def active_preview(self) -> Preview | None:
@@ -134,7 +134,7 @@ class SyncStep:
 
     def in_any_rank(self, *flags: bool) -> list[bool]:
         """Returns for each flag whether any rank of this replica has set it. This is a collective."""
-        return [any(values) for values in zip(*DistributedGroup(self.state.device).gather(flags), strict=True)]
+        return [any(values) for values in zip(*DistributedGroup(self.state.device()).gather(flags), strict=True)]
 
     def failed_in_any_rank(self) -> bool:
         [failed] = self.in_any_rank(self.failed)
@@ -154,7 +154,7 @@ class SyncStep:
         future = self._view.quorum_future
         if needed and not self._waited:
             self._waited = True
-            on_cpu = self.state.device.type == "cpu"
+            on_cpu = self.state.device().type == "cpu"
             with self.manager.waiting():
                 concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
         return future.done() and future.exception() is None and self._is_steady()
@@ -195,7 +195,7 @@ class SyncStep:
         self._steady_steps = self._steady_steps + 1 if self.steady else 0
         self.nonfinite = self.rejected = self.applies = False
         valid = self.steady or self._enter_new_quorum()
-        self._reducer.track(self.state.parameters(), reset=not self.steady)
+        self._reducer.track(self.state.optimized(), reset=not self.steady)
         if not valid:
             self.clear_gradients()
         return valid
@@ -220,18 +220,18 @@ class SyncStep:
         torchft's `init_sync` gives rank i the weights of replica i, so the ranks of one replica would start with
         different models.
         """
-        own = self.state.weights()
+        [own] = self.state.weights()
         source = self.manager.participating_rank() == 0
-        copies = broadcast_across(self.manager, list(own.values()), source, self.state.device)
+        copies = broadcast_across(self.manager, list(own.values()), source, self.state.device())
         first = dict(zip(own, copies, strict=True))
-        same = all(torch.equal(own[name], first[name]) for name in self.state.named_parameters())
+        same = all(torch.equal(own[name], first[name]) for name in self.state.parameters(self.state.model))
         if self.failed_in_any_rank():
             return False
-        self.state.load_weights(first)
+        self.state.load_weights([first])
         return self.in_any_rank(not same)[0]
 
     def clear_gradients(self) -> None:
-        for parameter in self.state.parameters():
+        for parameter in self.state.optimized():
             parameter.grad = None
 
     # -- the reduction
@@ -241,7 +241,7 @@ class SyncStep:
         index, members = self.member
         table = torch.zeros(members, len(row), dtype=torch.float64)
         table[index] = torch.tensor(row, dtype=torch.float64)
-        return table.to(self.state.device)
+        return table.to(self.state.device())
 
     def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
         """Sums the gradients across replicas, and rejects the step if they must not be applied.
@@ -330,7 +330,7 @@ class SyncStep:
         flat = torch.zeros(sum(sizes), dtype=torch.uint8)
         if sizes[self.member[0]]:
             flat.split(sizes)[self.member[0]].copy_(torch.frombuffer(bytearray(attachment), dtype=torch.uint8))
-        flat = sum_across(self.manager, flat.to(self.state.device)).cpu()
+        flat = sum_across(self.manager, flat.to(self.state.device())).cpu()
         return [part.numpy().tobytes() for part in flat.split(sizes) if len(part)]
 
     # -- the vote

@@ -13,7 +13,8 @@ from typing import Any
 import torch
 
 from slurm_ft.train.patches.torchft_internals import SyncView, fragments
-from slurm_ft.train.state.shards import local_shard, parameters_of
+from slurm_ft.train.state.shards import local_shard
+from slurm_ft.train.state.training_state import TrainingState
 
 
 class Interval:
@@ -45,16 +46,10 @@ class Interval:
 
     def snapshot_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that a snapshot covers. DiLoCo's weights are not among them: see `reset_weights`."""
-        tensors = {
-            f"optimizer.{number}.{index}.{key}": local_shard(value)
-            for number, optimizer in enumerate(self.optimizers)
-            for index, parameter in enumerate(parameters_of(optimizer))
-            for key, value in optimizer.state.get(parameter, {}).items()
-            if isinstance(value, torch.Tensor)
-        }
+        tensors = TrainingState([], self.optimizers).optimizer_tensors()
         if self.averages_weights:
-            tensors |= {f"model.{name}": local_shard(value) for name, value in self.sync.model.named_parameters()}
-        return tensors
+            tensors |= {f"model.{name}": value for name, value in self.sync.model.named_parameters()}
+        return {name: local_shard(tensor) for name, tensor in tensors.items()}
 
     def local_tensors(self) -> list[torch.Tensor]:
         weights = [local_shard(parameter) for part in self._parts for parameter in part.module.parameters()]

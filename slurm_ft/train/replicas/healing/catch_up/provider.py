@@ -17,7 +17,7 @@ from slurm_ft.node.oom import available_memory
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
-from slurm_ft.train.state.skeleton import serialize
+from slurm_ft.train.state.codec import serialize
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.manager import Manager

@@ -17,7 +17,7 @@ from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.fabric import Sender, Target
 from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
 from slurm_ft.train.state.chunks import ChunkedTensors, digest
-from slurm_ft.train.state.skeleton import Skeleton
+from slurm_ft.train.state.codec import Skeleton
 
 logger = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.address import url_host
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
-from slurm_ft.train.state.skeleton import flatten
+from slurm_ft.train.state.codec import flatten
 
 T = TypeVar("T")
 SCHEME = "slurm-ft"

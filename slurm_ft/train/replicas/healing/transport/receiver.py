@@ -20,7 +20,7 @@ from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
 from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
 from slurm_ft.train.state.chunks import ChunkedTensors, digest
-from slurm_ft.train.state.skeleton import Skeleton, unflatten
+from slurm_ft.train.state.codec import Skeleton, unflatten
 
 PIPELINE_DEPTH = 16
 """Outstanding requests per connection. They keep the donor busy while the receiving thread waits for a CPU."""

@@ -12,7 +12,7 @@ state. A request {"query": ...} gets one JSON response instead (slurm_ft/train/c
 To use libfabric (fabric.py), the receiver first sends a GET for the chunk INVITE and {"provider": ..., "address": ...,
 "places": ...}, where `places` lists its memory regions. The donor then writes chunks remotely and responds with PUT.
 
-Both sides parse only JSON and fixed-size headers. skeleton.py describes how a state is encoded.
+Both sides parse only JSON and fixed-size headers. state/codec.py describes how a state is encoded.
 """
 
 from __future__ import annotations

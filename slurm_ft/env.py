@@ -12,6 +12,8 @@ RUN = "SLURM_FT_RUN"
 REPLICA = "SLURM_FT_REPLICA"
 ATTEMPT = "SLURM_FT_ATTEMPT"
 SUBMISSION = "SLURM_FT_SUBMISSION"
+SEED = "SLURM_FT_SEED"
+WORKDIR = "SLURM_FT_WORKDIR"
 HOST = "SLURM_FT_HOST"
 SOCKET = "SLURM_FT_SOCKET"
 JOB = "SLURM_FT_JOB"
@@ -103,6 +105,8 @@ VARIABLES = (
     Variable(REPLICA, "agent", "the replica's index, from 0"),
     Variable(ATTEMPT, "agent", "the replica's attempt number: 1 at first, plus 1 for each restart"),
     Variable(SUBMISSION, "agent", "changes when you resubmit the run, but not in automatic restarts and requeues"),
+    Variable(SEED, "agent", "the run's seed, from which the default seeds derive; `--env` repeats another run's"),
+    Variable(WORKDIR, "agent", "the directory in which the run's command starts"),
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),

@@ -14,6 +14,7 @@ if it had been launched on its own.
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -64,6 +65,8 @@ class RankContext:
     adapters: bool = True
     layout_check: str = ""
     submission: str = ""
+    seed: str = ""
+    workdir: str = ""
 
     @property
     def hosts(self) -> int:
@@ -82,7 +85,7 @@ def rank_environment(
     if job_signals.checkpoint_signal(environ):
         del identity["TORCHELASTIC_RUN_ID"]  # Lightning would assume torchrun and ignore the job's signal
     result = _defaults(context) | _trackers(context) | dict(environ) | identity | dict(overrides)
-    return result | {env.ATTACH: rank_identity(result)} | _no_proxy(result, hosts)
+    return result | {env.ATTACH: rank_identity(result)} | _no_proxy(result, hosts) | _hash_seed(result)
 
 
 def _defaults(context: RankContext) -> dict[str, str]:
@@ -198,6 +201,8 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.REPLICA: str(context.replica),
         env.ATTEMPT: str(context.attempt),
         env.SUBMISSION: context.submission,
+        env.SEED: context.seed,
+        env.WORKDIR: context.workdir,
         env.HOST: context.host,
         env.MIN_REPLICAS: str(context.min_replicas),
         env.SOCKET: context.socket,
@@ -212,6 +217,16 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.KEEPER: context.keeper,
         env.KEEPER_MODE: context.keeper_mode,
     }
+
+
+def _hash_seed(result: Mapping[str, str]) -> dict[str, str]:
+    """Returns the run's PYTHONHASHSEED, unless the user has chosen one. It keeps the order of sets in a restart.
+
+    All ranks have the same, because a zygote has it before it knows its ranks.
+    """
+    if not result[env.SEED] or result.get("PYTHONHASHSEED", "") not in ("", "random"):
+        return {}
+    return {"PYTHONHASHSEED": str(zlib.crc32(os.fsencode(result[env.SEED])))}
 
 
 def _no_proxy(result: Mapping[str, str], hosts: Iterable[str]) -> dict[str, str]:

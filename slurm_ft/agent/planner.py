@@ -34,6 +34,7 @@ from slurm_ft.node.rank_command import HOOK_DIR, detect_launcher, needs_launcher
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.seed import read_seed
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.settings import config
 from slurm_ft.util.storage import retry
@@ -197,6 +198,16 @@ class Planner:
         return retry(read_submission, self.paths)
 
     @functools.cached_property
+    def _seed(self) -> str:
+        return retry(read_seed, self.paths)
+
+    @functools.cached_property
+    def _workdir(self) -> str:
+        with contextlib.suppress(OSError):  # it has been deleted
+            return os.getcwd()
+        return ""
+
+    @functools.cached_property
     def _jit_dir(self) -> str:
         return str(jit_directory(self.paths, self.spec))
 
@@ -234,6 +245,8 @@ class Planner:
             adapters=replica.adapters,
             layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
             submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
+            seed=self._seed,
+            workdir=self._workdir,
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ = apply_visibility(os.environ, visible)

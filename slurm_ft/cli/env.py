@@ -73,7 +73,7 @@ MEANINGS = {item.name: item.meaning for item in env.VARIABLES}
 
 def _rank() -> Iterator[VariableRow]:
     """Yields the variables that the agent sets, by building a rank's environment with and without existing values."""
-    context = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "")
+    context = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "", seed="seed")
     names = rank_environment({}, context, {}, ())
     with_own = rank_environment(dict.fromkeys(names, "own"), context, {}, ())
     for name in sorted(names):
@@ -83,6 +83,7 @@ def _rank() -> Iterator[VariableRow]:
 
 RANK_DEFAULT_REASONS = {
     "OMP_NUM_THREADS": "1: ranks share the node's cores",
+    "PYTHONHASHSEED": "from the run's seed: sets keep their order in a restart",
     "PYTHONUNBUFFERED": "1: output reaches the rank's log immediately",
     "RES_OPTIONS": "a lost DNS query costs 1 s instead of 5 s",
     "RUST_LOG": "warn: reduces the logging of torchft's Rust code",

@@ -23,6 +23,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.util import log_level
 from slurm_ft.util.files import read_json, write_json
@@ -69,6 +70,7 @@ def supervise_run(
     try:
         lease = retry(_acquire, paths, spec, location)
         retry(install_spec, paths, spec)
+        retry(create_seed, paths)
         retry(_record_submission, paths, spec, location)
     except OSError as error:
         raise RunFolderError(

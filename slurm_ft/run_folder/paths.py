@@ -6,6 +6,7 @@ state.json                  a snapshot of the run's state, replaced at most once
 lease/                      the head's lease, one file per epoch (slurm_ft/run_folder/lease.py)
 session.json                the allocation details that a new head needs after a failover
 submission.json             an ID that changes when the user resubmits the run, written by the head
+seed                        the seed from which the ranks' default seeds derive, written by the first head
 job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
@@ -48,6 +49,7 @@ class RunPaths:
         self.lease = self.root / "lease"
         self.session = self.root / "session.json"
         self.submission = self.root / "submission.json"
+        self.seed = self.root / "seed"
         self.peers = self.root / "peers"
         self.stop = self.root / "stop"
         self.save = self.root / "save"

@@ -222,6 +222,7 @@ def main() -> None:
         importlib.import_module("slurm_ft.train.hooks").install(channel)
         with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
             importlib.import_module("slurm_ft.util.storage").protect_output()
+            importlib.import_module("slurm_ft.train.world.start").install(sys.argv[1:])
     sys.excepthook = _excepthook
     try:
         _run(sys.argv[1:])

@@ -50,6 +50,7 @@ from slurm_ft.train.state.layout import digest
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import Stateful, wait_for_gpu
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
+from slurm_ft.train.world import phase, seeds
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +154,8 @@ def keep(
         warn("no_snapshots", f"snapshots are off: {why}")
     modes = modes if environ.get(env.KEEPER) and not why else frozenset()
     kept = Kept(sources, modes, schedule, environ, name, jit)
+    if (modes or jit) and not uses_torchft:  # a peer's state has no generators
+        seeds.restores_state()
     if why:
         protection.update(kept.owner, reason=f"snapshots are off: {why}", remedy=MORE_CHECKPOINTS)
     elif jit is not None:
@@ -288,6 +291,8 @@ class Kept:
         if jit and checkpoint and restored.source == NONE:
             jit.restore(checkpoint)
             return Restored(JIT, checkpoint.step)
+        if restored.source == NONE and automatic.script_keeps_state:
+            seeds.restored_nothing(restored.step)
         return restored
 
     def _restore_from_keeper(self, newer_than: int) -> Restored:
@@ -431,6 +436,7 @@ class Kept:
         Args:
             drop: Whether the keeper frees its memory. With False, a later process can still restore the state.
         """
+        phase.training_has_ended()
         if self._jit is not None and sys.exc_info()[0] is None:  # in a `finally`, the checkpoint is yet to be written
             self._jit.close()
             if drop:

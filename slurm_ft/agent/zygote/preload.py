@@ -24,7 +24,7 @@ LOCAL_SGD_MODULE = "slurm_ft.train.local_sgd"
 DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
 TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.adapters.trainer")
 LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
-BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.util.storage")
+BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.util.storage", "slurm_ft.train.world.start")
 
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 

@@ -37,6 +37,8 @@ from slurm_ft.train.runtime import automatic, collectives, progress, protection
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.world import seeds
+from slurm_ft.train.world.phase import training_has_ended
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
@@ -109,6 +111,8 @@ def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     if any(collectives.replica().gather(saver.used_by_script or automatic.script_keeps_state)):
         return None
     catalog = open_catalog(name)
+    if catalog:
+        seeds.restores_state()
     return Session(adapter, catalog, saver) if catalog else None
 
 
@@ -408,6 +412,7 @@ class Session:
                 self.jit.pin()
 
     def close(self) -> None:
+        training_has_ended()
         if self.jit:
             self.jit.close()
         if self._kept:

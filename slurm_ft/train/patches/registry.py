@@ -47,6 +47,12 @@ PATCHES = {
         reason="Records whether the program has loaded a checkpoint.",
         without="slurm-ft cannot tell whether a restarted program resumed or started over",
     ),
+    "gpu_seeds": Patch(
+        package="torch",
+        target="torch.cuda._lazy_call",
+        reason="Gives the GPUs' default generators the same seeds in every attempt.",
+        without="an unseeded script draws other random numbers on the GPU after a restart",
+    ),
     "save_tracking": Patch(
         package="torch",
         target="torch.save, safetensors.torch.serialize_file",

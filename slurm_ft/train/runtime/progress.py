@@ -140,6 +140,8 @@ at_step: Callable[[int], None] | None = None
 """A callback that `report(step)` runs in the training thread. `on_save` sets it."""
 on_step: Callable[[], None] | None = None
 """Follows each reported training step and each commit. protection.py sets it."""
+on_reported_step: list[Callable[[], None]] = []
+"""Called when the program reports that it has completed a step."""
 on_crash: Callable[[], None] | None = None
 """Starts a just-in-time checkpoint after an uncaught exception."""
 latest: dict[str, Any] = {}
@@ -192,6 +194,8 @@ def report(
             if value is not None:
                 latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
         agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
+        for callback in on_reported_step if step is not None and latest["step"] else ():
+            callback()
         if on_step is not None and latest.get("step") not in (previous_step, 0):
             on_step()
         if at_step is not None and step is not None:

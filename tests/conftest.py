@@ -13,6 +13,7 @@ pytest_plugins = [
     "tests.plugins.long_tier",
     "tests.plugins.scheduling",
     "tests.plugins.warm",
+    "tests.same_training.plugin",
 ]
 
 # Tests start thousands of Python processes. Without cached bytecode, each would compile slurm_ft again.

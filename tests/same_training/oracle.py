@@ -1,0 +1,45 @@
+"""The undisturbed run of a scenario, without slurm-ft."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+from slurm_ft.util.processes import die_with_parent
+from tests.local.running import environment
+from tests.same_training import project
+
+VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+SLOW_IMPORTS = {"keep": [], "trainer": ["transformers.trainer"], "lightning": ["lightning"]}
+
+
+class Oracle:
+    def __init__(self):
+        self.server = subprocess.Popen(
+            [sys.executable, project.HERE / "programs" / "oracle_server.py"],
+            env=environment() | VARIABLES,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            preexec_fn=die_with_parent(os.getpid(), signal.SIGKILL),
+        )
+
+    def run(self, scenario, folder, probe):
+        folder.mkdir()
+        project.write(scenario, folder)
+        processes = [{"TRAINING": name} for name in scenario.trainings] if scenario.several == "shell" else [{}]
+        for variables in processes:
+            request = {
+                "folder": str(folder),
+                "ranks": scenario.ranks,
+                "modules": ["torch._dynamo", "torch.distributed.fsdp", *SLOW_IMPORTS[scenario.front]],
+                "variables": {"PROBE": str(probe), "ORACLE": "1", **variables},
+            }
+            print(json.dumps(request), file=self.server.stdin, flush=True)
+            code = int(self.server.stdout.readline())
+            assert code == 0, f"the script fails without slurm-ft:\n{(folder / 'output.txt').read_text()[-3000:]}"
+
+    def close(self):
+        self.server.kill()
+        self.server.communicate()

@@ -1,0 +1,83 @@
+"""Reads what a run has trained and left on disk."""
+
+import csv
+import hashlib
+import json
+import re
+import zipfile
+from collections import defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+
+DATE = re.compile(r"\d{8}-\d{6}-\d{6}|\d{4}-\d\d-\d\d/\d\d-\d\d-\d\d-\d{6}")
+LOG_VERSION = re.compile(r"/version_\d+")
+
+
+@dataclass
+class Outcome:
+    records: list
+    """The probe's records, in the order in which they were written."""
+    results: dict
+    """The contents of the result files, by their path without its date."""
+    logs: dict
+    """The sorted (step, loss) of the CSV logs, by their directory without its date and version."""
+    code: int = 0
+    output: str = ""
+    misplaced: list = field(default_factory=list)
+    """The trainings whose result is not in the directory in which they made their first update."""
+    destroyed: list = field(default_factory=list)
+    """The files that were complete at the fault, and whose contents are nowhere now."""
+
+
+def read_records(path):
+    text = path.read_text() if path.exists() else ""
+    return [json.loads(line) for line in text.split("\n")[:-1]]  # the last line may be incomplete
+
+
+def output_files(folder, pattern):
+    """Returns each file once, however many symbolic links lead to it."""
+    paths = {path.resolve() for path in folder.glob(f"out*/**/{pattern}") if path.is_file()}
+    return sorted(path for path in paths if "set-aside" not in path.parts)
+
+
+def undated(path, folder):
+    return DATE.sub("DATE", str(path).removeprefix(f"{folder.resolve()}/"))
+
+
+def read(folder, records_file):
+    records = read_records(records_file)
+    results = defaultdict(list)
+    for path in output_files(folder, "result-*.json"):
+        results[undated(path, folder)].append(path.read_text())
+    logs = defaultdict(list)
+    for path in output_files(folder, "metrics*.csv"):
+        rows = csv.DictReader(path.read_text().splitlines())
+        losses = logs[LOG_VERSION.sub("", undated(path.parent, folder))]
+        losses += [(int(row["step"]), row["train_loss"]) for row in rows if row.get("train_loss")]
+        losses.sort()
+    first_directories = {row["training"]: row["out"] for row in reversed(records) if row["kind"] == "update"}
+    misplaced = [name for name, out in first_directories.items() if not Path(out, f"result-{name}.json").exists()]
+    return Outcome(records, dict(results), dict(logs), misplaced=misplaced)
+
+
+def digest(path):
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def valuable_files(folder):
+    """Returns the digests of the results and of the complete files of checkpoints."""
+    digests = {}
+    for path in output_files(folder, "*"):
+        is_archive = path.suffix in (".pt", ".ckpt") and zipfile.is_zipfile(path)
+        if is_archive or path.suffix in (".safetensors", ".distcp") or path.name.startswith("result-"):
+            try:
+                digests[path] = digest(path)
+            except FileNotFoundError:  # another rank is still running
+                continue
+    return digests
+
+
+def missing(digests, folder):
+    """Returns the files whose contents are gone. A file may have been moved."""
+    present = {digest(path) for path in folder.rglob("*") if path.is_file()}
+    return [str(path) for path, value in digests.items() if value not in present]

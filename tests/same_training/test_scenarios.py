@@ -1,0 +1,103 @@
+"""The generator and the verdict, without running a training."""
+
+import copy
+
+import pytest
+
+from tests.same_training import outcome, project, verdict
+from tests.same_training.plugin import expand
+from tests.same_training.scenario import CI_SEEDS, VALUES, Scenario, draw, parse
+
+pytestmark = pytest.mark.tier("quick")
+
+FRONTS = set(VALUES["front"])
+
+
+def values(scenarios, name):
+    return {getattr(scenario, name) for scenario in scenarios}
+
+
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"step"}))
+def test_ci_has_every_value(name):
+    assert values(map(draw, CI_SEEDS), name) == set(VALUES[name])
+
+
+def test_ci_fails_every_phase_and_loses_a_job_of_every_front_end():
+    disturbed = [scenario for scenario in map(draw, CI_SEEDS) if scenario.scope != "none"]
+    assert values(disturbed, "phase") == set(VALUES["phase"])
+    for scope in ("rank", "job"):
+        assert values([scenario for scenario in disturbed if scenario.scope == scope], "front") == FRONTS
+
+
+def test_scripts_compile_and_import_only_their_framework():
+    for scenario in map(draw, range(200)):
+        script = project.render(scenario, f"{scenario.front}.py.j2")
+        compile(script, str(scenario), "exec")
+        assert ("transformers" in script) == (scenario.front == "trainer")
+        assert parse(str(scenario)) == scenario
+
+
+def test_command_line_takes_seeds_ranges_and_fields():
+    assert list(expand("3 5-6,scope=none stream")) == ["3", "5,scope=none", "6,scope=none", "stream"]
+    assert parse("front=trainer,stream,ranks=1") == Scenario(front="trainer", stream=True, ranks=1)
+    for text, message in [("steam", "none of"), ("scope=node", "must be one of"), ("guard", "needs resumes")]:
+        with pytest.raises(ValueError, match=message):
+            parse(text)
+
+
+def update(step, examples=None):
+    return {"kind": "update", "training": "first", "rank": 0, "step": step, "examples": examples or [[step]]}
+
+
+FAULT = {"kind": "fault"}
+FINISHED = {"kind": "finished", "training": "first", "rank": 0}
+EXPECTED = outcome.Outcome([update(1), update(2), FINISHED], {"result": ["a"]}, {"logs": [(1, "0.5"), (2, "0.4")]})
+STOP = {"code": 93, "output": "config.json has changed", "results": {}, "records": [update(1), FAULT]}
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({}, None),
+        ({"records": [update(1), FAULT, update(1), update(2)]}, None),
+        ({"records": [update(1), update(2, [[7]]), update(2)]}, "other examples"),
+        ({"records": [update(1), update(2), update(3)]}, "other examples"),
+        ({"records": [update(2)]}, "never made"),
+        ({"records": [*EXPECTED.records, FAULT, update(2)]}, "trained again"),
+        ({"results": {"result": ["b"]}}, "instead of"),
+        ({"results": {"result": ["a", "a"]}}, "instead of"),
+        ({"results": {}}, "is missing"),
+        ({"misplaced": ["first"]}, "first output directory"),
+        ({"logs": {"logs": [(2, "0.4")]}}, "lacks the steps [1]"),
+        ({"logs": {"logs": [(1, "0.5"), (2, "0.4"), (2, "0.4")]}}, "repeated rows for [2]"),
+        (STOP, None),
+        (STOP | {"output": "failed"}, "named none"),
+        (STOP | {"destroyed": ["out/last.ckpt"]}, "destroyed"),
+        (STOP | {"results": {"result": ["b"]}}, "instead of"),
+    ],
+)
+def test_verdict(changes, problem):
+    actual = copy.copy(EXPECTED)
+    vars(actual).update(changes)
+    found = verdict.problems(parse("ranks=1,scope=rank,edited_config"), EXPECTED, actual)
+    assert [problem in line for line in found] == ([True] if problem else [])
+
+
+def test_undisturbed_run_must_not_stop():
+    actual = outcome.Outcome(logs={}, **STOP)
+    (problem,) = verdict.problems(parse("ranks=1,edited_config"), EXPECTED, actual)
+    assert "undisturbed run was stopped" in problem
+
+
+def test_linked_directory_counts_once_and_a_moved_file_is_not_destroyed(tmp_path):
+    first = tmp_path / "out" / "20250101-000000-000001"
+    first.mkdir(parents=True)
+    (first / "result-first.json").write_text("a")
+    (first / "model.safetensors").write_text("b")
+    first.with_name("20250101-000000-000002").symlink_to(first)
+    assert outcome.read(tmp_path, tmp_path / "none").results == {"out/DATE/result-first.json": ["a"]}
+
+    before = outcome.valuable_files(tmp_path)
+    (first / "result-first.json").rename(tmp_path / "moved")
+    (first / "model.safetensors").write_text("c")
+    assert outcome.missing(before, tmp_path) == [str(first / "model.safetensors")]

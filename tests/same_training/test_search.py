@@ -1,0 +1,59 @@
+"""A run with a fault ends like the same script without the fault and without slurm-ft, or stops and says why."""
+
+import importlib.util
+import random
+
+import pytest
+
+from tests.same_training import outcome, verdict
+from tests.same_training.disturbed import run_with_fault
+from tests.same_training.oracle import Oracle
+from tests.same_training.plugin import PROPERTY
+from tests.same_training.scenario import parse
+
+PACKAGES = {"keep": "torch", "trainer": "transformers", "lightning": "lightning", "peft": "peft", "hydra": "hydra"}
+
+
+@pytest.fixture(scope="module")
+def oracle():
+    server = Oracle()
+    yield server
+    server.close()
+
+
+def check(text, oracle, folder, node):
+    scenario = parse(text)
+    for feature in (scenario.front, scenario.tuning, scenario.directory):
+        if feature in PACKAGES and not importlib.util.find_spec(PACKAGES[feature]):
+            pytest.skip(f"needs {PACKAGES[feature]}: scripts/test --all installs it")
+    print(f"scenario: {scenario}")
+    print(f"script:   {folder}/run/train.py")
+    print(f"replay:   pytest tests/same_training/test_search.py::test_scenario --scenarios {scenario}")
+    row = {"outcome": "error", "repeated": 0, "seed": text if text.isdigit() else "", "scenario": str(scenario)}
+    node.user_properties.append((PROPERTY, row))
+
+    # The oracle comes second, because it starts an unseeded script with the random states that the run has drawn.
+    actual = run_with_fault(scenario, folder / "run", folder / "probe")
+    oracle.run(scenario, folder / "oracle", folder / "probe")
+    expected = outcome.read(folder / "oracle", folder / "probe" / "oracle.jsonl")
+    assert len(expected.results) == len(scenario.trainings)
+    assert bool(expected.logs) == (scenario.logs != "none")
+    steps = 20 if scenario.early_stopping else 24
+    assert len(verdict.updates(expected)) == steps * scenario.ranks * len(scenario.trainings)
+
+    problems = verdict.problems(scenario, expected, actual)
+    row["repeated"] = verdict.repeated_updates(actual)
+    if problems:
+        row["outcome"] = "wrong"
+        pytest.fail("\n".join(problems), pytrace=False)
+    row["outcome"] = "stopped" if actual.code else "same"
+
+
+def test_scenario(scenario_text, oracle, tmp_path, request):
+    check(scenario_text, oracle, tmp_path, request.node)
+
+
+@pytest.mark.tier("long")
+@pytest.mark.parametrize("number", range(30))
+def test_new_seed(number, oracle, tmp_path, request):
+    check(str(random.SystemRandom().randrange(1 << 30)), oracle, tmp_path, request.node)

@@ -4,6 +4,8 @@ import json
 import re
 from collections import defaultdict
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.run_folder.paths import RunPaths
@@ -16,6 +18,7 @@ OPTIONS = ("--replicas=2", "--min-replicas=2", "--gpus-per-node=2", "--keeper=bo
 TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
 
 
+@pytest.mark.tier("long")
 def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path):
     folder = Folder(devcluster, tmp_path)
     paths = RunPaths(tmp_path / "run")

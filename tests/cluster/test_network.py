@@ -274,6 +274,7 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
 # After a failover, a replica may miss the announcement of a quorum that includes it. Its peers then wait until their
 # process group times out. Replica 0, on the head node, soon requests a quorum from the old Lighthouse.
 @pytest.mark.parametrize("job", [("5,20,20", "0")], indirect=True)
+@pytest.mark.tier("long")
 def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])

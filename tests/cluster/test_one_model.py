@@ -33,7 +33,7 @@ LOST_JOB = {
     "lightning": "everything",
     "loop": "everything that the script does not save and load itself",
 }
-IN_CI = {("trainer", "min-replicas"), ("trainer", "bash"), ("loop", "console-script"), ("lightning", "executable")}
+IN_CI = {("trainer", "bash"), ("loop", "console-script")}
 
 
 @pytest.fixture(scope="module")

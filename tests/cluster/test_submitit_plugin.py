@@ -169,6 +169,7 @@ def creates_manager() -> tuple[str, str, str]:
     return tuple(os.environ[name] for name in ("REPLICA_GROUP_ID", "WORLD_SIZE", "SLURM_FT_ATTEMPT"))  # type: ignore
 
 
+@pytest.mark.tier("long")
 def test_a_function_that_joins_a_lighthouse_has_a_replica_on_each_node(executor: Any) -> None:
     executor.update_parameters(nodes=2, timeout_min=5)
     job = executor.submit(creates_manager)

@@ -61,7 +61,10 @@ def folder(devcluster: DevCluster, tmp_path: Path) -> Folder:
     return Folder(devcluster, tmp_path)
 
 
-@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.tier("long")) if name == "torchtitan_hsdp" else name for name in OPTIONS],
+)
 def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     folder.call(SLURM_FT, "templates", "copy", name)
     steps = ("--steps", "12", "--sync-steps", "6") if name == "torchtitan_diloco" else ("--steps", "4")

@@ -86,7 +86,11 @@ def test_failures_lose_no_update(run, program):
 
 
 @pytest.mark.parametrize(
-    ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
+    ("program", "personality", "options"),
+    [
+        ("trainer", "rocm", {"fp16": True}),
+        pytest.param("lightning", "cuda", {"ema": True}, marks=pytest.mark.tier("long")),
+    ],
 )
 def test_kill_on_the_emulated_gpu(run, program, personality, options):
     run.environment |= emulated_gpu(personality)

@@ -37,7 +37,9 @@ def healed(run: Run, replica: int, attempt: int) -> list[Event]:
     return [event for event in phases if event.data.get("source") == "peer" and event.data["attempt"] == attempt]
 
 
-@pytest.mark.parametrize(("name", "gpu"), [("train_ddp", "cuda"), ("train_fsdp", "rocm")])
+@pytest.mark.parametrize(
+    ("name", "gpu"), [pytest.param("train_ddp", "cuda", marks=pytest.mark.tier("long")), ("train_fsdp", "rocm")]
+)
 def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, name: str, gpu: str) -> None:
     assert run.call("templates", "copy", name).returncode == 0
     run.environment |= emulated_gpu(gpu) if available() else {"OMP_NUM_THREADS": "1"}

@@ -214,8 +214,8 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     [
         ("diloco", "reducing healing"),
         ("diloco", "committed"),
-        ("diloco", "voting giving"),
-        ("local_sgd", "reducing healing"),
+        pytest.param("diloco", "voting giving", marks=pytest.mark.tier("long")),
+        pytest.param("local_sgd", "reducing healing", marks=pytest.mark.tier("long")),
         ("local_sgd", "voting giving"),
     ],
 )

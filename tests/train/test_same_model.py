@@ -102,7 +102,7 @@ def test_ten_kills_and_the_loss_of_a_replica(train):
         Recipe("sampler", "scaler fused workers ema-warm-up unfreeze", 16),
         Recipe("sampler", "muon lora edit own-checkpoint", 16, ranks=2),
         Recipe("stream", "workers", 16),
-        Recipe("stream", "fsdp", 16, ranks=2),
+        pytest.param(Recipe("stream", "fsdp", 16, ranks=2), marks=pytest.mark.tier("long")),
     ],
     ids=lambda recipe: "-".join([recipe.loader, *recipe.features.split()]),
 )

@@ -170,7 +170,11 @@ def test_local_sgd_below_the_minimum_waits_and_trains_nothing_twice(start_run):
     assert_equal_replicas(run)
 
 
-@pytest.mark.parametrize("mode", [("--mode", "local-sgd"), ("--fragments", "2")], ids=["local-sgd", "fragments"])
+@pytest.mark.parametrize(
+    "mode",
+    [("--mode", "local-sgd"), pytest.param(("--fragments", "2"), marks=pytest.mark.tier("long"))],
+    ids=["local-sgd", "fragments"],
+)
 def test_local_sgd_and_fragments_heal(start_run, mode):
     options = ("--steps", "16", "--sync-steps", "4", "--seq-len", "16", *mode)
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
@@ -187,6 +191,7 @@ def test_local_sgd_and_fragments_heal(start_run, mode):
         assert_equal_replicas(run)
 
 
+@pytest.mark.tier("long")
 def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     # Three replicas of two ranks: the inner optimizers of the two possible donors differ.
     options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")

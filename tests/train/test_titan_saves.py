@@ -11,6 +11,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.run_folder.event_log import read_expanded
 from tests.waiting import STARTUP, wait_until
@@ -115,6 +117,7 @@ def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path)
         assert max(b - a for a, b in itertools.pairwise(steps)) <= 6, steps
 
 
+@pytest.mark.tier("long")
 def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None:
     """Each replica restarts while the last quorum still lists its peer's previous attempt."""
     folder = tmp_path / "run"

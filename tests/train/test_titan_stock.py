@@ -53,11 +53,11 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     ("ranks", "arguments"),
     [
         pytest.param(2, ("llama", *DILOCO, *TENSOR), id="tp"),
-        pytest.param(2, ("validated", *PER_STEP, *PIPELINE), id="pp-per-step"),
+        pytest.param(2, ("validated", *PER_STEP, *PIPELINE), id="pp-per-step", marks=pytest.mark.tier("long")),
         pytest.param(
             2, ("validated", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"
         ),
-        pytest.param(1, ("moe", *DILOCO), id="moe"),
+        pytest.param(1, ("moe", *DILOCO), id="moe", marks=pytest.mark.tier("long")),
         pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step"),
     ],
 )

@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 
@@ -25,9 +25,6 @@ from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
-
-if TYPE_CHECKING:
-    from slurm_ft.train.replicas.manager import Manager
 
 NO_TIMEOUT = timedelta(days=1)
 """Replaces a timeout of torchft whose job the watchdog or the controller's hang detector does."""
@@ -38,6 +35,16 @@ FIRST_STEP_FACTOR = 10.0
 POLL_INTERVAL = 0.5
 MIN_BYTES = 4096
 """Less traffic per poll, such as heartbeats, is not progress."""
+
+
+class StallingManager(Protocol):
+    """What the watchdog's thread uses of a Manager."""
+
+    @property
+    def step_seconds(self) -> float: ...
+    def errored(self) -> Any: ...
+    def report_error(self, e: Exception) -> None: ...
+    def transfer_is_moving(self) -> bool: ...
 
 
 class StallLimit:
@@ -86,7 +93,7 @@ def _has_run(event: Any, work: Any) -> bool:
 class Watchdog:
     """Watches the collectives of a Manager's gloo or NCCL process group, in a thread that ends with the Manager."""
 
-    def __init__(self, manager: Manager, watched: survivors.WatchedManager) -> None:
+    def __init__(self, manager: StallingManager, watched: survivors.WatchedManager) -> None:
         view = ManagerView(manager)
         self._owner = weakref.ref(manager)
         self._watched = watched
@@ -169,7 +176,7 @@ class Watchdog:
         self._traffic = self._watched.traffic()
         return self._traffic - before > MIN_BYTES
 
-    def _state_flows(self, manager: Manager) -> bool:
+    def _state_flows(self, manager: StallingManager) -> bool:
         if time.monotonic() - max(self._moved_at, self._asked_at) < self._timeout_seconds / 3:
             return False
         self._asked_at = time.monotonic()

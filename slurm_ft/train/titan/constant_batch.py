@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 
@@ -22,17 +22,17 @@ from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import SlotLoader
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep, Totals
+from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.sync import SyncManager
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
 
 
 class ConstantBatchStep(PerStep):
     """A replica's weight in the average is its number of unmasked tokens, in units of a full slot."""
 
-    def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
-        super().__init__(trainer, manager, local)
+    def __init__(
+        self, trainer: Replica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
+    ) -> None:
+        super().__init__(trainer, manager, local, invalidate)
         self._data = cast(SlotLoader, trainer.dataloader)
         config = trainer.config
         self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage

@@ -7,7 +7,7 @@ import pickle
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
 
@@ -20,9 +20,7 @@ from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
 from slurm_ft.train.state.shards import State
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.train.titan.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +45,8 @@ class Checkpointer(CheckpointManagerBase):
         """Has no effect: data positions are always saved."""
 
     @property
-    def _trainer(self) -> Trainer:
-        trainer: Trainer = self.states["train_state"]
+    def _trainer(self) -> Replica:
+        trainer: Replica = self.states["train_state"]
         return trainer
 
     def newest_step(self) -> int:

@@ -80,5 +80,7 @@ class FTManager(FTManagerBase):
             checkpoint_transport=ft.PeerTransport(timeout, host=state_address(os.environ)),
             replica_id=f"replica_{config.replica_id}",
         )
+        manager.replica = config.replica_id
+        manager.replicas = config.group_size
         manager.receive_in_place()
         return manager

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from slurm_ft.train.kept import keep
 from slurm_ft.train.patches.torch import prepend_step_post_hook
 from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.state.training_state import in_flight
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.train.titan.replica import Replica
 
 
 class KeptState:
@@ -23,7 +21,7 @@ class KeptState:
     written to the weights, the state is inconsistent until the step ends.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Replica) -> None:
         self._trainer = trainer
         self.pending = False
         """Whether the current training step is done except for its sync step."""
@@ -87,7 +85,7 @@ class KeptState:
 class _TrainerPart:
     """A trainer's step counters and data position."""
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Replica) -> None:
         self._trainer = trainer
 
     def state_dict(self) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -13,9 +13,7 @@ from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, w
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import local, parameters_of
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.train.titan.replica import Replica
 
 
 class LocalStep:
@@ -27,7 +25,7 @@ class LocalStep:
         streak: The number of consecutive training steps with a non-finite gradient.
     """
 
-    def __init__(self, trainer: Trainer, train_step: Callable[[Iterator[Any]], None]) -> None:
+    def __init__(self, trainer: Replica, train_step: Callable[[Iterator[Any]], None]) -> None:
         self._trainer = trainer
         self._split = SplitStep(trainer, train_step)
         self._model = torch.nn.ModuleList(trainer.model_parts)

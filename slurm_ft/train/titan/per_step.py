@@ -8,8 +8,8 @@ needs longer, its peers wait for the roll call on the host, with none of the mod
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -21,10 +21,8 @@ from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard, parameters_of
 from slurm_ft.train.titan.local_step import LocalStep
+from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.sync import SyncManager
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +40,11 @@ class Totals(NamedTuple):
 class PerStep:
     """Each replica trains its own batches. One with a non-finite gradient is left out of the average."""
 
-    def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
+    def __init__(
+        self, trainer: Replica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
+    ) -> None:
+        """`invalidate` keeps the next attempt from resuming from the live state."""
+        self._invalidate = invalidate
         self._trainer = trainer
         self._manager = manager
         self._local = local
@@ -145,7 +147,7 @@ class PerStep:
             return True
         if not local.has_finite_weights():
             local.count_nonfinite()
-            self._trainer.invalidate_kept_state()
+            self._invalidate()
             raise FloatingPointError(f"this replica's weights are not finite at step {self._trainer.step}")
         self._nonfinite_step = self._trainer.step
         self._drop()

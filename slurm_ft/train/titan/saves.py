@@ -12,7 +12,7 @@ import contextlib
 import logging
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -21,9 +21,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.state.shards import State, local_shard, parameters_of
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.train.titan.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +29,7 @@ FRAGMENT = "StreamingDiLoCoFragment_{}"
 """torchft's key for the state of a fragment."""
 
 
-def capture(trainer: Trainer) -> State:
+def capture(trainer: Replica) -> State:
     """Returns this rank's state. The tensors are the live shards."""
     if torch.accelerator.is_available():
         torch.accelerator.synchronize()  # torchft copies DiLoCo's shared weights to the host without blocking
@@ -49,7 +47,7 @@ def stage(state: State) -> State:
     return staged
 
 
-def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -> None:
+def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -> None:
     """Loads a state that `capture` returned. Raises UsageError if it belongs to another model."""
     user = state["user"]
     own = trainer.state.state_dict()

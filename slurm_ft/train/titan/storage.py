@@ -16,7 +16,7 @@ import time
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch.distributed.checkpoint import CheckpointException
 
@@ -34,9 +34,7 @@ from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan import export, saves
 from slurm_ft.train.titan.completion import is_finished, mark_finished
 from slurm_ft.train.titan.dcp import Checkpointer
-
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
+from slurm_ft.train.titan.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +54,7 @@ class ResumePoint(NamedTuple):
 class Storage:
     """The checkpoints of one rank. All ranks of a replica call each method together."""
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Replica) -> None:
         self._trainer = trainer
         self._config = trainer.config.checkpoint
         self._info = trainer.info

@@ -2,33 +2,39 @@
 
 from __future__ import annotations
 
-import contextlib
 import hmac
-from collections.abc import Sequence
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
-import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
-
-# ruff: isort: split
 import torch
 from torch.distributed import ReduceOp
-from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 
-from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
+from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
 from slurm_ft.train.replicas.healing.transport.wire import transport_key
-from slurm_ft.train.replicas.local_sgd import retry_failed_syncs
 from slurm_ft.train.runtime.progress import report
-from slurm_ft.train.state.shards import local, module_buffers, parameters_of
+from slurm_ft.train.state.shards import local, module_buffers
+from slurm_ft.train.titan.data import ReplicaLoader
 from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
 
-if TYPE_CHECKING:
-    from slurm_ft.train.titan.trainer import Trainer
-
 SIGNATURE_BYTES = 32
+
+
+class Contribution(NamedTuple):
+    """What a rank tells the same rank of the other replicas in a sync step."""
+
+    data_ended: bool
+    proposal: Proposal
+    position: bytes
+
+    def encode(self) -> bytes:
+        return bytes([self.data_ended]) + self.proposal.encode() + b"\n" + self.position
+
+    @staticmethod
+    def decode(message: bytes) -> Contribution:
+        proposal, position = message[1:].split(b"\n", 1)
+        return Contribution(bool(message[0]), Proposal.decode(proposal), position)
 
 
 class SyncManager(ft.Manager):
@@ -36,20 +42,35 @@ class SyncManager(ft.Manager):
 
     checks_gradients = False  # the trainer does
 
+    replica = 0
+    replicas = 1
+    """This replica's number, and how many there are with the absent ones."""
+
     data_ended = False
     """Whether a replica of the last commit has no data for another step."""
 
     agreement = Agreement()
     """What the replicas of the last commit have agreed on a requested checkpoint."""
 
-    def attach(self, trainer: Trainer) -> None:
-        self._trainer = trainer
+    def attach(
+        self,
+        parts: Sequence[torch.nn.Module],
+        loader: ReplicaLoader,
+        device: torch.device,
+        contribution: Callable[[], Contribution],
+        training_step: Callable[[], int],
+    ) -> None:
+        self._parts = parts
+        self._loader = loader
+        self._device = device
+        self._contribution = contribution
+        self._training_step = training_step
         self._key = transport_key()
-        self.register_state_dict_fn("data", trainer.dataloader.load_state_dict, trainer.dataloader.state_dict)
+        self.register_state_dict_fn("data", loader.load_state_dict, loader.state_dict)
 
     def on_healed(self) -> None:
         super().on_healed()
-        report(self._trainer.step)  # attributes the next commit to the donor's training step
+        report(self._training_step())  # attributes the next commit to the donor's training step
 
     @property
     def saving(self) -> bool:
@@ -62,22 +83,20 @@ class SyncManager(ft.Manager):
         return tensor
 
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
-        trainer = self._trainer
-        buffers = [local(buffer) for part in trainer.model_parts for buffer in module_buffers(part).values()]
+        buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
-        total = _flatten([*buffers, torch.ones(1)], trainer.device) if buffers else None
+        total = _flatten([*buffers, torch.ones(1)], self._device) if buffers else None
         if total is not None:  # its last element counts the replicas that have trained
             self.sum_across_replicas(total if self.contributes else total.zero_())
-        position = trainer.save_proposal().encode() + b"\n" + trainer.dataloader.position()
-        messages = self._gather(bytes([not trainer.has_data()]) + position)
+        messages = self._gather(self._contribution().encode())
         if not super().should_commit(*args, **kwargs):
             return False
         if total is not None and total[-1]:
             _unflatten(total[:-1] / total[-1], buffers)
-        parts = {replica: message[1:].split(b"\n", 1) for replica, message in messages.items()}
-        self.agreement = agree({replica: Proposal.decode(proposal) for replica, (proposal, _) in parts.items()})
-        trainer.dataloader.commit({replica: position for replica, (_, position) in parts.items()})
-        self.data_ended = any(message[0] for message in messages.values())
+        members = {replica: Contribution.decode(message) for replica, message in messages.items()}
+        self.agreement = agree({replica: member.proposal for replica, member in members.items()})
+        self._loader.commit({replica: member.position for replica, member in members.items()})
+        self.data_ended = any(member.data_ended for member in members.values())
         return True
 
     def _gather(self, message: bytes) -> dict[int, bytes]:
@@ -87,16 +106,15 @@ class SyncManager(ft.Manager):
         Messages are signed, because the process group is not authenticated, and no safe codec could protect them:
         the state of torchtitan's loaders is itself a pickle, which they load.
         """
-        tolerance = self._trainer.config.fault_tolerance
-        device = self._trainer.device
+        device = self._device
         signed = bytearray(self._sign(message) + message)
-        lengths = torch.zeros(tolerance.group_size, dtype=torch.int64, device=device)
-        lengths[tolerance.replica_id] = len(signed)
+        lengths = torch.zeros(self.replicas, dtype=torch.int64, device=device)
+        lengths[self.replica] = len(signed)
         sizes = self.sum_across_replicas(lengths).tolist()
         if self.errored() or ManagerView(self).process_group.errored():
             return {}
         joined = torch.zeros(sum(sizes), dtype=torch.uint8, device=device)
-        joined.split(sizes)[tolerance.replica_id].copy_(torch.frombuffer(signed, dtype=torch.uint8))
+        joined.split(sizes)[self.replica].copy_(torch.frombuffer(signed, dtype=torch.uint8))
         parts = [part.numpy().tobytes() for part in self.sum_across_replicas(joined).cpu().split(sizes)]
         messages = {replica: part[SIGNATURE_BYTES:] for replica, part in enumerate(parts) if part}
         for replica, received in messages.items():
@@ -116,43 +134,3 @@ def _flatten(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Ten
 def _unflatten(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     for tensor, values in zip(tensors, flat.split([tensor.numel() for tensor in tensors]), strict=True):
         tensor.detach().copy_(values.view(tensor.shape))
-
-
-def connect(trainer: Trainer) -> Any:
-    """Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
-    tolerance = trainer.config.fault_tolerance
-    parts = trainer.model_parts
-    if trainer.manager is None or tolerance.semi_sync_method is None:
-        return contextlib.nullcontext()
-    sync = maybe_semi_sync_training(
-        tolerance,
-        ft_manager=trainer.ft_manager,
-        model=parts[0] if len(parts) == 1 else torch.nn.ModuleList(parts),
-        n_layers=len(getattr(trainer.model_config, "layers", ())),
-        optimizer=trainer.optimizers,
-        fragment_fn=partial(_split, trainer),
-    )
-    retry_failed_syncs(sync)
-    # Zero momentum gives the same first step as none, and checkpoints and peers can load into it.
-    for outer in (fragment.outer_optimizer for fragment in fragments(sync)):
-        for parameter in parameters_of(outer):
-            outer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
-    return sync
-
-
-def _split(trainer: Trainer, model: torch.nn.Module, tolerance: Any, layers: int) -> list[torch.nn.Module]:
-    """Returns DiLoCo's fragments, which together hold every trainable parameter of this rank."""
-    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    count = tolerance.num_fragments
-    split = trainer.config.model_spec.fragment_fn
-    if count == 1:
-        return [model]
-    if split is None or trainer.parallel_dims.pp_enabled:  # a split by layer would leave a stage with empty fragments
-        if len(trainable) < count:
-            raise UsageError(f"this rank has {len(trainable)} parameters for {count} fragments", "lower --fragments")
-        return [torch.nn.ParameterList(trainable[first::count]) for first in range(count)]
-    modules: list[torch.nn.Module] = split(model, tolerance, layers)
-    covered = {parameter for module in modules for parameter in module.parameters()}
-    if rest := [parameter for parameter in trainable if parameter not in covered]:
-        modules[-1] = torch.nn.ModuleList([modules[-1], torch.nn.ParameterList(rest)])
-    return modules

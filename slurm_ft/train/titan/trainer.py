@@ -2,9 +2,6 @@
 
 It extends the stock trainer, because the one in torchtitan's torchft experiment ignores parts of the config, such as
 the chunked loss and the overrides. config.py prepares its config.
-
-An *interval* is the training steps between two sync steps: `sync_steps / num_fragments` for DiLoCo, `sync_steps` for
-LocalSGD, and one in per-step mode.
 """
 
 from __future__ import annotations
@@ -12,86 +9,45 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
 
 # ruff: isort: split
 import torch
-import torch.distributed as dist
-from torch.distributed.fsdp import FSDPModule
-from torchtitan.config import Configurable
 from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.datasets import patch_streaming_state
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
-from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
-from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
-from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader
+from slurm_ft.train.titan.data import SlotLoader
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep
+from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, Replica
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
-from slurm_ft.train.titan.state import TitanState, create_optimizer_state
+from slurm_ft.train.titan.semi_sync import connect
 from slurm_ft.train.titan.storage import ResumePoint, Storage
-from slurm_ft.train.titan.sync import SyncManager, connect
+from slurm_ft.train.titan.sync import Contribution
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.05
 SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
-STORAGE_TIMEOUT = 2 * timedelta(seconds=max(default_timeouts().get("save", 0.0), 3600.0))
-"""How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
-
-patch_streaming_state()
 
 
-@dataclass(kw_only=True, slots=True)
-class _ReplicaData(Configurable.Config):  # type: ignore[misc]
-    """Stands in for the loader's config while the stock trainer is built, and shards the data over the replicas."""
-
-    loader: Any
-    replica: int
-    replicas: int
-    constant_batch: bool
-
-    @property
-    def max_num_documents(self) -> Any:
-        return self.loader.max_num_documents
-
-    def to_dict(self) -> Any:
-        return self.loader.to_dict()
-
-    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
-        arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
-
-        def shard(index: int, shards: int) -> Any:
-            rank = index * dp_world_size + dp_rank
-            ranks = shards * dp_world_size
-            return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
-
-        name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
-        return (SlotLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
-
-
-class Trainer(upstream.Trainer):  # type: ignore[misc]
+class Trainer(Replica):
     """torchtitan's trainer with a fault-tolerant training loop.
 
     A failed sync step is retried with the remaining replicas (local_sgd.py). If that fails too, the interval is
@@ -104,64 +60,24 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     class Config(upstream.Trainer.Config):  # type: ignore[misc]
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
-    group: DistributedGroup
-    step: int
-    replicas: int
-    gradient_accumulation_steps: int
-    dataloader: ReplicaLoader
-
     def __init__(self, config: Config) -> None:
-        self.info = RankInfo.from_environ()
-        self.heals_seen = 0
         self._syncs_seen = 0
         self._last_loss: float | None = None
         self._late = False
         """Whether this replica joined a running training and has not committed yet."""
         self._data_ended = self._warm = False
-        self._build(config)
-        self.committed_step = 0
-        self.step_offset = 0
+        super().__init__(config)
         self._heals_before_sync = 0
         self._peer_sync_step = 0
         self._found_no_donor = False
         self._logged_quorum = -1
         self._early: EarlySync | None = None
-        self.sync: Any = None
         self._kept_state: KeptState
-        self._storage = Storage(self)
-        wrap_metrics_log(self.metrics_processor, self._log_metrics)
-
-    def _build(self, config: Config) -> None:
-        """Builds the stock trainer with this replica's share of the data and of the global batch."""
-        tolerance = config.fault_tolerance
-        training = config.training
-        replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
-        constant = tolerance.enable and tolerance.constant_batch
-        data = config.dataloader = _ReplicaData(
-            loader=config.dataloader, replica=replica, replicas=self.replicas, constant_batch=constant
-        )
-        global_batch = getattr(training, upstream.GLOBAL_BATCH)
-        if global_batch > 0 and not constant:
-            setattr(training, upstream.GLOBAL_BATCH, global_batch // self.replicas)
-            logger.info("each replica trains %d of the global batch of %d", global_batch // self.replicas, global_batch)
-        super().__init__(config)
-        config.dataloader = data.loader
-        setattr(training, upstream.GLOBAL_BATCH, global_batch)
-        if isinstance(self.dataloader, SlotLoader):
-            slots = self.gradient_accumulation_steps if global_batch > 0 else 0
-            self.dataloader.configure(slots, self.num_pipeline_parallel_microbatches)
-            self.gradient_accumulation_steps = max(slots // self.replicas, 1)
-        if self.parallel_dims.pp_enabled:
-            accept_microbatches(self.pp_schedule)
-        if not torchtitan_compat.has_accelerator():
-            for module in self.fsdp_modules():
-                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
-        for optimizer in self.optimizers:
-            create_optimizer_state(optimizer)
-        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
-            self.manager.attach(self)
+            self.manager.attach(self.model_parts, self.dataloader, self.device, self._contribution, lambda: self.step)
+        self._storage = Storage(self)
+        wrap_metrics_log(self.metrics_processor, self._log_metrics)
 
     def _step_function(self) -> Callable[[Any], None]:
         """Returns the function that runs a training step in the configured mode."""
@@ -172,22 +88,8 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         local = LocalStep(self, stock)
         if tolerance.semi_sync_method is not None:
             return local.train
-        return (ConstantBatchStep if tolerance.constant_batch else PerStep)(self, self.manager, local).train
-
-    def invalidate_kept_state(self) -> None:
-        """Keeps the next attempt from resuming from the live state."""
-        self._kept_state.kept.begin()
-
-    def init_distributed(self) -> Any:
-        dimensions = super().init_distributed()
-        self.ft_manager = self.config.fault_tolerance.build()
-        process_group = dist.new_group(timeout=STORAGE_TIMEOUT) if self.info.ranks > 1 else None
-        self.group = DistributedGroup(self.device, process_group)
-        report_phase("joined")
-        return dimensions
-
-    def fsdp_modules(self) -> list[FSDPModule]:
-        return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+        step_class = ConstantBatchStep if tolerance.constant_batch else PerStep
+        return step_class(self, self.manager, local, lambda: self._kept_state.kept.begin()).train
 
     def _log_metrics(
         self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any
@@ -204,31 +106,6 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         extra["lr"] = next(value for name, value in extra.items() if name.startswith("lr/"))
         if not self._late:  # a late replica's step count is provisional, and would restart the curves
             log(step, global_avg_loss, *args, **kwargs)
-
-    def heal_count(self) -> int:
-        return self.manager.heals if self.manager else 0
-
-    @property
-    def manager(self) -> SyncManager | None:
-        return self.ft_manager.manager if self.ft_manager.enabled else None
-
-    @property
-    def batches_per_step(self) -> int:
-        return int(self.gradient_accumulation_steps * self.num_pipeline_parallel_microbatches)
-
-    @property
-    def data_parallel(self) -> tuple[int, int]:
-        """The data-parallel rank and degree inside the replica."""
-        if not self.parallel_dims.dp_enabled:
-            return 0, 1
-        mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
-        return mesh.get_local_rank(), mesh.size()
-
-    def has_data(self) -> bool:
-        """Returns whether all ranks have the batches of another step."""
-        if upstream.repeats(self.config.dataloader):
-            return True
-        return not self.group.any(not self.dataloader.has(self.batches_per_step))
 
     # -- start
 
@@ -273,11 +150,6 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             return status is not None and any(status.members[name] > manager.current_step() for name in status.training)
 
         return self.group.broadcast(behind)
-
-    @property
-    def interval(self) -> int:
-        """The number of training steps between two sync steps."""
-        return 1 if self.sync is None else SyncView(self.sync).interval
 
     @property
     def _boundary(self) -> int:
@@ -469,10 +341,12 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         while self.manager.syncs == self._syncs_seen:
             sync.step_hook(self.optimizers, (), {})
 
-    def save_proposal(self) -> Proposal:
-        """Returns this replica's proposal for the current sync step. All its ranks must call this together."""
+    def _contribution(self) -> Contribution:
+        """Returns what this replica adds to the current sync step. All its ranks must call this together."""
         joining = self._late or self.heal_count() > self._heals_before_sync
-        return Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
+        proposal = Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
+        position = self.dataloader.position()  # before has_data() reads ahead
+        return Contribution(not self.has_data(), proposal, position)
 
     def _tokens(self) -> int:
         """Returns the number of tokens that all data-parallel ranks of this replica have trained on."""
@@ -575,14 +449,6 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             for module in self.fsdp_modules():
                 module.reshard()  # without a backward pass some stay gathered, and peers and checkpoints need shards
             report_phase("train")
-
-    def set_schedules(self, step: int) -> None:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # torch warns about get_lr() outside step()
-            self.lr_schedulers.load_state_dict({"last_epoch": step})
-        for schedule in self.lr_schedulers:
-            for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):
-                group["lr"] = rate
 
     # -- end
 

@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol
 
 from slurm_ft import env
 from slurm_ft.train.patches.torchft_internals import ManagerView
@@ -24,9 +24,6 @@ from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.collectives import StoreGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
-
-if TYPE_CHECKING:
-    from slurm_ft.train.replicas.manager import Manager
 
 logger = logging.getLogger(__name__)
 
@@ -47,11 +44,21 @@ def peers_are_training(directory: Directory) -> bool:
     return any(restarted or peer.voted for peer in directory.training_peers())
 
 
+class JoiningManager(Protocol):
+    """What a joiner uses of its Manager."""
+
+    computes_before_quorum: bool
+
+    def current_step(self) -> int: ...
+    def receive_in_place(self) -> None: ...
+    def before_prefetch(self) -> None: ...
+
+
 class Joiner:
     """All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal."""
 
-    def __init__(self, manager: Manager, directory: Directory) -> None:
-        self._owner = cast("Manager", weakref.proxy(manager))
+    def __init__(self, manager: JoiningManager, directory: Directory) -> None:
+        self._owner: JoiningManager = weakref.proxy(manager)
         self._view = ManagerView(self._owner)
         self._directory = directory
         self._transport = directory.transport

@@ -11,16 +11,14 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from statistics import median_low
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol
 
 from slurm_ft.node.oom import available_memory
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
+from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.state.codec import serialize
-
-if TYPE_CHECKING:
-    from slurm_ft.train.replicas.manager import Manager
 
 logger = logging.getLogger(__name__)
 
@@ -34,12 +32,24 @@ def snapshot_name(training_steps: int | str) -> str:
     return f"snapshot {training_steps}"
 
 
+class TrainingManager(Protocol):
+    """What a provider reads from its Manager."""
+
+    syncs: int
+    catching_up: bool
+    interval: Interval | None
+
+    @property
+    def saving(self) -> bool: ...
+    def current_step(self) -> int: ...
+
+
 class Provider:
     """Answers status requests in the transport's threads. The training thread calls the public methods, at points where
     the state is consistent."""
 
-    def __init__(self, manager: Manager, directory: Directory) -> None:
-        self._owner = cast("Manager", weakref.proxy(manager))  # a dropped Manager must stop its heartbeats
+    def __init__(self, manager: TrainingManager, directory: Directory) -> None:
+        self._owner: TrainingManager = weakref.proxy(manager)  # a dropped Manager must stop its heartbeats
         self._directory = directory
         self._transport = directory.transport
         self.summary: Any = None

@@ -1,0 +1,173 @@
+"""Builds torchtitan's trainer as one replica. The parts of the training loop (trainer.py) share this object.
+
+An *interval* is the training steps between two sync steps: `sync_steps / num_fragments` for DiLoCo, `sync_steps` for
+LocalSGD, and one in per-step mode.
+"""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
+
+# ruff: isort: split
+import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
+from torchtitan.config import Configurable
+
+from slurm_ft.train.patches.datasets import patch_streaming_state
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.fields import component_class
+from slurm_ft.train.patches.torch import accept_microbatches
+from slurm_ft.train.patches.torchft_internals import SyncView
+from slurm_ft.train.runtime.collectives import DistributedGroup
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader
+from slurm_ft.train.titan.state import TitanState, create_optimizer_state
+from slurm_ft.train.titan.sync import SyncManager
+
+logger = logging.getLogger(__name__)
+
+STORAGE_TIMEOUT = 2 * timedelta(seconds=max(default_timeouts().get("save", 0.0), 3600.0))
+"""How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
+
+patch_streaming_state()
+
+
+@dataclass(kw_only=True, slots=True)
+class _ReplicaData(Configurable.Config):  # type: ignore[misc]
+    """Stands in for the loader's config while the stock trainer is built, and shards the data over the replicas."""
+
+    loader: Any
+    replica: int
+    replicas: int
+    constant_batch: bool
+
+    @property
+    def max_num_documents(self) -> Any:
+        return self.loader.max_num_documents
+
+    def to_dict(self) -> Any:
+        return self.loader.to_dict()
+
+    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
+        arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
+
+        def shard(index: int, shards: int) -> Any:
+            rank = index * dp_world_size + dp_rank
+            ranks = shards * dp_world_size
+            return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
+
+        name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
+        return (SlotLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
+
+
+class Replica(upstream.Trainer):  # type: ignore[misc]
+    """The model, the data and the step counters of this rank. Only the training thread changes them.
+
+    Attributes:
+        group: The ranks of this replica. They wait for each other for STORAGE_TIMEOUT.
+        state: What a healing peer receives.
+        sync: torchft's DiLoCo or LocalSGD while the loop runs; None in per-step mode.
+        committed_step: The training step of the last commit, to which a failed one rolls back.
+        step_offset: The training step at the last commit, minus the intervals that torchft has counted.
+        heals_seen: The number of heals before the current training step.
+    """
+
+    group: DistributedGroup
+    step: int
+    replicas: int
+    gradient_accumulation_steps: int
+    dataloader: ReplicaLoader
+
+    def __init__(self, config: Any) -> None:
+        self.info = RankInfo.from_environ()
+        self.sync: Any = None
+        self.committed_step = 0
+        self.step_offset = 0
+        self.heals_seen = 0
+        self._build(config)
+
+    def _build(self, config: Any) -> None:
+        """Builds the stock trainer with this replica's share of the data and of the global batch."""
+        tolerance = config.fault_tolerance
+        training = config.training
+        replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
+        constant = tolerance.enable and tolerance.constant_batch
+        data = config.dataloader = _ReplicaData(
+            loader=config.dataloader, replica=replica, replicas=self.replicas, constant_batch=constant
+        )
+        global_batch = getattr(training, upstream.GLOBAL_BATCH)
+        if global_batch > 0 and not constant:
+            setattr(training, upstream.GLOBAL_BATCH, global_batch // self.replicas)
+            logger.info("each replica trains %d of the global batch of %d", global_batch // self.replicas, global_batch)
+        super().__init__(config)
+        config.dataloader = data.loader
+        setattr(training, upstream.GLOBAL_BATCH, global_batch)
+        if isinstance(self.dataloader, SlotLoader):
+            slots = self.gradient_accumulation_steps if global_batch > 0 else 0
+            self.dataloader.configure(slots, self.num_pipeline_parallel_microbatches)
+            self.gradient_accumulation_steps = max(slots // self.replicas, 1)
+        if self.parallel_dims.pp_enabled:
+            accept_microbatches(self.pp_schedule)
+        if not torchtitan_compat.has_accelerator():
+            for module in self.fsdp_modules():
+                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
+        for optimizer in self.optimizers:
+            create_optimizer_state(optimizer)
+        self.state = TitanState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+
+    def init_distributed(self) -> Any:
+        dimensions = super().init_distributed()
+        self.ft_manager = self.config.fault_tolerance.build()
+        process_group = dist.new_group(timeout=STORAGE_TIMEOUT) if self.info.ranks > 1 else None
+        self.group = DistributedGroup(self.device, process_group)
+        report_phase("joined")
+        return dimensions
+
+    def fsdp_modules(self) -> list[FSDPModule]:
+        return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+
+    def heal_count(self) -> int:
+        return self.manager.heals if self.manager else 0
+
+    @property
+    def manager(self) -> SyncManager | None:
+        return self.ft_manager.manager if self.ft_manager.enabled else None
+
+    @property
+    def batches_per_step(self) -> int:
+        return int(self.gradient_accumulation_steps * self.num_pipeline_parallel_microbatches)
+
+    @property
+    def data_parallel(self) -> tuple[int, int]:
+        """The data-parallel rank and degree inside the replica."""
+        if not self.parallel_dims.dp_enabled:
+            return 0, 1
+        mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
+        return mesh.get_local_rank(), mesh.size()
+
+    def has_data(self) -> bool:
+        """Returns whether all ranks have the batches of another step."""
+        if upstream.repeats(self.config.dataloader):
+            return True
+        return not self.group.any(not self.dataloader.has(self.batches_per_step))
+
+    @property
+    def interval(self) -> int:
+        """The number of training steps between two sync steps."""
+        return 1 if self.sync is None else SyncView(self.sync).interval
+
+    def set_schedules(self, step: int) -> None:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", UserWarning)  # torch warns about get_lr() outside step()
+            self.lr_schedulers.load_state_dict({"last_epoch": step})
+        for schedule in self.lr_schedulers:
+            for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):
+                group["lr"] = rate

@@ -198,7 +198,7 @@ def bundled() -> None:
     """Small tensors share a bucket up to the limit, and a large one gets its own."""
     import torch
 
-    from slurm_ft.train.replicas.optimizer.collectives import buckets
+    from slurm_ft.train.replicas.collectives import buckets
 
     tensors = [torch.zeros(size, dtype=dtype) for dtype in (torch.float32, torch.bfloat16) for size in (2, 3, 40, 1, 0)]
     actual = [[tensors[index].numel() for index in bucket] for bucket in buckets(tensors, limit=40)]

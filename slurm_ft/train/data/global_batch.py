@@ -12,8 +12,8 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
-from slurm_ft.train.replicas.optimizer import takeover
-from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, sum_across
+from slurm_ft.train.replicas.collectives import broadcast_across, gather_rows
+from slurm_ft.train.replicas.takeover import MAX_REJECTIONS, Ability, Member, assign
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 
 KEY = "global batch"
-MAX_REJECTIONS = 3
-"""A step that is non-finite this often, on different replicas if possible, has bad data and gets no update."""
 RESERVED_OPTIONS = frozenset({"sampler", "batch_sampler", "drop_last", "in_order", "generator"})
 
 
@@ -229,18 +227,21 @@ class GlobalBatchLoader:
         message = f"step {step} gets no update: its global batch gave a non-finite gradient {MAX_REJECTIONS} times"
         print(f"slurm-ft: warning: {message}", file=sys.stderr, flush=True)
 
+    def _ability(self) -> Ability:
+        if self._sync.jumped:
+            return Ability.UNABLE
+        return Ability.LAST_RESORT if self._nonfinite else Ability.ABLE
+
     def _take_over(self) -> Generator[Any, None, bool]:
         """Finds out which slots a new quorum lacks, and computes a share of them. Returns False if nobody can."""
         sync = self._sync
         slots = self._slots()
-        ability = takeover.UNABLE if sync.jumped else takeover.LAST_RESORT if self._nonfinite else takeover.ABLE
-        own = [ability, self._rejections, *(slot in self._held for slot in range(slots))]
-        rows = sum_across(sync.manager, sync.table(own)).long().tolist()
+        own = Member(self._ability(), frozenset(self._held))
+        rows = gather_rows(sync.manager, [self._rejections, *own.row(slots)], sync.state.device())
         if sync.failed_in_any_rank():
             return True
-        self._rejections = max(row[1] for row in rows)
-        members = [takeover.Member(row[0], frozenset(itertools.compress(range(slots), row[2:]))) for row in rows]
-        shares = takeover.assign(members, slots)
+        self._rejections = max(int(row[0]) for row in rows)
+        shares = assign([Member.from_row(row[1:]) for row in rows], slots)
         if shares is None:
             sync.manager.reject("no replica is ready to compute this step")
             return not sync.jumped

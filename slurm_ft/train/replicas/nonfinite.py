@@ -40,6 +40,24 @@ def report_nonfinite(step: int | None) -> None:
         channel.send("nonfinite", step=step)
 
 
+class NonFiniteStreak:
+    """Counts this replica's consecutive non-finite results, and ends the rank when there are `limit` of them."""
+
+    def __init__(self, what: str = "gradients", limit: int = MAX_NONFINITE) -> None:
+        self._what = what
+        self._limit = limit
+        self.length = 0
+
+    def reset(self) -> None:
+        self.length = 0
+
+    def extend(self, step: int | None) -> None:
+        """Counts the result of `step`. Raises FloatingPointError at the limit."""
+        self.length += 1
+        if self.length >= self._limit:
+            raise FloatingPointError(f"the last {self.length} {self._what} were not finite, up to step {step}")
+
+
 class GradientGuard:
     """Checks what a script sums or averages through its Manager, as torchft's DistributedDataParallel does.
 
@@ -51,7 +69,8 @@ class GradientGuard:
 
     def __init__(self) -> None:
         self._finite: list[torch.Tensor] = []
-        self._step = self._streak = 0
+        self._step = 0
+        self._streak = NonFiniteStreak()
         self._failed_step: int | None = None
         on_loss_scaling(torch.amp.GradScaler, self._on_scaling)
 
@@ -89,9 +108,10 @@ class GradientGuard:
             self._failed_step = self._step
             warn_nonfinite(self._step)
             report_nonfinite(self._step)
-        self._streak = self._streak + 1 if nonfinite else 0
-        if self._streak >= MAX_NONFINITE:
-            raise FloatingPointError(f"the last {MAX_NONFINITE} gradients were not finite, up to step {self._step}")
+        if nonfinite:
+            self._streak.extend(self._step)
+        else:
+            self._streak.reset()
         return not rejections.item()
 
 
@@ -107,7 +127,7 @@ class IntervalGuard:
         self._fragments = fragments(interval.sync.target)
         self._model = torch.nn.ModuleList([part.module for part in self._fragments] or [interval.sync.model])
         self._buffers = StepBuffers(self._model)
-        self._streak = 0
+        self._streak = NonFiniteStreak("sync intervals", MAX_NONFINITE_INTERVALS)
 
     def check(self) -> None:
         """Call it in all ranks. Raises FloatingPointError if the state cannot be repaired, or keeps breaking."""
@@ -116,14 +136,14 @@ class IntervalGuard:
         finite = self._has_finite_weights() and all_finite(states) and all_finite(self._buffers.live(), allow_inf=True)
         if not self._in_any_rank(not finite):
             self._buffers.before = self._buffers.copy()
-            self._streak = 0 if manager.contributes else self._streak
+            if manager.contributes:
+                self._streak.reset()
             return
         step = progress.latest.get("step", manager.current_step())
-        if manager.contributes and not manager.catching_up:  # otherwise this is a retry, or the state is a peer's
-            self._streak += 1
-            if not finite:
-                warn_nonfinite(step)
-                report_nonfinite(step)
+        is_own_work = manager.contributes and not manager.catching_up  # and not a retry, or a peer's state
+        if is_own_work and not finite:
+            warn_nonfinite(step)
+            report_nonfinite(step)
         manager.contributes = False
         self._interval.reset_weights()
         damaged = [name for name, buffer in self._buffers.live().items() if not all_finite(buffer, allow_inf=True)]
@@ -132,8 +152,8 @@ class IntervalGuard:
             _reset(state)
         if self._fragments:
             self.require_finite_weights()
-        if self._streak >= MAX_NONFINITE_INTERVALS:
-            raise FloatingPointError(f"the last {self._streak} sync intervals were not finite, up to step {step}")
+        if is_own_work:
+            self._streak.extend(step)
 
     def require_finite_weights(self) -> None:
         if not self._has_finite_weights():

@@ -81,11 +81,17 @@ class DistributedGroup(ReplicaGroup):
         return result
 
     def any(self, condition: bool) -> bool:
-        if self.size == 1 or self._device is None:
+        if self.size == 1 or not self._can_reduce():
             return super().any(condition)
         flag = torch.tensor([int(condition)], device=self._device)
         dist.all_reduce(flag, dist.ReduceOp.MAX, self._process_group)
         return bool(flag.item())
+
+    def _can_reduce(self) -> bool:
+        """A model that is offloaded to the CPU may have a process group with NCCL alone."""
+        if self._device is None:
+            return False
+        return bool(self._device.type != "cpu" or "gloo" in str(dist.get_backend(self._process_group)))
 
     def _on_device(self) -> contextlib.AbstractContextManager[Any]:
         """NCCL sends objects through the current GPU, which must be this rank's."""

@@ -7,17 +7,16 @@ global batch, and repeat the roll call until each slot is in exactly one finite 
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, cast
 
 import torch
 
-from slurm_ft.train.data.global_batch import MAX_REJECTIONS
 from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.replicas.optimizer import takeover
+from slurm_ft.train.replicas import takeover
+from slurm_ft.train.replicas.collectives import gather_rows
 from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import SlotLoader
 from slurm_ft.train.titan.local_step import LocalStep
@@ -47,7 +46,7 @@ class ConstantBatchStep(PerStep):
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         data = self._data
         workers = self._workers()
-        usual = [takeover.Member(takeover.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
+        usual = [takeover.Member(takeover.Ability.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
         shares = dict(zip(workers, takeover.assign(usual, data.slots) or (), strict=True))
         # The hook reduces after each pass, so all members need the same number of them.
         self._overlapping = self._may_overlap and len({len(share) for share in shares.values()}) == 1
@@ -65,7 +64,7 @@ class ConstantBatchStep(PerStep):
             if totals is None or all(holders == 1 for holders in totals.extra):
                 return totals
             rejections += bool(totals.nonfinite)
-            if rejections >= MAX_REJECTIONS:
+            if rejections >= takeover.MAX_REJECTIONS:
                 self._drop()
                 return totals._replace(weight=0.0)
             share = self._reassign()
@@ -96,16 +95,16 @@ class ConstantBatchStep(PerStep):
 
     def _reassign(self) -> set[int] | None:
         """Returns this replica's share once the missing slots are divided, or None if the step has failed."""
-        quorum = self._manager.last_quorum
         slots = self._data.slots
-        ability = takeover.LAST_RESORT if self._nonfinite_step == self._trainer.step else takeover.ABLE
-        table = [[0.0] * (1 + slots)] * quorum.replica_world_size
-        table[quorum.replica_rank] = [ability, *self._held_flags()]
-        if (rows := self._sum(table)) is None:
+        is_suspect = self._nonfinite_step == self._trainer.step
+        own = takeover.Member(
+            takeover.Ability.LAST_RESORT if is_suspect else takeover.Ability.ABLE, frozenset(self._held)
+        )
+        rows = gather_rows(self._manager, own.row(slots), self._trainer.device)
+        if self._failed():
             return None
-        members = [takeover.Member(int(row[0]), frozenset(itertools.compress(range(slots), row[1:]))) for row in rows]
-        shares = takeover.assign(members, slots)
-        return shares[int(quorum.replica_rank)] if shares else None
+        shares = takeover.assign([takeover.Member.from_row(row) for row in rows], slots)
+        return shares[int(self._manager.last_quorum.replica_rank)] if shares else None
 
     def _conclude(self, totals: Totals) -> None:
         local = self._local

@@ -9,7 +9,7 @@ import torch
 
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.split_step import Prepare, SplitStep
-from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
+from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import local, parameters_of
@@ -22,7 +22,7 @@ class LocalStep:
     Attributes:
         loss: This rank's part of the loss of the passes so far.
         culprit: Whether the last non-finite gradient may have begun in this rank.
-        streak: The number of consecutive training steps with a non-finite gradient.
+        streak: The consecutive training steps with a non-finite gradient.
     """
 
     def __init__(self, trainer: Replica, train_step: Callable[[Iterator[Any]], None]) -> None:
@@ -31,7 +31,7 @@ class LocalStep:
         self._model = torch.nn.ModuleList(trainer.model_parts)
         self._buffers = StepBuffers(self._model)
         self.culprit = False
-        self.streak = 0
+        self.streak = NonFiniteStreak()
 
     @property
     def expert_counts(self) -> list[torch.Tensor]:
@@ -87,9 +87,7 @@ class LocalStep:
         step = self._trainer.step
         if blame and self.culprit:
             report_nonfinite(step)
-        self.streak += 1
-        if self.streak >= MAX_NONFINITE:
-            raise FloatingPointError(f"the last {self.streak} gradients were not finite, up to step {step}")
+        self.streak.extend(step)
 
     def train(self, batches: Iterator[Any]) -> None:
         """Runs an inner step of DiLoCo or LocalSGD. A non-finite gradient costs its batch, and not the interval."""
@@ -97,13 +95,13 @@ class LocalStep:
         self.begin()
         self.compute(batches, trainer.gradient_accumulation_steps)
         if self.is_finite():
-            self.streak = 0
+            self.streak.reset()
             self.apply()
             return
         self.discard()
         if self.has_finite_weights():  # otherwise the next sync step reports and repairs them
             self.count_nonfinite()
-        if self.streak >= trainer.interval and trainer.manager is not None:
+        if self.streak.length >= trainer.interval and trainer.manager is not None:
             trainer.manager.contributes = False
         if trainer.config.checkpoint.enable:
             trainer.checkpointer.maybe_wait_for_staging()

@@ -15,8 +15,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
-from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.replicas.optimizer.collectives import buckets, flatten, unflatten
+from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten
 from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard, parameters_of
@@ -160,17 +159,12 @@ class PerStep:
     # -- across replicas
 
     def _failed(self) -> bool:
-        manager = self._manager
-        if not self._trainer.group.any(bool(manager.errored() or ManagerView(manager).process_group.errored())):
-            return False
-        if manager.errored() is None:  # the peers of this rank must not wait for its next collective
-            manager.report_error(RuntimeError("a collective between replicas has failed"))
-        return True
+        return failed_in_any_rank(self._manager, self._trainer.group)
 
     def _sum(self, values: Sequence[Any]) -> Any:
         """Returns nested lists summed over the replicas, or None if that has failed in any rank."""
         tensor = torch.tensor(values, dtype=torch.float64, device=self._trainer.device)
-        sums = self._manager.sum_across_replicas(tensor).tolist()
+        sums = sum_across(self._manager, tensor).tolist()
         return None if self._failed() else sums
 
     def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
@@ -201,14 +195,14 @@ class PerStep:
             for gradient in gradients:
                 gradient.mul_(factor)
         if counts := self._local.expert_counts:
-            _assign(counts, manager.sum_across_replicas(flatten([count.to(device, torch.float64) for count in counts])))
+            _assign(counts, sum_across(manager, flatten([count.to(device, torch.float64) for count in counts])))
 
     def _conclude(self, totals: Totals) -> None:
         """Runs between the commit and the update."""
         if self._nonfinite_step == self._trainer.step:
             self._local.count_nonfinite()
         elif self._weight:
-            self._local.streak = 0
+            self._local.streak.reset()
         if totals.weight and not self._weight:
             self._local.loss.fill_(totals.loss / totals.weight)
 

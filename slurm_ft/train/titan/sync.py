@@ -7,11 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch.distributed import ReduceOp
 
-from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
+from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across
 from slurm_ft.train.replicas.healing.transport.wire import transport_key
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
@@ -77,17 +76,12 @@ class SyncManager(ft.Manager):
         saver = local_saver()
         return bool(saver and saver.requested)
 
-    def sum_across_replicas(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Sums `tensor` over the replicas, in place. A failure makes the next vote fail."""
-        super().allreduce(tensor, reduce_op=ReduceOp.SUM).wait()
-        return tensor
-
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
         buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
         total = _flatten([*buffers, torch.ones(1)], self._device) if buffers else None
         if total is not None:  # its last element counts the replicas that have trained
-            self.sum_across_replicas(total if self.contributes else total.zero_())
+            sum_across(self, total if self.contributes else total.zero_())
         messages = self._gather(self._contribution().encode())
         if not super().should_commit(*args, **kwargs):
             return False
@@ -100,22 +94,18 @@ class SyncManager(ft.Manager):
         return True
 
     def _gather(self, message: bytes) -> dict[int, bytes]:
-        """Returns the message of each replica in the quorum. Sums stand in for an all-gather, which torchft does not
-        guard.
+        """Returns the message of each replica in the quorum.
 
         Messages are signed, because the process group is not authenticated, and no safe codec could protect them:
         the state of torchtitan's loaders is itself a pickle, which they load.
         """
-        device = self._device
-        signed = bytearray(self._sign(message) + message)
-        lengths = torch.zeros(self.replicas, dtype=torch.int64, device=device)
+        signed = self._sign(message) + message
+        lengths = torch.zeros(self.replicas, dtype=torch.int64, device=self._device)
         lengths[self.replica] = len(signed)
-        sizes = self.sum_across_replicas(lengths).tolist()
-        if self.errored() or ManagerView(self).process_group.errored():
+        sizes = sum_across(self, lengths).tolist()
+        if has_failed(self):
             return {}
-        joined = torch.zeros(sum(sizes), dtype=torch.uint8, device=device)
-        joined.split(sizes)[self.replica].copy_(torch.frombuffer(signed, dtype=torch.uint8))
-        parts = [part.numpy().tobytes() for part in self.sum_across_replicas(joined).cpu().split(sizes)]
+        parts = gather_bytes(self, signed, self.replica, sizes, self._device)
         messages = {replica: part[SIGNATURE_BYTES:] for replica, part in enumerate(parts) if part}
         for replica, received in messages.items():
             if not self.errored() and not hmac.compare_digest(parts[replica][:SIGNATURE_BYTES], self._sign(received)):

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-from slurm_ft.train.replicas.optimizer.collectives import buckets, flatten, unflatten
+from slurm_ft.train.replicas.collectives import buckets, flatten, unflatten
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard
 

@@ -18,8 +18,8 @@ from typing import Any
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.replicas.collectives import BUCKET_BYTES, buckets, checksum, flatten
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer.collectives import BUCKET_BYTES, buckets, checksum, flatten
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import map_tensors
-from slurm_ft.train.replicas.optimizer.collectives import checksum
+from slurm_ft.train.replicas.collectives import checksum
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
 from slurm_ft.train.runtime.rank_info import RankInfo

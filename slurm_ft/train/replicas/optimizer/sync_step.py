@@ -16,16 +16,15 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replicas import collectives
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
-from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, sum_across
+from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.preview import Preview
@@ -87,7 +86,8 @@ class SyncStep:
         self._step: int | None = None  # what the script sees from the quorum request until `finish`
         self._requested = self._waited = self._healed = self._unverified = self._stale = self._can_overlap = False
         self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
-        self._steady_steps = self._commits = self._overlap_from = self._nonfinite_steps = 0
+        self._steady_steps = self._commits = self._overlap_from = 0
+        self._nonfinite_steps = NonFiniteStreak()
         self._exact: bool | None = None
         self._first: bool | None = None
         self._rows: list[Row] = []
@@ -130,17 +130,14 @@ class SyncStep:
 
     @property
     def failed(self) -> bool:
-        return self.manager.errored() is not None or self._view.process_group.errored() is not None
+        return collectives.has_failed(self.manager)
 
     def in_any_rank(self, *flags: bool) -> list[bool]:
         """Returns for each flag whether any rank of this replica has set it. This is a collective."""
         return [any(values) for values in zip(*DistributedGroup(self.state.device()).gather(flags), strict=True)]
 
     def failed_in_any_rank(self) -> bool:
-        [failed] = self.in_any_rank(self.failed)
-        if failed and self.manager.errored() is None:  # release the peers of this rank too
-            self.manager.report_error(RuntimeError("a rank of this replica has lost a peer"))
-        return failed
+        return collectives.failed_in_any_rank(self.manager, DistributedGroup(self.state.device()))
 
     # -- the quorum
 
@@ -222,7 +219,7 @@ class SyncStep:
         """
         [own] = self.state.weights()
         source = self.manager.participating_rank() == 0
-        copies = broadcast_across(self.manager, list(own.values()), source, self.state.device())
+        copies = collectives.broadcast_across(self.manager, list(own.values()), source, self.state.device())
         first = dict(zip(own, copies, strict=True))
         same = all(torch.equal(own[name], first[name]) for name in self.state.parameters(self.state.model))
         if self.failed_in_any_rank():
@@ -235,13 +232,6 @@ class SyncStep:
             parameter.grad = None
 
     # -- the reduction
-
-    def table(self, row: Sequence[float]) -> torch.Tensor:
-        """Returns zeros for each member, and `row` for this one. Summing it across replicas gathers the rows."""
-        index, members = self.member
-        table = torch.zeros(members, len(row), dtype=torch.float64)
-        table[index] = torch.tensor(row, dtype=torch.float64)
-        return table.to(self.state.device())
 
     def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
         """Sums the gradients across replicas, and rejects the step if they must not be applied.
@@ -275,7 +265,7 @@ class SyncStep:
 
     def _sum(self, row: Row, flags: torch.Tensor | None) -> list[float]:
         found = self._reducer.launch_rest()
-        table = self.table(row)
+        table = collectives.own_row(self.manager, row, self.state.device())
         table[self.member[0], : len(found)] = found
         used = [parameter.grad is not None for parameter in self._reducer.parameters]
         parts = [table.view(-1), table.new_tensor(used), table.new_tensor(self._reducer.arrivals())]
@@ -327,11 +317,8 @@ class SyncStep:
         sizes = [] if self.failed else [int(row.attachment) for row in self._rows]
         if not any(sizes):
             return []
-        flat = torch.zeros(sum(sizes), dtype=torch.uint8)
-        if sizes[self.member[0]]:
-            flat.split(sizes)[self.member[0]].copy_(torch.frombuffer(bytearray(attachment), dtype=torch.uint8))
-        flat = sum_across(self.manager, flat.to(self.state.device())).cpu()
-        return [part.numpy().tobytes() for part in flat.split(sizes) if len(part)]
+        parts = collectives.gather_bytes(self.manager, attachment, self.member[0], sizes, self.state.device())
+        return [part for part in parts if part]
 
     # -- the vote
 
@@ -346,7 +333,7 @@ class SyncStep:
             self._first = self.member[0] == next(index for index, row in enumerate(self._rows) if row.age)
             self._reducer.write(self._used, self.batches)
             if self._rows[self.member[0]].batches:
-                self._nonfinite_steps = 0
+                self._nonfinite_steps.reset()
         self._reducer.discard()
         if committed:
             self._commits += 1
@@ -369,9 +356,8 @@ class SyncStep:
             self.manager.load_state_dict(self.manager.state_dict())
         if self.culprit:
             warn_nonfinite(self._step)
-        self._nonfinite_steps += self.nonfinite
-        if self._nonfinite_steps >= MAX_NONFINITE:
-            raise FloatingPointError(f"the last {MAX_NONFINITE} gradients were not finite, up to step {self._step}")
+        if self.nonfinite:
+            self._nonfinite_steps.extend(self._step)
 
     def report_nonfinite(self) -> None:
         report_nonfinite(self._step)

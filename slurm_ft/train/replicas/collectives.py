@@ -1,6 +1,7 @@
-"""Collectives on many tensors across replicas.
+"""Collectives between the same rank of all replicas in a quorum. runtime/collectives.py has those within a replica.
 
 A collective across replicas never raises. Its failure makes the next commit vote fail, and its result is garbage.
+torchft guards only the all-reduce in that way, so gathers and broadcasts are sums to which the others add zeros.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from collections.abc import Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.runtime.collectives import ReplicaGroup
 
 BUCKET_BYTES = 32 << 20
 """Small tensors share one collective up to this size, because each collective costs a round trip."""
@@ -49,10 +52,45 @@ def checksum(tensor: torch.Tensor) -> torch.Tensor:
     return torch.stack([part.sum() for part in words.split(BUCKET_BYTES // 4)]).sum()  # sum() copies to int64
 
 
+def has_failed(manager: Manager) -> bool:
+    """Returns whether the current sync step has failed in this rank."""
+    return manager.errored() is not None or ManagerView(manager).process_group.errored() is not None
+
+
+def failed_in_any_rank(manager: Manager, ranks: ReplicaGroup) -> bool:
+    """Returns whether the current sync step has failed in any rank of this replica, and then fails it in all."""
+    failed = ranks.any(has_failed(manager))
+    if failed and manager.errored() is None:  # the peers of this rank must not wait for its next collective
+        manager.report_error(RuntimeError("a rank of this replica has lost a peer"))
+    return failed
+
+
 def sum_across(manager: Manager, tensor: torch.Tensor) -> torch.Tensor:
     """Sums a tensor across replicas in place. A replica that this quorum heals adds zeros."""
     manager.allreduce(tensor, reduce_op=dist.ReduceOp.SUM).wait()
     return tensor
+
+
+def own_row(manager: Manager, row: Sequence[float], device: torch.device) -> torch.Tensor:
+    """Returns a table with zeros for each member of the quorum, and `row` for this one. Its sum gathers the rows."""
+    quorum = manager.last_quorum
+    table = torch.zeros(quorum.replica_world_size, len(row), dtype=torch.float64)
+    table[quorum.replica_rank] = torch.tensor(row, dtype=torch.float64)
+    return table.to(device)
+
+
+def gather_rows(manager: Manager, row: Sequence[float], device: torch.device) -> list[list[float]]:
+    """Returns the rows of all members, in the order of the quorum."""
+    return list(sum_across(manager, own_row(manager, row, device)).tolist())
+
+
+def gather_bytes(manager: Manager, own: bytes, index: int, sizes: Sequence[int], device: torch.device) -> list[bytes]:
+    """Returns parts of the given `sizes`, which must be equal in all members. This one supplies the part `index`."""
+    joined = torch.zeros(sum(sizes), dtype=torch.uint8)
+    if sizes[index]:
+        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(own), dtype=torch.uint8))
+    joined = sum_across(manager, joined.to(device)).cpu()
+    return [part.numpy().tobytes() for part in joined.split(sizes)]
 
 
 def broadcast_across(

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.agent.agent import Agent
+from slurm_ft.agent.exit_reports import ExitReports
 from slurm_ft.agent.network import PORTS
 from slurm_ft.agent.ranks import Exit
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
@@ -166,10 +166,8 @@ def test_rank_exits_are_reported_with_details(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("code", "oom"), [(-signal.SIGKILL, True), (128 + signal.SIGKILL, True), (1, False)])
 def test_killed_rank_is_reported_as_out_of_memory_after_an_oom_kill(tmp_path: Path, code: int, oom: bool) -> None:
-    agent = SimpleNamespace(_paths=RunPaths(tmp_path), _replica=0, _host="here", _injected=set(), _gpus=())
-    agent._aggregator = SimpleNamespace(first_rank=0)
-    agent._oom = SimpleNamespace(describe_kill=lambda: "by the OOM killer")
-    report = Agent._exit_message(agent, Exit(0, code, time.monotonic()), 1, "", "")
+    watch = SimpleNamespace(describe_kill=lambda: "by the OOM killer")
+    report = ExitReports(RunPaths(tmp_path), 0, 1, "here", (), watch, None).failure(Exit(0, code, time.monotonic()), 0)
     assert report.get("oom", False) is oom
     assert ("by the OOM killer" in report["what"]) is oom
 

@@ -1,0 +1,145 @@
+"""What an agent knows about one attempt: one start of the replica's ranks, until they have all exited."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import cast
+
+from slurm_ft.agent.aggregator import ReportAggregator
+from slurm_ft.agent.checkpoints import NodeCheckpoints
+from slurm_ft.agent.controller_link import ControllerLink
+from slurm_ft.agent.exit_reports import ExitReports
+from slurm_ft.agent.jit import JitWrites
+from slurm_ft.agent.pauses import Pauses
+from slurm_ft.agent.protection_reports import ProtectionReports
+from slurm_ft.agent.rank_socket import RankSocket
+from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.wrapped_trainings import WrappedTrainings
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import EXIT_FAILED
+from slurm_ft.wire import rank_packets
+from slurm_ft.wire.protocol import Heartbeat, Packet
+
+URGENT_PACKETS = ("waits", "can_save", "paused")
+"""Packets whose news travels in heartbeats, and must not wait for the next regular one."""
+
+
+class Attempt:
+    """Turns the packets and exits of this node's ranks into reports.
+
+    The agent replaces the object at each start, so nothing of a failed attempt leaks into the next one. Attempt 0 is
+    the time before the first start. `ranks` returns the node's processes, which outlive the attempts.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        index: int,
+        spec: RunSpec,
+        link: ControllerLink,
+        socket: RankSocket,
+        ranks: Callable[[], Ranks],
+        exits: ExitReports,
+    ) -> None:
+        self.number = number
+        self.exits = exits
+        self._index = index
+        self._link = link
+        self._socket = socket
+        self._ranks = ranks
+        self._local_ranks: list[int] = []  # shared with `checkpoints` and `pauses`, so it is changed in place
+        self._wrapped = WrappedTrainings()
+        self.aggregator = ReportAggregator(number, link.report, link.outbox.add_commits, link.heartbeat_interval)
+        self.protection = ProtectionReports(index == 0, link.request_heartbeat)
+        self.pauses = Pauses(self._local_ranks, socket.broadcast)
+        self.checkpoints = NodeCheckpoints(
+            attempt=number,
+            index=index,
+            ranks=self._local_ranks,
+            save_signal=spec.replica.save_signal,
+            send_to_rank=socket.send,
+            signal_rank=lambda signum, rank: ranks().signal_if_handled(signum, rank),
+            report=link.report,
+        )
+        self.jit = JitWrites(
+            attempt=number,
+            stall_timeout=spec.policy.jit_timeout,
+            socket=socket,
+            running=lambda: ranks().numbers,
+            report=link.report,
+            on_change=link.request_heartbeat,
+        )
+        self.set_ranks_per_host(spec.replica.ranks_per_host)
+
+    @property
+    def first_rank(self) -> int:
+        return self._local_ranks[0]
+
+    def set_ranks_per_host(self, count: int) -> None:
+        """Numbers this node's ranks. A launcher may do that again, with ranks that have not registered yet."""
+        self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)
+        self.aggregator.first_rank = self.first_rank
+        self.checkpoints.savers.clear()
+
+    def on_packet(self, rank: int, packet: Packet) -> None:
+        """Handles one of rank_packets.py."""
+        kind = packet.get("type")
+        self.pauses.observe(rank, packet)
+        self._wrapped.observe(rank, packet)
+        if kind == "checkpoint":
+            self.checkpoints.on_checkpoint(rank, cast(rank_packets.Checkpoint, packet))
+        elif kind == "can_save":
+            self.checkpoints.on_can_save(rank, cast(rank_packets.CanSave, packet))
+        elif kind == "jit":
+            self.jit.handle_packet(rank, packet)
+        elif kind == "protection":
+            self.protection.handle_packet(rank, packet)
+        elif kind == "paused":  # a move must not interrupt a checkpoint in the background
+            self.checkpoints.announce(after=0.0)
+        elif kind == "refused":
+            self.aggregator.flush(last=True)
+            self._link.report(self.exits.refusal(rank, self.first_rank, str(packet.get("what"))))
+        elif kind == "crashed":
+            self._ranks().crashed(rank, packet["code"], packet["m"])
+        elif kind == "confirm":
+            self._ask_for_confirmation(cast(rank_packets.Confirm, packet))
+        else:
+            self.aggregator.handle_packet(rank, packet)
+        if kind in URGENT_PACKETS:
+            self._link.request_heartbeat()
+
+    def _ask_for_confirmation(self, packet: rank_packets.Confirm) -> None:
+        self._link.send(
+            {
+                "type": "confirm",
+                "id": packet["id"],
+                "received": packet["received"],
+                "step": packet["step"],
+                "members": packet["members"],
+            }
+        )
+
+    def on_exit(self, rank_exit: Exit) -> Exit:
+        """Reports all that the rank has said, which must precede its exit in the event log. Returns the exit to
+        report."""
+        self._socket.drain(rank_exit.rank)
+        if rank_exit.code == 0 and self._wrapped.has_died(rank_exit.rank):
+            rank_exit = replace(rank_exit, code=EXIT_FAILED, hidden_by_wrapper=True)
+        last_rank_succeeded = rank_exit.code == 0 and not self._ranks().numbers
+        if last_rank_succeeded:
+            self.checkpoints.close()
+        self.aggregator.flush(last=True)
+        return rank_exit
+
+    async def report_exit(self, rank_exit: Exit) -> None:
+        self._link.report(await self.exits.describe(rank_exit, self.first_rank))
+
+    def add_status(self, heartbeat: Heartbeat) -> None:
+        if savers := self.checkpoints.savers:
+            heartbeat["saver"] = savers[min(savers)]
+        if jit := self.jit.state:
+            heartbeat["jit"] = jit
+        if self.protection.descriptions:
+            heartbeat["protection"] = self.protection.descriptions
+        self.pauses.add_status(heartbeat)  # reads "jit"

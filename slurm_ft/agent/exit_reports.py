@@ -1,0 +1,83 @@
+"""Describes the exit of a rank to the controller."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from slurm_ft.agent.ranks import Exit
+from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.node.oom import OomWatch
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import read_rank_failure
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.wire.protocol import RankDone, RankFailed
+
+POSTMORTEM_TIMEOUT = 2.0
+"""Seconds to wait for a failed rank's traceback and log. After that, its exit is reported without them."""
+SIGKILL_CODES = (-signal.SIGKILL, 128 + signal.SIGKILL)
+"""The exit codes of a killed rank, and of a shell that wraps one."""
+
+
+@dataclass
+class ExitReports:
+    """Builds the reports of one attempt. `gpus` are the bus IDs of the job step's GPUs, in the order of the ranks."""
+
+    paths: RunPaths
+    replica: int
+    attempt: int
+    host: str
+    gpus: Sequence[str]
+    oom: OomWatch
+    files: IOThread
+    injected: set[int] = field(default_factory=set)
+    """The ranks that have received an injected fault."""
+
+    async def describe(self, rank_exit: Exit, first_rank: int) -> RankDone | RankFailed:
+        """Includes the traceback if that can be read in time. `first_rank` is the lowest rank on this node."""
+        if rank_exit.code == 0:
+            return {"type": "rank_done", "attempt": self.attempt, "rank": rank_exit.rank}
+        message = ""
+        traceback = ""
+        with contextlib.suppress(TimeoutError):
+            read = partial(read_rank_failure, self.paths, self.replica, self.attempt, rank_exit.rank)
+            message, traceback = await wait_for(self.files.do(read), POSTMORTEM_TIMEOUT)
+        return self.failure(rank_exit, first_rank, message, traceback)
+
+    def refusal(self, rank: int, first_rank: int, what: str) -> RankFailed:
+        """Describes a rank that refuses to continue the training, and has not exited yet."""
+        report = self.failure(Exit(rank, EXIT_PERMANENT, time.monotonic()), first_rank)
+        report["what"] = what
+        report["refused"] = True
+        return report
+
+    def failure(self, rank_exit: Exit, first_rank: int, message: str = "", traceback: str = "") -> RankFailed:
+        rank = rank_exit.rank
+        is_injected = rank in self.injected
+        may_be_oom = rank_exit.code in SIGKILL_CODES and not is_injected
+        oom_reason = self.oom.describe_kill() if may_be_oom else ""
+        description = f"rank {rank} was killed {oom_reason}" if oom_reason else rank_exit.description
+        report: RankFailed = {
+            "type": "rank_failed",
+            "attempt": self.attempt,
+            "rank": rank,
+            "host": self.host,
+            "what": f"{description}: {message}" if message else description,
+            "code": rank_exit.code,
+            "signal": rank_exit.signal_name,
+            "age": time.monotonic() - rank_exit.at,
+            "log": str(self.paths.rank_log(self.replica, self.attempt, rank)),
+            "traceback": traceback,
+        }
+        if self.gpus:
+            report["gpu"] = self.gpus[(rank - first_rank) % len(self.gpus)]
+        if oom_reason:
+            report["oom"] = True
+        if is_injected:
+            report["injected"] = True
+        return report

@@ -25,7 +25,7 @@ from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.host_step import mesh_file
+from slurm_ft.mesh.paths import mesh_file
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.state import MeshState

@@ -34,7 +34,7 @@ from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.preload import host_has_gpu
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.mesh.framing import FramedConnection, Header, serve_framed
-from slurm_ft.mesh.host_step import mesh_file, worker_log
+from slurm_ft.mesh.paths import mesh_file, worker_log
 from slurm_ft.mesh.wire import HostSocket
 from slurm_ft.node.affinity import split_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, visibility

@@ -18,7 +18,7 @@ from slurm_ft.mesh.call import Call, to_value_mesh
 from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options, Stream, next_id
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.host_step import worker_log
+from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.router import ActorRecord
 from slurm_ft.mesh.runtime import STOP_GRACE, Runtime
 from slurm_ft.mesh.serialization import dump

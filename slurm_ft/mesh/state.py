@@ -17,7 +17,6 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from slurm_ft.core.spec import Policy
-from slurm_ft.launch.base import StepHandle
 from slurm_ft.launch.layout import Layout
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import RestartRecord
@@ -70,7 +69,6 @@ class MeshSlot:
     state: ProcessState = ProcessState.STARTING
     incarnation: int = 0
     peer: bytes = b""
-    step: StepHandle | None = None
     last_seen: float = 0.0
 
 

@@ -13,16 +13,17 @@ import sys
 import threading
 import time
 from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Launcher, StepHandle
+from slurm_ft.launch.base import Ended, Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.host_step import HostStep, worker_log
+from slurm_ft.mesh.host_steps import HostStep, HostSteps, kill_step, monitor_heartbeats
+from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.router import CallRouter
 from slurm_ft.mesh.state import TERMINAL_STATES, Handler, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
@@ -31,9 +32,9 @@ from slurm_ft.util.processes import signal_name
 
 CHECK_INTERVAL = 0.5
 """Seconds between heartbeat checks."""
+PAUSE_THRESHOLD = 2.0
 HANDLER_TIMEOUT = 60.0
 """Seconds after which recovery continues without a failure handler's result."""
-STEP_KILL_TIMEOUT = 15.0
 STATE_AFTER = {
     Action.LEAVE: ProcessState.HANDLED,
     Action.PROPAGATE: ProcessState.FAILED,
@@ -57,39 +58,45 @@ class Supervisor:
         self._state = mesh_state
         self._router = router
         self._id = mesh_id
-        self._launcher = launcher
+        self._steps = HostSteps(launcher, f"mesh {mesh_state.name}")
         self._owner = owner
         self._fault_hook = fault_hook
         self.handlers: list[Handler] = []
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._kill_tasks: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
         """Launches a host process on every node and starts monitoring heartbeats."""
         for slot in self._state.slots:
             self._launch(slot)
-        self._spawn(self._monitor_heartbeats())
+        on_silent = partial(self._on_host_lost, silent=True)
+        self._steps.spawn(
+            monitor_heartbeats(
+                lambda: self._state.slots, self._heartbeat_timeout, on_silent, CHECK_INTERVAL, PAUSE_THRESHOLD
+            )
+        )
+
+    def _heartbeat_timeout(self, slot: MeshSlot) -> float | None:
+        return self._state.policy.agent_timeout if slot.state is ProcessState.UP else None
 
     async def stop(self, grace: float) -> None:
         """Stops all host processes and cancels any recovery in progress."""
         for slot in self._state.slots:
             if slot.peer:
                 self._state.socket.send(slot.peer, {"k": "stop", "grace": grace})
-        await asyncio.gather(*(_wait_for_exit(slot, grace + 3.0) for slot in self._state.slots))
-        await asyncio.gather(*self._kill_tasks, return_exceptions=True)
-        for task in list(self._tasks):
+        await asyncio.gather(*(self._wait_for_exit(slot, grace + 3.0) for slot in self._state.slots))
+        await asyncio.gather(*self._steps.kill_tasks, return_exceptions=True)
+        for task in list(self._steps.tasks):
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._steps.tasks, return_exceptions=True)
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._task_done)
-
-    def _task_done(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("mesh %s: internal slurm-ft error", self._state.name, exc_info=error)
+    async def _wait_for_exit(self, slot: MeshSlot, seconds: float) -> None:
+        """Waits for a host process to exit. Kills its job step after `seconds`, or at once if it is not connected."""
+        step = self._steps.current.get(slot.number)
+        if step is not None and slot.peer:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await step.wait()
+                    return
+        await kill_step(step)
 
     # Messages from host processes.
 
@@ -168,20 +175,20 @@ class Supervisor:
                 log.exception("mesh %s: recovery failed with an internal slurm-ft error", self._state.name)
                 self._give_up(loss, Action.PROPAGATE)
 
-        self._spawn(guarded())
+        self._steps.spawn(guarded())
 
     async def _supervise(self, loss: Loss, failure: MeshFailure) -> None:
         slot = self._state.slots[loss.slot]
         affected = self._affected(loss)
 
-        def snapshot() -> object:
+        def incarnations() -> object:
             return [(process.incarnation, process.failure) for process in affected], slot.incarnation
 
-        before = snapshot()
+        before = incarnations()
 
         def superseded() -> bool:
             recovering = any(process.state is ProcessState.RECOVERING for process in affected)
-            return self._state.stopping or snapshot() != before or not recovering
+            return self._state.stopping or incarnations() != before or not recovering
 
         log.warning("%s", failure.report())
         decision = await self._decide(loss, failure)
@@ -224,14 +231,12 @@ class Supervisor:
             process = self._state.processes[loss.index]
             process.incarnation = self._state.generation
             self._state.send_command(process, "fork", incarnation=process.incarnation)
-            self._spawn(self._enforce_process_start_timeout(process, process.incarnation))
+            self._steps.spawn(self._enforce_process_start_timeout(process, process.incarnation))
             return
         self._begin_incarnation(slot)
         if action is Action.REPLACE:
             slot.host = self._state.spares.pop(0)
-            self._kill_in_background(slot)  # do not wait: the old node may be unreachable
-        old = slot.step
-        slot.step = None
+        old = self._steps.retire(slot.number, unreachable=action is Action.REPLACE)
         self._start_recovery(Loss(slot.number), self._relaunch(slot, old))
 
     def _give_up(self, loss: Loss, action: Action) -> None:
@@ -255,14 +260,14 @@ class Supervisor:
         if action is Action.PROPAGATE:
             failure = affected[0].failure
             assert failure is not None
-            self._spawn(_run_handler(self._fault_hook, failure))
+            self._steps.spawn(_run_handler(self._fault_hook, failure))
         if loss.index is None:
             self._release_host(self._state.slots[loss.slot], state)
 
     def _release_host(self, slot: MeshSlot, state: ProcessState) -> None:
         slot.state = state
         slot.peer = b""
-        self._kill_in_background(slot)
+        self._steps.retire(slot.number, unreachable=True)
 
     def _shrink_scope(self, loss: Loss) -> list[MeshProcess]:
         """Returns the processes that `Action.SHRINK` removes: a replica, a node or a single process."""
@@ -316,17 +321,9 @@ class Supervisor:
             process.incarnation = slot.incarnation
 
     async def _relaunch(self, slot: MeshSlot, old: StepHandle | None) -> None:
-        if old is not None:
-            await _kill_step(old)
+        await kill_step(old)
         if not self._state.stopping:
             self._launch(slot)
-
-    def _kill_in_background(self, slot: MeshSlot) -> None:
-        if slot.step is not None:
-            task = asyncio.get_running_loop().create_task(_kill_step(slot.step))
-            self._kill_tasks.add(task)
-            task.add_done_callback(self._kill_tasks.discard)
-            slot.step = None
 
     def _launch(self, slot: MeshSlot) -> None:
         paths = self._state.paths
@@ -338,18 +335,13 @@ class Supervisor:
         argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options]
         slot.last_seen = time.monotonic()
         slot.state = ProcessState.STARTING
-        try:
-            slot.step = self._launcher.launch(HostStep(paths, name, (slot.host,), log_file, argv))
-        except LaunchError as error:
-            self._on_host_lost(slot, error.message)
-            return
-        self._spawn(self._watch_step(slot, slot.step, log_file))
-        self._spawn(self._enforce_host_start_timeout(slot, incarnation))
 
-    async def _watch_step(self, slot: MeshSlot, step: StepHandle, log_file: Path) -> None:
-        ended = await step.wait()
-        if slot.step is step:
+        def on_exit(ended: Ended) -> None:
             self._on_host_lost(slot, f"{ended.what}{_last_line(log_file)}")
+
+        request = HostStep(paths, name, (slot.host,), log_file, argv)
+        if self._steps.launch(number, request, on_exit, on_error=partial(self._on_host_lost, slot)):
+            self._steps.spawn(self._enforce_host_start_timeout(slot, incarnation))
 
     async def _enforce_host_start_timeout(self, slot: MeshSlot, incarnation: int) -> None:
         timeout = self._state.policy.launch_timeout
@@ -362,40 +354,6 @@ class Supervisor:
         )
         if slot.incarnation == incarnation and late:
             self._on_host_lost(slot, f"its workers did not start within {timeout:g} s")
-
-    async def _monitor_heartbeats(self) -> None:
-        """Detects heartbeat timeouts. A late check means that the client itself was paused, and resets the timers."""
-        last = time.monotonic()
-        timeout = self._state.policy.agent_timeout
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL)
-            now = time.monotonic()
-            for slot in self._state.slots:
-                if now - last > 4 * CHECK_INTERVAL:
-                    slot.last_seen = now
-                elif slot.state is ProcessState.UP and now - slot.last_seen > timeout:
-                    self._on_host_lost(slot, f"no heartbeat for {timeout:g} s", silent=True)
-            last = now
-
-
-async def _wait_for_exit(slot: MeshSlot, seconds: float) -> None:
-    """Waits for a host process to exit. Kills its job step after `seconds`, or at once if it is not connected."""
-    step = slot.step
-    if step is None:
-        return
-    if slot.peer:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await step.wait()
-                return
-    await _kill_step(step)
-
-
-async def _kill_step(step: StepHandle) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(STEP_KILL_TIMEOUT):
-            await step.kill()
-            await step.wait()
 
 
 async def _run_handler(handler: Handler, failure: MeshFailure) -> object:

@@ -15,13 +15,14 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
-from slurm_ft.launch.base import Launcher, StepHandle
+from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh.decisions import Action, Loss, RestartRecord, decide
-from slurm_ft.mesh.host_step import HostStep
+from slurm_ft.mesh.host_steps import HostStep, HostSteps, monitor_heartbeats
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import Server, make_keys
 from slurm_ft.wire.protocol import Disconnected, WorkerCommand, WorkerHello
@@ -31,7 +32,6 @@ START_TIMEOUT = 60.0
 KILL_TIMEOUT = 5.0
 CHECK_INTERVAL = 0.1
 PAUSE_THRESHOLD = 1.0
-"""A gap of this many seconds between heartbeat checks means that this process itself was paused."""
 
 
 class SlotLost(RunFailed):
@@ -142,7 +142,6 @@ class Slots:
         self._slots: dict[int, Slot] = {}
         self._restarts: list[RestartRecord] = []
         self._given_up: set[int] = set()
-        self._steps: dict[int, StepHandle] = {}
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, name="slurm-ft monarch", daemon=True).start()
         paths.create()
@@ -155,8 +154,12 @@ class Slots:
 
     async def _open(self, launcher: Callable[[], Launcher], address: str) -> None:
         self._server = Server[WorkerHello, WorkerCommand](self._paths, address)
-        self._launcher = launcher()
-        self._tasks = {asyncio.ensure_future(work) for work in (self._listen(), self._monitor_heartbeats())}
+        self._steps = HostSteps(launcher(), "Monarch job")
+        self._steps.spawn(self._listen())
+        on_silent = partial(self._on_lost, silent=True)
+        self._steps.spawn(
+            monitor_heartbeats(self._slots.values, self._timeout_of, on_silent, CHECK_INTERVAL, PAUSE_THRESHOLD)
+        )
         for number, host in enumerate(self._hosts):
             self._start(Slot(number, 0, host))
 
@@ -207,22 +210,8 @@ class Slots:
         options = [f"--run-dir={paths.root}", f"--slot={slot.number}", f"--incarnation={slot.incarnation}"]
         argv = [sys.executable, "-m", "slurm_ft.monarch.worker", *options]
         step = HostStep(paths, f"sft-monarch-{name}", (slot.host,), paths.root / "workers" / f"{name}.log", argv)
-        try:
-            handle = self._launcher.launch(step)
-        except LaunchError as error:
-            self._on_lost(slot, error.message)
-            return
-        self._steps[slot.number] = handle
-        self._spawn(self._await_step(slot, handle))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.ensure_future(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _await_step(self, slot: Slot, handle: StepHandle) -> None:
-        ended = await handle.wait()
-        self._on_lost(slot, ended.what)
+        on_lost = partial(self._on_lost, slot)
+        self._steps.launch(slot.number, step, on_exit=lambda ended: on_lost(ended.what), on_error=on_lost)
 
     async def _listen(self) -> None:
         async for name, message in self._server.messages():
@@ -242,20 +231,10 @@ class Slots:
             self._notify(f"slot {number} is up on {slot.host}")
         self._server.send(name, {"type": "alive"})
 
-    async def _monitor_heartbeats(self) -> None:
-        """Detects heartbeat timeouts. A late check means that this process was paused, and resets the timers."""
-        last = time.monotonic()
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL)
-            now = time.monotonic()
-            before = last
-            last = time.monotonic()
-            for slot in self._slots.values():
-                if now - before > PAUSE_THRESHOLD:
-                    slot.last_seen = now
-                limit = self._heartbeat_timeout if slot.up.done() else START_TIMEOUT
-                if not slot.lost.done() and now - slot.last_seen > limit:
-                    self._on_lost(slot, f"no heartbeat for {limit:g} s", silent=True)
+    def _timeout_of(self, slot: Slot) -> float | None:
+        if slot.lost.done():
+            return None
+        return self._heartbeat_timeout if slot.up.done() else START_TIMEOUT
 
     def _on_lost(self, slot: Slot, reason: str, silent: bool = False) -> None:
         if slot.lost.done():
@@ -270,16 +249,14 @@ class Slots:
             return
         self._restarts.append(decision.record(time.monotonic(), loss))
         host = self._spares.pop(0) if decision.action is Action.REPLACE else slot.host
-        self._spawn(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
+        self._steps.spawn(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
 
     async def _replace(self, old: Slot, new: Slot, delay: float, silent: bool) -> None:
-        handle = self._steps.pop(old.number, None)
-        if handle is not None and silent:
-            self._spawn(handle.kill())  # do not wait: the node may be unreachable
-        elif handle is not None:
+        step = self._steps.retire(old.number, unreachable=silent)
+        if step is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(START_TIMEOUT):  # wait_for could swallow the cancellation from close()
-                    await handle.kill()
+                    await step.kill()  # its exit was the loss, so there is nothing to wait for
         await asyncio.sleep(delay)
         self._start(new)
 
@@ -288,13 +265,13 @@ class Slots:
             if not slot.lost.done():
                 slot.lost.set_result("the job was closed")
                 self._server.send(f"{slot.number}.{slot.incarnation}".encode(), {"type": "leave"})
-        exits = [asyncio.ensure_future(handle.wait()) for handle in self._steps.values()]
+        exits = [asyncio.ensure_future(handle.wait()) for handle in self._steps.current.values()]
         if exits:
             await asyncio.wait(exits, timeout=2.0)
-        await asyncio.gather(*(handle.kill() for handle in self._steps.values()), return_exceptions=True)
-        for task in list(self._tasks):
+        await asyncio.gather(*(handle.kill() for handle in self._steps.current.values()), return_exceptions=True)
+        for task in list(self._steps.tasks):
             task.cancel()
-        if kills := asyncio.all_tasks() - self._tasks - {asyncio.current_task()}:  # the launcher's kill requests
+        if kills := asyncio.all_tasks() - self._steps.tasks - {asyncio.current_task()}:  # the launcher's kill requests
             await asyncio.wait(kills, timeout=KILL_TIMEOUT)
         remaining = asyncio.all_tasks() - {asyncio.current_task()}
         for task in remaining:

@@ -1,25 +1,10 @@
-"""The job step that runs a mesh's host process, and the paths of its files."""
+"""The paths of a mesh's files."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft.run_folder.paths import RunPaths
-
-
-@dataclass(frozen=True)
-class HostStep:
-    """A launch request for one process on one node. Separate job steps let each node be replaced independently."""
-
-    paths: RunPaths
-    name: str
-    hosts: tuple[str]
-    log: Path
-    argv: list[str]
-
-    def agent_argv(self) -> list[str]:
-        return self.argv
 
 
 def mesh_file(paths: RunPaths) -> Path:

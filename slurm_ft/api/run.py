@@ -21,7 +21,7 @@ from slurm_ft.observe import liveness, logs, report, runs, status
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
@@ -87,13 +87,13 @@ class Run:
         watch.poll()
         return watch.code
 
-    def status(self) -> Snapshot:
+    def status(self) -> RunStatus:
         """Reads the current status. This usually reads one small file, so it is cheap enough to poll.
 
         Returns:
             The state of the run and of each replica.
         """
-        return runs.read(self.paths, time.time()).snapshot
+        return runs.read(self.paths, time.time()).status
 
     def report(self) -> Report:
         """Computes the report that `slurm-ft report` prints. Works during and after the run.
@@ -224,13 +224,13 @@ class Run:
             TryAgain: Slurm did not respond.
             UsageError: The run is on Kubernetes, or is a local run on another machine.
         """
-        snapshot = control.await_settled(self.paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
+        run_status = control.await_settled(self.paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
         code = None if liveness.is_held(self.paths, time.time()) else self.exit_code
         if self._since and self._job_id:  # state.json may still describe an earlier job
-            snapshot = replace(snapshot, job_id=self._job_id)
-        if code is not None and not control.pending_job(self.paths, snapshot, self._cluster):
+            run_status = replace(run_status, job_id=self._job_id)
+        if code is not None and not control.pending_job(self.paths, run_status, self._cluster):
             return f"the run already ended with exit code {code}"
-        return control.cancel(self.paths, control.plan_cancel(self.paths, snapshot), self._cluster)
+        return control.cancel(self.paths, control.plan_cancel(self.paths, run_status), self._cluster)
 
     def _poll(self) -> Iterator[tuple[list[Event], int | None]]:
         """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""
@@ -258,20 +258,20 @@ class Run:
         return JobWatch(self.paths, self._job_id, lambda message: None, cluster=self._cluster or cluster_of(os.environ))
 
     def __repr__(self) -> str:
-        snapshot = self.status()
-        step = f", step {snapshot.step}" if snapshot.step is not None else ""
-        return f"<Run {self.paths.root.name}: {snapshot.state(self._alive(snapshot))}{step}>"
+        run_status = self.status()
+        step = f", step {run_status.step}" if run_status.step is not None else ""
+        return f"<Run {self.paths.root.name}: {run_status.state(self._alive(run_status))}{step}>"
 
     def _repr_html_(self) -> str:
         """Renders the `slurm-ft status` table in a notebook."""
-        snapshot = self.status()
+        run_status = self.status()
         now = time.time()
-        headline = status.headline(snapshot, now, self._alive(snapshot))
+        headline = status.headline(run_status, now, self._alive(run_status))
         names = status.COLUMNS
         head = "".join(f"<th>{name}</th>" for name in names)
-        cells = (status.values(row, now) for row in snapshot.replicas)
+        cells = (status.values(row, now) for row in run_status.replicas)
         body = "".join("<tr>" + "".join(f"<td>{html.escape(row[n])}</td>" for n in names) + "</tr>" for row in cells)
         return f"<p>{html.escape(headline)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
 
-    def _alive(self, snapshot: Snapshot) -> bool | None:
-        return liveness.is_alive(self.paths, snapshot, time.time())
+    def _alive(self, run_status: RunStatus) -> bool | None:
+        return liveness.is_alive(self.paths, run_status, time.time())

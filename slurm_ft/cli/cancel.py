@@ -18,11 +18,11 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     A local run gives its ranks `--save-within` (60 s) to save. To be sure of a checkpoint, use `slurm-ft stop`.
     """
     paths = runs.find(run, runs_folder)
-    snapshot = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
-    if snapshot.ended is not None and not control.pending_job(paths, snapshot):
-        common.print_message(f"run {paths.root.name} has already ended with exit code {snapshot.ended}")
+    status = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
+    if status.ended is not None and not control.pending_job(paths, status):
+        common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         return
-    plan = control.plan_cancel(paths, snapshot)
+    plan = control.plan_cancel(paths, status)
     if dry_run:
         click.echo(str(plan))
         return

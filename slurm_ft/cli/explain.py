@@ -30,20 +30,20 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     ledger = ledger_of(paths)
     policy, warning = runs.policy_of(paths)
     common.warn(*reading.warnings, warning)
-    snapshot = status.select(reading.snapshot, replicas)
-    alive = liveness.is_alive(paths, reading.snapshot, now)
-    moment = snapshot.t if alive is False and snapshot.t is not None else now  # a dead run's clock stops
-    explained = explain.explain(snapshot, ledger, moment, policy, alive)
+    run_status = status.select(reading.status, replicas)
+    alive = liveness.is_alive(paths, reading.status, now)
+    moment = run_status.t if alive is False and run_status.t is not None else now  # a dead run's clock stops
+    explained = explain.explain(run_status, ledger, moment, policy, alive)
     used = policy_view.features_of_run(paths, ledger)
     if as_json:
-        summary = status.to_json(snapshot, now, alive, str(paths.root))
+        summary = status.to_json(run_status, now, alive, str(paths.root))
         details = {**explain.to_json(explained, ledger.state.lost), **policy_view.to_json(policy, ledger, used)}
         common.print_json({"schema": summary["schema"], "run": summary["run"], **details})
         return
-    click.echo(status.headline(reading.snapshot, now, alive))
-    queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
-    shown = explain.lines(explained, reading.snapshot, alive, queue) + unhealthy_node_lines(
-        ledger.state.unhealthy_nodes, reading.snapshot.cluster
+    click.echo(status.headline(reading.status, now, alive))
+    queue = "" if run_status.started is not None else describe_job(paths, run_status)
+    shown = explain.lines(explained, reading.status, alive, queue) + unhealthy_node_lines(
+        ledger.state.unhealthy_nodes, reading.status.cluster
     )
     for line in (*shown, *explain.lost_host_lines(ledger.state.lost), "", *policy_view.lines(policy, ledger, used)):
         click.echo(line)

@@ -100,7 +100,7 @@ def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
     reports = [report.of_run(run_paths) for run_paths in paths]
     now = time.time()
     alive = [
-        liveness.is_alive(run_paths, computed.snapshot, now) for run_paths, computed in zip(paths, reports, strict=True)
+        liveness.is_alive(run_paths, computed.status, now) for run_paths, computed in zip(paths, reports, strict=True)
     ]
     if as_json:
         common.print_json({"schema": 1, "runs": list(map(report.to_json, reports, alive))})
@@ -111,13 +111,13 @@ def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
 
 def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
     computed = report.of_run(paths)
-    alive = liveness.is_alive(paths, computed.snapshot, time.time())
+    alive = liveness.is_alive(paths, computed.status, time.time())
     common.warn("" if computed.sessions else f"`{paths.events}` has no events yet: the run has not started")
     accounts = None
     if sacct:
         events = list(event_log.read(paths.events))
         rows = accounting.query(events, clusters or cluster_of(os.environ))
-        accounts = accounting.reconcile(events, computed.incidents, rows, computed.snapshot.ended)
+        accounts = accounting.reconcile(events, computed.incidents, rows, computed.status.ended)
     if as_json:
         value = report.to_json(computed, alive)
         common.print_json(value if accounts is None else value | {"accounting": accounting.to_json(accounts)})

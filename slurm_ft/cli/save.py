@@ -29,13 +29,13 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         click.echo(f"touch {paths.save}")
         return
     now = time.time()
-    snapshot = runs.read(paths, now).snapshot
-    if snapshot.ended is not None:
+    status = runs.read(paths, now).status
+    if status.ended is not None:
         raise RunFailed(
-            f"run {paths.root.name} has ended, with exit code {snapshot.ended}",
+            f"run {paths.root.name} has ended, with exit code {status.ended}",
             "only an active run can save a checkpoint",
         )
-    if snapshot.started is not None and liveness.is_alive(paths, snapshot, now) is False:
+    if status.started is not None and liveness.is_alive(paths, status, now) is False:
         raise RunFailed(f"run {paths.root.name} has no live controller", "only an active run can save a checkpoint")
     follower = Follower.from_now(paths.events)
     control.request_save(paths)

@@ -55,22 +55,22 @@ def status_command(
 def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader: bool, as_json: bool) -> None:
     now = time.time()
     reading = runs.read(paths, now)
-    alive = liveness.is_alive(paths, reading.snapshot, now)
-    common.warn(*reading.warnings, liveness.stale_warning(paths, reading.snapshot, now, alive))
-    snapshot = status.select(reading.snapshot, replicas)
+    alive = liveness.is_alive(paths, reading.status, now)
+    common.warn(*reading.warnings, liveness.stale_warning(paths, reading.status, now, alive))
+    run_status = status.select(reading.status, replicas)
     if as_json:
-        summary = training.summarize(ledger_of(paths), reading.snapshot, alive)
+        summary = training.summarize(ledger_of(paths), reading.status, alive)
         common.print_json(
-            status.to_json(snapshot, now, alive, str(paths.root)) | {"training": training.to_json(summary)}
+            status.to_json(run_status, now, alive, str(paths.root)) | {"training": training.to_json(summary)}
         )
         return
-    lines = status.table(snapshot.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
+    lines = status.table(run_status.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
     if not noheader:
-        top = status.headline(reading.snapshot, now, alive)
-        click.echo(text.paint(top, status.color(snapshot.state(alive)), common.use_color()))
-        summary = training.summarize(ledger_of(paths), reading.snapshot, alive)
-        lines = training.lines(summary) + status.note_lines(reading.snapshot) + lines
-        queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
+        top = status.headline(reading.status, now, alive)
+        click.echo(text.paint(top, status.color(run_status.state(alive)), common.use_color()))
+        summary = training.summarize(ledger_of(paths), reading.status, alive)
+        lines = training.lines(summary) + status.note_lines(reading.status) + lines
+        queue = "" if run_status.started is not None else describe_job(paths, run_status)
         if queue:
             click.echo(f"the run has not started: {queue}")
     for line in lines:

@@ -30,8 +30,8 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if dry_run:
         click.echo(f"touch {paths.stop}")
         return
-    snapshot = control.await_settled(paths, control.Deadline(control.SETTLE_TIMEOUT))
-    pending_job = control.pending_job(paths, snapshot)
+    status = control.await_settled(paths, control.Deadline(control.SETTLE_TIMEOUT))
+    pending_job = control.pending_job(paths, status)
     if pending_job:
         control.stop(paths)
         common.print_message(
@@ -39,17 +39,17 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
             " `slurm-ft cancel` takes the job out of the queue"
         )
         return
-    if snapshot.ended is not None:
-        common.print_message(f"run {paths.root.name} has already ended with exit code {snapshot.ended}")
+    if status.ended is not None:
+        common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         return
-    if snapshot.started is not None and liveness.is_alive(paths, snapshot, time.time()) is False:
+    if status.started is not None and liveness.is_alive(paths, status, time.time()) is False:
         raise RunFailed(f"run {paths.root.name} has no live controller", "there is nothing to stop")
     control.stop(paths)
     common.print_message(f"requested a stop of run {paths.root.name}")
     if no_wait:
         return
     code = control.await_end(paths, liveness.AbandonedCheck(paths))
-    if code is None and was_cancelled(paths, snapshot):
+    if code is None and was_cancelled(paths, status):
         common.print_message(f"run {paths.root.name} was cancelled meanwhile")
         return
     if code is None:

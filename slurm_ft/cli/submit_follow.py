@@ -88,7 +88,7 @@ def _next_job(paths: RunPaths, job_id: str, code: int | None, slurm_cluster: str
     if code != EXIT_TRY_AGAIN:
         return ""
     # The next job may have started before this one's end was noticed; then the exit code is that job's.
-    ended = runs.read(paths, time.time()).snapshot.job_id or job_id
+    ended = runs.read(paths, time.time()).status.job_id or job_id
     continuation = wait_for_next_job(paths, ended, lambda: False)
     if continuation is None:
         return ""

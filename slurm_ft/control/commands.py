@@ -27,7 +27,7 @@ from slurm_ft.head import requeue
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import job_of
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.run_folder.lease import held_by_process
@@ -84,7 +84,7 @@ def await_run(run: str | None, folder: str, deadline: Deadline) -> RunPaths:
     while True:
         try:
             paths = runs.find(run, folder)
-            if runs.read(paths, time.time()).snapshot.ended is None or deadline.expired_or_wait():
+            if runs.read(paths, time.time()).status.ended is None or deadline.expired_or_wait():
                 return paths
         except RunFolderError:
             if deadline.expired_or_wait():
@@ -211,20 +211,20 @@ def clear_stop(paths: RunPaths) -> None:
         paths.stop.unlink()
 
 
-def await_settled(paths: RunPaths, deadline: Deadline) -> Snapshot:
+def await_settled(paths: RunPaths, deadline: Deadline) -> RunStatus:
     """Waits until it is clear whether the run has ended or is between two jobs, and returns its status.
 
     An exit code is final only once the lease is released. Until then, the head may requeue the job, or the next job may
     be starting. At the deadline, the run counts as running in the lease holder's job.
     """
     while True:
-        snapshot = runs.read(paths, time.time()).snapshot
-        if snapshot.ended is None or not liveness.is_held(paths, time.time()):
-            return snapshot
+        status = runs.read(paths, time.time()).status
+        if status.ended is None or not liveness.is_held(paths, time.time()):
+            return status
         if deadline.expired_or_wait():
             holder = liveness.holder(paths)
             job = holder.job_id if holder is not None else ""
-            return replace(snapshot, ended=None, job_id=job or snapshot.job_id)
+            return replace(status, ended=None, job_id=job or status.job_id)
 
 
 @dataclass(frozen=True)
@@ -242,16 +242,16 @@ class Cancellation:
         return shlex.join(self.argv)
 
 
-def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
+def pending_job(paths: RunPaths, status: RunStatus, cluster: str = "") -> str:
     """Returns the queued job that will resume a run whose last job has ended, or "" if there is none.
 
     Queries Slurm if the run folder names no such job, because Slurm also requeues jobs itself, as after a preemption.
     """
-    can_requeue = bool(snapshot.cluster) and backend_of(snapshot.cluster).can_requeue
-    if snapshot.ended is None or not can_requeue:
+    can_requeue = bool(status.cluster) and backend_of(status.cluster).can_requeue
+    if status.ended is None or not can_requeue:
         return ""
-    job = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
-    return job or ("" if snapshot.ended in requeue.FINISHED else _if_pending(job_of(paths, snapshot), cluster))
+    job = requeue.next_job(paths, status.job_id, status.ended)
+    return job or ("" if status.ended in requeue.FINISHED else _if_pending(job_of(paths, status), cluster))
 
 
 def _if_pending(job: str, cluster: str) -> str:
@@ -260,18 +260,18 @@ def _if_pending(job: str, cluster: str) -> str:
     return job if isinstance(response, JobView) and response.state.state.pending else ""
 
 
-def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
+def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
     """Determines how to cancel a run.
 
     Raises:
         RunFailed: The run has no known job or head process.
         UsageError: The run is on Kubernetes, or is a local run on another machine.
     """
-    backend = backend_of(snapshot.cluster)
-    backend.check_cancel(snapshot.job_id or paths.root.name)
+    backend = backend_of(status.cluster)
+    backend.check_cancel(status.job_id or paths.root.name)
     holder = liveness.holder(paths)
     if backend.uses_slurm:
-        job = job_of(paths, snapshot)
+        job = job_of(paths, status)
         if not job:
             raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
         # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.

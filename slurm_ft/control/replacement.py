@@ -41,7 +41,7 @@ class Replacement:
             raise RunFailed(f"run {name} has not started yet", NOT_RUNNING)
         if watch.ended is not None:
             raise RunFailed(f"run {name} has ended, with exit code {watch.ended}", NOT_RUNNING)
-        if liveness.is_alive(paths, runs.read(paths, now).snapshot, now) is False:
+        if liveness.is_alive(paths, runs.read(paths, now).status, now) is False:
             raise RunFailed(f"run {name} has no live controller", NOT_RUNNING)
         state = watch.ledger.state
         hosts = list(dict.fromkeys(host for node in expand(nodes) or [nodes] for host in _resolve(node, state)))

@@ -33,7 +33,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.launch.layout import assign
 from slurm_ft.node.affinity import few_cpus_warning
-from slurm_ft.run_folder.event_log import SNAPSHOT_INTERVAL, Clock, Follower, fold_cached, last_timestamp
+from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_cached, last_timestamp
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.io_thread import IOThread
@@ -85,7 +85,7 @@ class Startup:
     async def refresh_history_cache(self) -> None:
         """Updates the cached history periodically, so that the next controller reads only the end of the log."""
         while True:
-            await asyncio.sleep(SNAPSHOT_INTERVAL)
+            await asyncio.sleep(CACHE_INTERVAL)
             with contextlib.suppress(OSError):
                 await self.files.do(self._read_log)
 

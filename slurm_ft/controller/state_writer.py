@@ -16,7 +16,7 @@ from slurm_ft.controller.services.job_comment import JobComment, summary
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import explain, is_steady
 from slurm_ft.core.divergence import DivergenceDetector
-from slurm_ft.core.state_json import snapshot
+from slurm_ft.core.state_json import state_json
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.util.files import write_json
@@ -52,19 +52,19 @@ class StateWriter:
             if time.monotonic() - written_at >= steady_interval or not is_steady(self.supervisor.state):
                 written_at = time.monotonic()
                 try:
-                    await self.files.do(partial(write_json, self.path, self.snapshot(), indent=None))
+                    await self.files.do(partial(write_json, self.path, self.content(), indent=None))
                 except OSError as error:
                     log.warning("cannot write state.json: %s", error)
             await asyncio.sleep(WRITE_INTERVAL)
 
     def queue_final_write(self) -> None:
-        self.files.post(partial(write_json, self.path, self.snapshot(), indent=None))
+        self.files.post(partial(write_json, self.path, self.content(), indent=None))
 
-    def snapshot(self) -> dict[str, Any]:
+    def content(self) -> dict[str, Any]:
         now = self.clock()
         state = self.supervisor.state
         reasons = explain(now, state, self.supervisor.reasons)
-        data = snapshot(now, state, self.recorder.session_info, self.training.progress, reasons)
+        data = state_json(now, state, self.recorder.session_info, self.training.progress, reasons)
         return {**data, "weights_equal_at": self.divergence.equal_at, "ends": self.comment.ends}
 
     def summary(self) -> str:

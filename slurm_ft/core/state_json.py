@@ -13,7 +13,7 @@ SCHEMA = 1
 FACTS = ("session", "name", "job_id", "cluster", "head_host", "started", "min_replicas")
 
 
-def snapshot(
+def state_json(
     now: float, state: RunState, facts: Mapping[str, Any], training: RunProgress, reasons: Mapping[int, str]
 ) -> dict[str, Any]:
     """Returns the content of `state.json`. Times are Unix times."""

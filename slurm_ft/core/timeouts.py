@@ -32,10 +32,10 @@ tries, at least 0.1 s, and always gives up after quorum_timeout."""
 
 HEARTBEATS_PER_SECOND = 100
 MAX_HEARTBEAT_INTERVAL = 10.0
-HEARTBEAT_SLOT = 0.5
+HEARTBEAT_TICK = 0.5
 """Heartbeats are aligned to multiples of this many seconds."""
 EARLY_TOLERANCE = 0.1
-"""A heartbeat sent up to this many seconds early counts for its slot."""
+"""A heartbeat sent up to this many seconds early counts for its tick."""
 
 
 def heartbeat_interval(hosts: int) -> float:
@@ -44,15 +44,15 @@ def heartbeat_interval(hosts: int) -> float:
     The interval grows with the run to keep the controller at about HEARTBEATS_PER_SECOND, and heartbeat timeouts must
     allow for it. Failures are always reported immediately.
     """
-    return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_SLOT) * HEARTBEAT_SLOT))
+    return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_TICK) * HEARTBEAT_TICK))
 
 
 def until_heartbeat(now: float, every: float, index: int) -> float:
     """Returns the seconds until the next heartbeat of the node with this index. `now` is wall-clock time.
 
-    Many nodes share a slot, so the controller wakes a few times per second rather than once per node.
+    Many nodes share a tick, so the controller wakes a few times per second rather than once per node.
     """
-    left = every - (now - HEARTBEAT_SLOT * index) % every
+    left = every - (now - HEARTBEAT_TICK * index) % every
     return left if left > EARLY_TOLERANCE else left + every
 
 

@@ -7,7 +7,7 @@ offset  content
 80      copy status: a rank sets COPY_WANTED for its newest snapshot, and the keeper answers
 4096    ring of records, each with a state's number, checksum and non-tensor values
         tensor layout, as JSON
-        tensor data; a snapshot buffer has one slot per snapshot
+        tensor data; a snapshot buffer is a ring with room for two snapshots
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ WORD = struct.Struct("<Q")
 COPY_SECONDS = struct.Struct("<d")
 RECORD = struct.Struct("<QQII")
 """A record's header: state number, payload size, payload checksum, padding."""
-SLOTS = 2
+RING_SIZE = 2
 """Snapshots per buffer: the valid one, and the one being written."""
 
 
@@ -90,8 +90,8 @@ class SnapshotFile:
             raise ValueError("the buffer is smaller than its header")
         magic, version, kind, *rest = HEADER.unpack(header)
         self.parts = Parts(*rest)
-        self.slot_bytes = (self.size - self.parts.data) // SLOTS
-        if (magic, version, kind, self.parts.ring) != (MAGIC, FORMAT, COPIES, SLOTS) or self.slot_bytes <= 0:
+        self.snapshot_bytes = (self.size - self.parts.data) // RING_SIZE
+        if (magic, version, kind, self.parts.ring) != (MAGIC, FORMAT, COPIES, RING_SIZE) or self.snapshot_bytes <= 0:
             raise ValueError("the buffer holds no snapshots of this version of slurm-ft")
         if self.parts.layout_at + self.parts.layout_bytes > self.parts.data or self.parts.capacity < RECORD.size:
             raise ValueError("the header is damaged")
@@ -100,8 +100,8 @@ class SnapshotFile:
     def commit_word(self) -> int:
         return int(WORD.unpack(os.pread(self.descriptor, WORD.size, COMMIT_AT))[0])
 
-    def slot_at(self, number: int) -> int:
-        return self.parts.data + (number % SLOTS) * self.slot_bytes
+    def offset_of(self, number: int) -> int:
+        return self.parts.data + (number % RING_SIZE) * self.snapshot_bytes
 
     def holds(self, number: int) -> bool:
         """Returns whether snapshot `number` exists and the rank has not started to overwrite it."""

@@ -35,7 +35,7 @@ ChunkDigests = dict[int, bytes]
 
 
 class SnapshotOverwritten(Exception):
-    """The rank reused the snapshot's slot before the transfer finished."""
+    """The rank overwrote the snapshot before the transfer finished."""
 
 
 def layout_digest(source: SnapshotFile) -> str:
@@ -67,12 +67,12 @@ def send_snapshot(
     for at, size in ((0, HEADER.size), (parts.layout_at, parts.layout_bytes)):
         _send(connection, at, os.pread(source.descriptor, size, at))
     _send(connection, record_at, WORD.pack(0))
-    buffer = memoryview(bytearray(min(CHUNK_BYTES, source.slot_bytes)))
-    for offset in range(0, source.slot_bytes, CHUNK_BYTES):
+    buffer = memoryview(bytearray(min(CHUNK_BYTES, source.snapshot_bytes)))
+    for offset in range(0, source.snapshot_bytes, CHUNK_BYTES):
         started = time.monotonic()
-        chunk = buffer[: source.slot_bytes - offset]
-        os.preadv(source.descriptor, [chunk], source.slot_at(snapshot.number) + offset)
-        at = source.slot_at(number) + offset
+        chunk = buffer[: source.snapshot_bytes - offset]
+        os.preadv(source.descriptor, [chunk], source.offset_of(snapshot.number) + offset)
+        at = source.offset_of(number) + offset
         digest = xxhash.xxh3_128_digest(chunk) if xxhash is not None else b""
         if not digest or digests.get(at) != digest:
             _send(connection, at, chunk)

@@ -14,7 +14,7 @@ from slurm_ft.util.processes import open_log
 
 
 def start_detached(argv: Sequence[str], environ: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
-    """Starts a process in a new session, so that it outlives the caller. Raises OSError."""
+    """Starts a process with setsid, so that it outlives the caller. Raises OSError."""
     with open_log(log) as out:
         return subprocess.Popen(
             argv, env=environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True

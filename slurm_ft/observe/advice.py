@@ -9,31 +9,31 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe.goodput import Goodput
 from slurm_ft.observe.incidents import REFUSED, VOTES, Incident
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.transfers import Transfer
 
 TARGET_GOODPUT = 95.0
 
 
 def advise(
-    incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot, transfers: Sequence[Transfer]
+    incidents: tuple[Incident, ...], goodput: Goodput, status: RunStatus, transfers: Sequence[Transfer]
 ) -> list[str]:
     """Returns suggestions for the report, the most useful first."""
     resume = "the run can be resumed: requeue it, or submit it again with the same --run-dir"
-    suggestions = [_same_host(incidents, snapshot), _given_up(incidents), _slow_imports(incidents)]
-    suggestions += [resume] if snapshot.ended == EXIT_TRY_AGAIN else []
+    suggestions = [_same_host(incidents, status), _given_up(incidents), _slow_imports(incidents)]
+    suggestions += [resume] if status.ended == EXIT_TRY_AGAIN else []
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
     explained = _given_up(incidents) or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
     if any(not incident.injected for incident in incidents) and not explained:
-        hosts = max((len(row.hosts) for row in snapshot.replicas), default=1)
-        paused = sum(transfer.paused for transfer in transfers) * (len(snapshot.replicas) - 1)
+        hosts = max((len(row.hosts) for row in status.replicas), default=1)
+        paused = sum(transfer.paused for transfer in transfers) * (len(status.replicas) - 1)
         suggestions.append(_low_goodput(goodput, hosts, paused))
     return [suggestion for suggestion in suggestions if suggestion]
 
 
-def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
-    backend = backend_of(snapshot.cluster)
-    if backend.is_one_machine or len({host for row in snapshot.replicas for host in row.hosts}) < 2:
+def _same_host(incidents: tuple[Incident, ...], status: RunStatus) -> str:
+    backend = backend_of(status.cluster)
+    if backend.is_one_machine or len({host for row in status.replicas for host in row.hosts}) < 2:
         return ""  # no other node to compare with
     hosts = Counter(incident.host for incident in incidents if incident.host and not incident.injected)
     if len(incidents) < 3 or not hosts:

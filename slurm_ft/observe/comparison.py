@@ -11,7 +11,7 @@ from slurm_ft.observe.report import SHARES, Report
 
 
 def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[str]:
-    """Returns a table with one column per run. See `Snapshot.state` for `alive`."""
+    """Returns a table with one column per run. See `RunStatus.state` for `alive`."""
     causes = Counter(incident.cause_description for report in reports for incident in report.incidents)
     columns = [_measures(report, is_alive, list(causes)) for report, is_alive in zip(reports, alive, strict=True)]
     rows = [(name, *(measures[name] or text.NOTHING for measures in columns)) for name in columns[0]]
@@ -20,24 +20,24 @@ def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[
 
 
 def _name(report: Report) -> str:
-    snapshot = report.snapshot
-    return text.clean(" ".join(filter(None, (snapshot.name or "run", snapshot.job_id))))
+    status = report.status
+    return text.clean(" ".join(filter(None, (status.name or "run", status.job_id))))
 
 
 def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> dict[str, str]:
     """Returns a run's values by row name, with "" for those that were not measured."""
-    snapshot = report.snapshot
+    status = report.status
     goodput = report.goodput
     steps = report.steps
-    elapsed = snapshot.elapsed(snapshot.t or 0.0)
+    elapsed = status.elapsed(status.t or 0.0)
     recoveries = [seconds for incident in report.incidents if (seconds := incident.recovery_seconds) is not None]
     causes = Counter(incident.cause_description for incident in report.incidents)
-    losses = [row.loss for row in snapshot.replicas if row.loss is not None]
+    losses = [row.loss for row in status.replicas if row.loss is not None]
     shares = {name: getattr(goodput, name) / goodput.possible if goodput.possible else None for name in SHARES}
     committed = {} if steps is None else {steps.unit: f"{steps.committed}/{steps.tried}"}
     return {
-        "state": snapshot.state(alive),
-        "replicas": str(len(snapshot.replicas)),
+        "state": status.state(alive),
+        "replicas": str(len(status.replicas)),
         "elapsed": text.elapsed(elapsed),
         "sessions": str(report.sessions),
         "incidents": str(len(report.incidents)),

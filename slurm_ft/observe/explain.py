@@ -16,7 +16,7 @@ from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, Lo
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import jit, text
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import Snapshot, explain_all, note_lines
+from slurm_ft.observe.status import RunStatus, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
 
 TRACEBACK_LINES = 40
@@ -36,15 +36,15 @@ class Explained:
 
 
 def explain(
-    snapshot: Snapshot, ledger: Ledger, now: float, policy: Policy, alive: bool | None = None
+    status: RunStatus, ledger: Ledger, now: float, policy: Policy, alive: bool | None = None
 ) -> list[Explained]:
-    """Explains each replica in `snapshot`. There is no next action if the run has ended or `alive` is False."""
-    ended = snapshot.ended is not None or alive is False
+    """Explains each replica in `status`. There is no next action if the run has ended or `alive` is False."""
+    ended = status.ended is not None or alive is False
     states = {replica.id: replica for replica in ledger.state.replicas}
     reasons = explain_all(ledger, now, policy)
     last_jit = {event.replica: event for event in ledger.jit.all}
     explained = []
-    for row in snapshot.replicas:
+    for row in status.replicas:
         replica = states.get(row.id)
         next_action = what_next(now, replica, policy, ledger.state) if replica and not ended else ""
         first = replica.first_failure if replica else None
@@ -99,25 +99,25 @@ def failure_lines(replica: int, failure: Failure) -> list[str]:
     return lines + ["  " + text.clean(line.replace("\t", "    ")) for line in traceback[-TRACEBACK_LINES:]]
 
 
-def lines(explained: list[Explained], snapshot: Snapshot, alive: bool | None = None, queue: str = "") -> list[str]:
+def lines(explained: list[Explained], status: RunStatus, alive: bool | None = None, queue: str = "") -> list[str]:
     """Formats the explanation below the headline. `queue` describes the Slurm state of a job that has not started."""
-    output = note_lines(snapshot)
-    if snapshot.started is None:
+    output = note_lines(status)
+    if status.started is None:
         output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
-    elif snapshot.ended is None and alive is False:
+    elif status.ended is None and alive is False:
         output.append("the run is dead: its job ended, or its head process was killed")
         output.append("its last known state follows; to resume, submit it again with the same --run-dir")
     for item in explained:
         next_action = f"; next: {item.next}" if item.next else ""
         output.append(text.clean(f"replica {item.replica} is {item.state}: {item.reason}{next_action}"))
     output += [jit.line(item.jit_checkpoint) for item in explained if item.jit_checkpoint]
-    if snapshot.weights_equal_at is not None:
-        output.append(f"all replicas had the same weights at sync step {snapshot.weights_equal_at}")
+    if status.weights_equal_at is not None:
+        output.append(f"all replicas had the same weights at sync step {status.weights_equal_at}")
     for item in explained:
         if item.failure is not None:
             output += ["", *failure_lines(item.replica, item.failure)]
-    if snapshot.ended is not None:
-        output += ["", f"exit code {snapshot.ended}: {exit_meaning(snapshot.ended)}"]
+    if status.ended is not None:
+        output += ["", f"exit code {status.ended}: {exit_meaning(status.ended)}"]
     return output
 
 

@@ -12,23 +12,23 @@ from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.liveness import holder
-from slurm_ft.observe.status import STALE_SECONDS, Snapshot
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
 
 
-def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
+def job_of(paths: RunPaths, status: RunStatus) -> str:
     """Returns the run's Slurm job ID, or "" if it has none or it is unknown."""
     holder = liveness.holder(paths)
-    job = snapshot.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
+    job = status.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
     job = job or next(iter(requeue.links(paths)), "")
-    return job if backend_of(snapshot.cluster).uses_slurm and not job.startswith("L") else ""
+    return job if backend_of(status.cluster).uses_slurm and not job.startswith("L") else ""
 
 
-def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:
+def describe_job(paths: RunPaths, status: RunStatus) -> str:
     """Returns the Slurm state and pending reason of the run's job as text, or "" if the run has no job."""
-    job = job_of(paths, snapshot)
+    job = job_of(paths, status)
     if not job:
         return ""
     response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
@@ -40,9 +40,9 @@ def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:
     return f"Slurm did not respond to a query for job {job}: {response.reason}"
 
 
-def was_cancelled(paths: RunPaths, snapshot: Snapshot) -> bool:
+def was_cancelled(paths: RunPaths, status: RunStatus) -> bool:
     """Returns whether Slurm reports the run's job as cancelled."""
-    job = job_of(paths, snapshot)
+    job = job_of(paths, status)
     response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
     return isinstance(response, JobView) and response.state.cancelled
 

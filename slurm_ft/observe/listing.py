@@ -9,7 +9,7 @@ from typing import Any
 from slurm_ft.observe import text
 from slurm_ft.observe.liveness import is_alive
 from slurm_ft.observe.runs import all_runs, job_in_name, read
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 
 COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED")
@@ -18,20 +18,20 @@ RIGHT = ("REPLICAS", "RESTARTS", "TRAIN_STEP", "ELAPSED")
 
 @dataclass(frozen=True)
 class ListedRun:
-    """One row of the list. `state` is the result of `Snapshot.state`."""
+    """One row of the list. `state` is the result of `RunStatus.state`."""
 
     folder: Path
-    snapshot: Snapshot
+    status: RunStatus
     state: str
     warnings: tuple[str, ...]
 
     @property
     def name(self) -> str:
-        return self.snapshot.name or self.folder.name
+        return self.status.name or self.folder.name
 
     @property
     def job_id(self) -> str:
-        return self.snapshot.job_id or job_in_name(self.folder)
+        return self.status.job_id or job_in_name(self.folder)
 
 
 def entries(folder: Path, now: float) -> list[ListedRun]:
@@ -40,8 +40,8 @@ def entries(folder: Path, now: float) -> list[ListedRun]:
     for root in all_runs(folder):
         paths = RunPaths(root)
         reading = read(paths, now)
-        alive = is_alive(paths, reading.snapshot, now)
-        listed.append(ListedRun(root, reading.snapshot, reading.snapshot.state(alive), reading.warnings))
+        alive = is_alive(paths, reading.status, now)
+        listed.append(ListedRun(root, reading.status, reading.status.state(alive), reading.warnings))
     return listed
 
 
@@ -50,17 +50,17 @@ def lines(listed: list[ListedRun], now: float, header: bool = True) -> list[str]
 
 
 def _cells(entry: ListedRun, now: float) -> list[str]:
-    snapshot = entry.snapshot
-    started = text.iso(snapshot.started)
+    status = entry.status
+    started = text.iso(status.started)
     return [
         entry.name,
         entry.job_id or text.NOTHING,
         entry.state,
-        str(len(snapshot.replicas)),
-        str(snapshot.restarts),
-        text.number(snapshot.step, 0),
+        str(len(status.replicas)),
+        str(status.restarts),
+        text.number(status.step, 0),
         text.NOTHING if started is None else started.partition(".")[0] + "Z",
-        text.elapsed(snapshot.elapsed(now, entry.state != "DEAD")),
+        text.elapsed(status.elapsed(now, entry.state != "DEAD")),
     ]
 
 
@@ -70,16 +70,16 @@ def to_json(listed: list[ListedRun], now: float) -> dict[str, Any]:
 
 
 def _json(entry: ListedRun, now: float) -> dict[str, Any]:
-    snapshot = entry.snapshot
+    status = entry.status
     return {
         "name": entry.name,
         "folder": str(entry.folder.absolute()),
         "job_id": entry.job_id,
         "state": entry.state.partition(":")[0],
-        "exit_code": snapshot.ended,
-        "replicas": len(snapshot.replicas),
-        "restarts": snapshot.restarts,
-        "step": snapshot.step,
-        "started": text.iso(snapshot.started),
-        "elapsed": text.rounded(snapshot.elapsed(now, entry.state != "DEAD")),
+        "exit_code": status.ended,
+        "replicas": len(status.replicas),
+        "restarts": status.restarts,
+        "step": status.step,
+        "started": text.iso(status.started),
+        "elapsed": text.rounded(status.elapsed(now, entry.state != "DEAD")),
     }

@@ -18,7 +18,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.observe import text, training
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
-from slurm_ft.observe.status import COLUMNS, ReplicaRow, Snapshot, color, from_ledger, headline, table, with_newest
+from slurm_ft.observe.status import COLUMNS, ReplicaRow, RunStatus, color, from_ledger, headline, table, with_newest
 from slurm_ft.run_folder.event_log import Follower, read_before
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -148,25 +148,25 @@ class View:
 
     def _table(self, now: float, columns: int, rows: int) -> list[str]:
         """Returns a blank line, the headline, the training's summary and as many replica rows as fit."""
-        snapshot = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
-        if not snapshot.replicas:
+        status = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
+        if not status.replicas:
             return [text.fit("waiting for the run to start", columns - 1)]
-        summary = training.wrapped_lines(training.summarize(self._ledger, snapshot), columns - 1)
-        shown = choose(snapshot, max(1, rows - 5 - len(summary)))
+        summary = training.wrapped_lines(training.summarize(self._ledger, status), columns - 1)
+        shown = choose(status, max(1, rows - 5 - len(summary)))
         lines = table(shown, now, COLUMNS)
-        top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._use_color)
+        top = text.paint(text.fit(headline(status, now), columns - 1), color(status.state()), self._use_color)
         body = [
             text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._use_color)
             for line, row in zip(lines, [None, *shown], strict=True)
         ]
-        if hidden := len(snapshot.replicas) - len(shown):
-            counts = sorted(Counter(row.state for row in snapshot.replicas).items())
+        if hidden := len(status.replicas) - len(shown):
+            counts = sorted(Counter(row.state for row in status.replicas).items())
             rest = f"and {hidden} more; total: " + ", ".join(f"{count} {state}" for state, count in counts)
             body.append(text.fit(rest, columns - 1))
         return ["", top, *summary, *body]
 
 
-def choose(snapshot: Snapshot, room: int) -> list[ReplicaRow]:
+def choose(status: RunStatus, room: int) -> list[ReplicaRow]:
     """Returns at most `room` replicas in numerical order, preferring those that are not healthy."""
-    ranked = sorted(snapshot.replicas, key=lambda row: (row.state in HEALTHY_STATES, row.id))
+    ranked = sorted(status.replicas, key=lambda row: (row.state in HEALTHY_STATES, row.id))
     return sorted(ranked[:room], key=lambda row: row.id)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.core import events
-from slurm_ft.observe.status import STALE_SECONDS, Snapshot
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus
 from slurm_ft.run_folder import event_log, lease
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
@@ -22,10 +22,10 @@ FULL_BYTES = 64 << 10
 """With less free space than this, a file system counts as full: an event or `state.json` may not fit."""
 
 
-def stale_warning(paths: RunPaths, snapshot: Snapshot, now: float, alive: bool | None) -> str:
+def stale_warning(paths: RunPaths, status: RunStatus, now: float, alive: bool | None) -> str:
     """Returns a warning if the run is alive but its status is out of date, otherwise ""."""
-    age = snapshot.age(now)
-    if snapshot.ended is not None or not alive or age is None or age <= STALE_SECONDS:
+    age = status.age(now)
+    if status.ended is not None or not alive or age is None or age <= STALE_SECONDS:
         return ""
     try:
         space = os.statvfs(paths.root)
@@ -63,11 +63,11 @@ def is_held(paths: RunPaths, now: float) -> bool:
         return True
 
 
-def is_alive(paths: RunPaths, snapshot: Snapshot, now: float) -> bool | None:
+def is_alive(paths: RunPaths, status: RunStatus, now: float) -> bool | None:
     """Returns whether the run has a live head, or None if no check is needed: it has ended or its status is recent."""
-    if snapshot.ended is not None:
+    if status.ended is not None:
         return None
-    age = snapshot.age(now)
+    age = status.age(now)
     if age is not None and age <= STALE_SECONDS:
         return None
     return is_held(paths, now)

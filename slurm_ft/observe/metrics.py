@@ -23,7 +23,7 @@ from slurm_ft.observe import ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import KNOWN_CAUSES, Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
@@ -108,10 +108,10 @@ class RunMetrics:
         state: dict[str, Any] = {}
         with contextlib.suppress(RunFolderError):
             state = read_json(self._paths.state)
-        snapshot = self._snapshot(now, status.from_state(state))
-        alive = liveness.is_alive(self._paths, snapshot, now)
-        yield from _plain(_of_run(snapshot, alive))
-        yield from _plain(_of_training(snapshot, self._ledger))
+        run_status = self._read_status(now, status.from_state(state))
+        alive = liveness.is_alive(self._paths, run_status, now)
+        yield from _plain(_of_run(run_status, alive))
+        yield from _plain(_of_training(run_status, self._ledger))
         yield from _plain(_of_incidents(self._ledger.incidents.all))
         for sample in _recoveries(self._ledger.incidents.all):
             yield "slurm_ft_recovery_seconds", sample
@@ -119,15 +119,15 @@ class RunMetrics:
         if self._ledger.sessions:
             hosts = self._ledger.state
             yield from _plain([Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unhealthy.keys()))])
-        if snapshot.ended is None and (ends := get_number(state, "ends")):
+        if run_status.ended is None and (ends := get_number(state, "ends")):
             yield from _plain([Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)])
 
-    def _snapshot(self, now: float, state: Snapshot) -> Snapshot:
+    def _read_status(self, now: float, state: RunStatus) -> RunStatus:
         """Returns the status from the event log, updated with the newer progress in `state.json`."""
         if not self._ledger.sessions:
-            return runs.read(self._paths, now).snapshot
-        snapshot = status.with_measured(status.from_ledger(self._ledger, now, self._policy), state)
-        return runs.with_name(snapshot, self._paths)
+            return runs.read(self._paths, now).status
+        run_status = status.with_measured(status.from_ledger(self._ledger, now, self._policy), state)
+        return runs.with_name(run_status, self._paths)
 
 
 def _utf8(text: str) -> str:
@@ -139,35 +139,35 @@ def _plain(samples: Iterable[Sample]) -> Iterator[tuple[str, Sample]]:
     return ((sample.name, sample) for sample in samples)
 
 
-def is_healthy(snapshot: Snapshot, alive: bool | None) -> bool:
+def is_healthy(run_status: RunStatus, alive: bool | None) -> bool:
     """Returns whether all replicas train without warnings, or the run exited with code 0 and a finite loss.
 
     `alive` comes from `liveness.is_alive`, and is None while the status is recent.
     """
-    if snapshot.ended is not None:
-        return snapshot.ended == 0 and not snapshot.bad_loss
-    replicas = all(status.color(row.state) == "good" for row in snapshot.replicas)
-    return alive is None and snapshot.state() == "RUNNING" and replicas and not snapshot.problems
+    if run_status.ended is not None:
+        return run_status.ended == 0 and not run_status.bad_loss
+    replicas = all(status.color(row.state) == "good" for row in run_status.replicas)
+    return alive is None and run_status.state() == "RUNNING" and replicas and not run_status.problems
 
 
-def _of_run(snapshot: Snapshot, alive: bool | None) -> Iterator[Sample]:
-    labels = {"name": snapshot.name, "job_id": snapshot.job_id, "cluster": snapshot.cluster}
+def _of_run(run_status: RunStatus, alive: bool | None) -> Iterator[Sample]:
+    labels = {"name": run_status.name, "job_id": run_status.job_id, "cluster": run_status.cluster}
     yield Sample("slurm_ft_run_info", labels, 1)
-    yield Sample("slurm_ft_run_well", {}, is_healthy(snapshot, alive))
-    current = snapshot.state(alive).partition(":")[0]
+    yield Sample("slurm_ft_run_well", {}, is_healthy(run_status, alive))
+    current = run_status.state(alive).partition(":")[0]
     yield from (Sample("slurm_ft_run_state", {"state": state}, state == current) for state in RUN_STATES)
-    if snapshot.t is not None:
-        yield Sample("slurm_ft_last_news_timestamp_seconds", {}, snapshot.t)
-    count = Counter(row.state for row in snapshot.replicas)
+    if run_status.t is not None:
+        yield Sample("slurm_ft_last_news_timestamp_seconds", {}, run_status.t)
+    count = Counter(row.state for row in run_status.replicas)
     yield from (Sample("slurm_ft_replicas", {"state": state}, count[state]) for state in State)
-    active = snapshot.ended is None and alive is not False
-    for row in snapshot.replicas:
+    active = run_status.ended is None and alive is not False
+    for row in run_status.replicas:
         yield Sample("slurm_ft_replica_training", {"replica": str(row.id)}, active and row.state in RANKS_RUN)
 
 
-def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
-    rows = snapshot.replicas
-    step = snapshot.step
+def _of_training(run_status: RunStatus, ledger: Ledger) -> Iterator[Sample]:
+    rows = run_status.replicas
+    step = run_status.step
     if step is not None:
         yield Sample("slurm_ft_training_step", {}, step)
     if losses := [row.loss for row in rows if row.step == step and row.loss is not None]:

@@ -23,7 +23,7 @@ from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import COMM_ABORT, OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
-from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values, with_newest
+from slurm_ft.observe.status import RIGHT, RunStatus, from_ledger, headline, note_lines, row_json, values, with_newest
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.observe.training import Training
 from slurm_ft.observe.transfers import Transfer
@@ -56,7 +56,7 @@ class Report:
     """The data behind `slurm-ft report`.
 
     Attributes:
-        snapshot: The run's status as of its last event.
+        snapshot: Same as `status`.
         sessions: How many times the run was started, including each requeue and resume.
         incidents: The failures in all of the run's jobs, in the order of their detection.
         goodput: How the replicas' time was spent.
@@ -79,7 +79,7 @@ class Report:
         training: The step, the remaining time, the loss and the lost updates.
     """
 
-    snapshot: Snapshot
+    snapshot: RunStatus
     sessions: int
     incidents: tuple[Incident, ...]
     goodput: Goodput
@@ -102,6 +102,11 @@ class Report:
     training: Training = field(default_factory=Training)
 
     @property
+    def status(self) -> RunStatus:
+        """The run's status as of its last event."""
+        return self.snapshot
+
+    @property
     def was_interrupted(self) -> bool:
         """Whether a failure, a move or a new job has interrupted the training. Only then is goodput worth showing."""
         return self.training.has_failed or bool(self.moves) or self.sessions > 1
@@ -113,7 +118,7 @@ class Report:
 
     @property
     def past_stragglers(self) -> tuple[str, ...]:
-        """Descriptions of stragglers that recovered or were replaced. Current ones are in `snapshot.notes`."""
+        """Descriptions of stragglers that recovered or were replaced. Current ones are in `status.notes`."""
         return self.slow_before
 
     @property
@@ -131,20 +136,20 @@ def of_run(paths: RunPaths) -> Report:
 def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
     """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
-    snapshot = runs.with_name(computed.snapshot, paths)
-    newest = with_newest(snapshot, paths)
+    status = runs.with_name(computed.status, paths)
+    newest = with_newest(status, paths)
     # Only the summary uses state.json. The replicas' figures are those of the event log, as in earlier releases.
-    current = newest if snapshot.ended is None else replace(snapshot, replicas=newest.replicas)
-    return replace(computed, snapshot=snapshot, training=training.summarize(ledger, current), damaged=damaged)
+    current = newest if status.ended is None else replace(status, replicas=newest.replicas)
+    return replace(computed, snapshot=status, training=training.summarize(ledger, current), damaged=damaged)
 
 
 def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
-    snapshot = from_ledger(ledger, ledger.last or 0.0, policy)
+    status = from_ledger(ledger, ledger.last or 0.0, policy)
     goodput = measure(ledger)
     incidents = tuple(ledger.incidents.all)
     failed = [r for r in ledger.state.replicas if r.state is State.FAILED]
     return Report(
-        snapshot=snapshot,
+        snapshot=status,
         sessions=len(ledger.sessions),
         incidents=incidents,
         goodput=goodput,
@@ -153,7 +158,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         skipped=count_skipped(ledger.sessions),
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
-        advice=tuple(advise(incidents, goodput, snapshot, ledger.transfers.all))[:MAX_ADVICE],
+        advice=tuple(advise(incidents, goodput, status, ledger.transfers.all))[:MAX_ADVICE],
         out_of_sync=bool(sync_warnings(ledger.state)),
         nonfinite=tuple(ledger.state.nonfinite.values()),
         unfit=ledger.state.unhealthy_nodes,
@@ -162,7 +167,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
         moves=tuple(ledger.moves),
-        training=training.summarize(ledger, snapshot),
+        training=training.summarize(ledger, status),
         transfers=tuple(ledger.transfers.all),
         jit_checkpoints=tuple(ledger.jit.all),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
@@ -194,24 +199,24 @@ def _steps(sessions: Sequence[SessionLedger]) -> StepTotals | None:
 
 
 def lines(report: Report, alive: bool | None = None) -> list[str]:
-    """Formats the report as text. See `Snapshot.state` for `alive`."""
-    snapshot = report.snapshot
-    now = snapshot.t or 0.0
-    output = [headline(snapshot, now, alive), *training.lines(_training(report, alive))]
-    if snapshot.ended is not None:
+    """Formats the report as text. See `RunStatus.state` for `alive`."""
+    status = report.status
+    now = status.t or 0.0
+    output = [headline(status, now, alive), *training.lines(_training(report, alive))]
+    if status.ended is not None:
         why = f": {report.end_reason}" if report.end_reason else ""
-        output.append(text.clean(f"exit code {snapshot.ended}, {exit_meaning(snapshot.ended)}{why}"))
+        output.append(text.clean(f"exit code {status.ended}, {exit_meaning(status.ended)}{why}"))
     output += results.lines(report.checkpoints)
-    output += note_lines(snapshot)
+    output += note_lines(status)
     output += [f"straggler: {text.clean(message)}" for message in report.past_stragglers]
-    output += [text.clean(node.description) for node in report.nonfinite if node.description not in snapshot.notes]
-    rows = [text.cells(COLUMNS, values(row, now)) for row in snapshot.replicas]
+    output += [text.clean(node.description) for node in report.nonfinite if node.description not in status.notes]
+    rows = [text.cells(COLUMNS, values(row, now)) for row in status.replicas]
     output += ["", *text.table(COLUMNS, rows, RIGHT), ""]
     for job_id, notes in report.resumes:
         output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
     output.append(f"incidents: {len(report.incidents)}")
     for incident in report.incidents:
-        synchronized = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
+        synchronized = len(status.replicas) > 1 and report.goodput.basis == "commits"
         output += incident_lines(incident, synchronized and incident.replica >= 0)
     output += moves.lines(report.moves)
     output += transfers.lines(report.transfers)
@@ -221,7 +226,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         output.append(report.skipped.describe())
     for replica, failure in report.failures:
         output += ["", *failure_lines(replica, failure)]
-    output += unhealthy_node_lines(report.unhealthy, report.snapshot.cluster)
+    output += unhealthy_node_lines(report.unhealthy, report.status.cluster)
     if report.damaged:
         output += [
             "",
@@ -233,7 +238,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
 
 
 def _training(report: Report, alive: bool | None) -> Training:
-    return training.of_dead_run(report.training) if report.snapshot.state(alive) == "DEAD" else report.training
+    return training.of_dead_run(report.training) if report.status.state(alive) == "DEAD" else report.training
 
 
 def incident_lines(incident: Incident, survivors: bool) -> list[str]:
@@ -290,21 +295,21 @@ def _time_lines(report: Report) -> list[str]:
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
     """Returns the output of `slurm-ft report --json`, schema 1."""
-    snapshot = report.snapshot
+    status = report.status
     return {
         "schema": 1,
         "run": {
-            "name": snapshot.name,
-            "job_id": snapshot.job_id,
-            "cluster": snapshot.cluster,
-            "state": snapshot.state(alive).partition(":")[0],
-            "exit_code": snapshot.ended,
+            "name": status.name,
+            "job_id": status.job_id,
+            "cluster": status.cluster,
+            "state": status.state(alive).partition(":")[0],
+            "exit_code": status.ended,
             "end_reason": report.end_reason,
-            "started": text.iso(snapshot.started),
-            "elapsed": text.rounded(snapshot.elapsed(snapshot.t or 0.0)),
+            "started": text.iso(status.started),
+            "elapsed": text.rounded(status.elapsed(status.t or 0.0)),
             "sessions": report.sessions,
-            "restarts": snapshot.restarts,
-            "notes": list(snapshot.problems),
+            "restarts": status.restarts,
+            "notes": list(status.problems),
             "final_model": report.final_model,
             "checkpoints": results.to_json(report.checkpoints),
         },
@@ -312,7 +317,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         "replicas": [
             {name: row[name] for name in REPLICA_KEYS}
             | {"first_failure": failure_json(dict(report.failures).get(row["replica"]))}
-            for row in map(row_json, snapshot.replicas)
+            for row in map(row_json, status.replicas)
         ],
         "incidents": [incident_json(incident) for incident in report.incidents],
         "moves": [moves.to_json(move) for move in report.moves],

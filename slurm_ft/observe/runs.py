@@ -20,7 +20,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.observe.ledger import Ledger, ledger_of
-from slurm_ft.observe.status import STALE_SECONDS, Snapshot, from_ledger, from_state
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
 from slurm_ft.run_folder.paths import RunPaths
@@ -151,7 +151,7 @@ def _hint_for_none(runs: Path) -> str:
 class RunReading:
     """The status of a run, with a warning for each file that could not be read."""
 
-    snapshot: Snapshot
+    status: RunStatus
     warnings: tuple[str, ...] = ()
 
 
@@ -166,55 +166,55 @@ def policy_of(paths: RunPaths) -> tuple[Policy, str]:
 def read(paths: RunPaths, now: float) -> RunReading:
     """Reads a run's status from `state.json`, or from the event log if that file is missing or damaged."""
     try:
-        snapshot = from_state(read_json(paths.state))
+        status = from_state(read_json(paths.state))
     except RunFolderError as error:
         if not _is_file(paths.events):
-            return RunReading(with_name(Snapshot(t=None), paths), (error.message,) if paths.state.exists() else ())
+            return RunReading(with_name(RunStatus(t=None), paths), (error.message,) if paths.state.exists() else ())
         warnings = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
         return RunReading(_from_events(ledger_of(paths), paths, now), warnings)
-    return RunReading(with_srun_reasons(_with_reasons(_refresh_from_log(snapshot, paths, now), paths, now), paths))
+    return RunReading(with_srun_reasons(_with_reasons(_refresh_from_log(status, paths, now), paths, now), paths))
 
 
-def _with_reasons(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
+def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Fills in each replica's reason from the event log. The final `state.json` of a run has no reasons."""
-    if snapshot.ended is None or all(row.reason for row in snapshot.replicas) or not _is_file(paths.events):
-        return snapshot
+    if status.ended is None or all(row.reason for row in status.replicas) or not _is_file(paths.events):
+        return status
     reasons = {row.id: row.reason for row in _from_events(ledger_of(paths), paths, now).replicas}
-    rows = (row if row.reason else replace(row, reason=reasons.get(row.id, "")) for row in snapshot.replicas)
-    return replace(snapshot, replicas=tuple(rows))
+    rows = (row if row.reason else replace(row, reason=reasons.get(row.id, "")) for row in status.replicas)
+    return replace(status, replicas=tuple(rows))
 
 
-def _from_events(ledger: Ledger, paths: RunPaths, now: float) -> Snapshot:
+def _from_events(ledger: Ledger, paths: RunPaths, now: float) -> RunStatus:
     # If the log is stale, use the time of its last event, so that the durations in the reasons stop growing.
     fresh = ledger.last is None or now - ledger.last <= STALE_SECONDS
     as_of = now if fresh or ledger.last is None else ledger.last
     return with_name(from_ledger(ledger, as_of, policy_of(paths)[0]), paths)
 
 
-def with_name(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
+def with_name(status: RunStatus, paths: RunPaths) -> RunStatus:
     """Fills in a missing run name and cluster from `run.json` or `submitted.json`."""
-    if snapshot.name:
-        return snapshot
+    if status.name:
+        return status
     with contextlib.suppress(RunFolderError):
         value = read_json(paths.spec)
-        return replace(snapshot, name=str(value.get("name", "")), cluster=str(value.get("cluster", "")))
+        return replace(status, name=str(value.get("name", "")), cluster=str(value.get("cluster", "")))
     with contextlib.suppress(RunFolderError):
         value = read_json(paths.submitted)
-        return replace(snapshot, name=str(value.get("name", "")), cluster="slurm", job_id=str(value.get("job_id", "")))
-    return snapshot
+        return replace(status, name=str(value.get("name", "")), cluster="slurm", job_id=str(value.get("job_id", "")))
+    return status
 
 
-def _refresh_from_log(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
+def _refresh_from_log(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Prefers the event log if `state.json` is stale, as when the controller was killed between writing the two."""
-    age = snapshot.age(now)
-    if snapshot.ended is not None or (age is not None and age <= STALE_SECONDS) or not _is_file(paths.events):
-        return snapshot
+    age = status.age(now)
+    if status.ended is not None or (age is not None and age <= STALE_SECONDS) or not _is_file(paths.events):
+        return status
     with contextlib.suppress(OSError):
-        if snapshot.t is not None and paths.events.stat().st_mtime <= snapshot.t:
-            return snapshot
+        if status.t is not None and paths.events.stat().st_mtime <= status.t:
+            return status
     ledger = ledger_of(paths)
-    if ledger.last is None or (snapshot.t is not None and ledger.last <= snapshot.t):
-        return snapshot
+    if ledger.last is None or (status.t is not None and ledger.last <= status.t):
+        return status
     return _from_events(ledger, paths, now)
 
 

@@ -65,7 +65,7 @@ class ReplicaRow:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class RunStatus:
     """The status of a run at one point in time.
 
     Attributes:
@@ -160,9 +160,13 @@ class Snapshot:
         return "DEAD" if alive is False else "STOPPING" if self.stop else "RUNNING"
 
 
-def from_state(value: Mapping[str, Any]) -> Snapshot:
-    """Builds a snapshot from the contents of `state.json`."""
-    return Snapshot(
+Snapshot = RunStatus
+"""The older name of `RunStatus`."""
+
+
+def from_state(value: Mapping[str, Any]) -> RunStatus:
+    """Builds a status from the contents of `state.json`."""
+    return RunStatus(
         t=get_number(value, "t"),
         name=_text(value, "name"),
         job_id=_text(value, "job_id"),
@@ -211,10 +215,10 @@ def _row(position: int, value: Any) -> ReplicaRow:
     )
 
 
-def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Snapshot:
-    """Builds a snapshot from the run's events."""
+def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> RunStatus:
+    """Builds a status from the run's events."""
     reasons = explain_all(ledger, now, policy or Policy())
-    return Snapshot(
+    return RunStatus(
         t=ledger.last,
         name=_text(ledger.run_info, "name"),
         job_id=_text(ledger.run_info, "job_id"),
@@ -265,35 +269,35 @@ def _final_reason(replica: Replica, end_reason: str) -> str:
     return f"the run ended while the replica was {replica.state}" + (f": {end_reason}" if end_reason else "")
 
 
-def select(snapshot: Snapshot, selector: str | None) -> Snapshot:
+def select(status: RunStatus, selector: str | None) -> RunStatus:
     """Keeps only the selected replicas. Raises UsageError if one of them does not exist."""
     if selector is None:
-        return snapshot
+        return status
     wanted = text.selected(selector)
-    missing = sorted(wanted - {row.id for row in snapshot.replicas})
+    missing = sorted(wanted - {row.id for row in status.replicas})
     if missing:
-        valid = f"the replicas are 0 to {len(snapshot.replicas) - 1}" if snapshot.replicas else "it has not started"
+        valid = f"the replicas are 0 to {len(status.replicas) - 1}" if status.replicas else "it has not started"
         raise UsageError(f"the run has no replica {missing[0]}", f"{valid}, and no run has this name or job ID")
-    return replace(snapshot, replicas=tuple(row for row in snapshot.replicas if row.id in wanted))
+    return replace(status, replicas=tuple(row for row in status.replicas if row.id in wanted))
 
 
-def headline(snapshot: Snapshot, now: float, alive: bool | None = None) -> str:
+def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
     """Returns the summary line above the table."""
-    parts = [snapshot.name or "run", *([f"job {snapshot.job_id}"] if snapshot.job_id else []), snapshot.state(alive)]
-    if snapshot.started is not None:
-        parts.append(f"elapsed {text.elapsed(snapshot.elapsed(now, alive))}")
-    parts.append(text.plural(snapshot.restarts, "restart"))
-    age = snapshot.age(now)
-    if snapshot.ended is None and age is not None and age > STALE_SECONDS:
+    parts = [status.name or "run", *([f"job {status.job_id}"] if status.job_id else []), status.state(alive)]
+    if status.started is not None:
+        parts.append(f"elapsed {text.elapsed(status.elapsed(now, alive))}")
+    parts.append(text.plural(status.restarts, "restart"))
+    age = status.age(now)
+    if status.ended is None and age is not None and age > STALE_SECONDS:
         parts.append(f"no update for {age:.0f} s" if age < 600 else f"no update for {text.elapsed(age)}")
-    parts += [snapshot.stop if snapshot.ended is None else "", snapshot.note]
+    parts += [status.stop if status.ended is None else "", status.note]
     return text.clean("  ".join(filter(None, parts)))
 
 
-def note_lines(snapshot: Snapshot) -> list[str]:
+def note_lines(status: RunStatus) -> list[str]:
     """Returns the warnings to print below the headline."""
-    notes = [f"note: {text.clean(message)}" for message in snapshot.problems]
-    return notes + [f"warning: {text.clean(message)}" for message in snapshot.warnings]
+    notes = [f"note: {text.clean(message)}" for message in status.problems]
+    return notes + [f"warning: {text.clean(message)}" for message in status.warnings]
 
 
 def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
@@ -336,28 +340,28 @@ def color(state: str) -> str:
     return "warn"
 
 
-def to_json(snapshot: Snapshot, now: float, alive: bool | None = None, folder: str = "") -> dict[str, Any]:
+def to_json(status: RunStatus, now: float, alive: bool | None = None, folder: str = "") -> dict[str, Any]:
     """Returns the output of `slurm-ft status --json`, schema 1."""
     return {
         "schema": 1,
         "run": {
-            "name": snapshot.name,
+            "name": status.name,
             "folder": folder,
-            "job_id": snapshot.job_id,
-            "cluster": snapshot.cluster,
-            "host": snapshot.host,
-            "state": snapshot.state(alive).partition(":")[0],
-            "started": text.iso(snapshot.started),
-            "elapsed": text.rounded(snapshot.elapsed(now, alive)),
-            "news_age": text.rounded(snapshot.age(now)),  # seconds since the last update
-            "exit_code": snapshot.ended,
-            "stop": snapshot.stop,
-            "restarts": snapshot.restarts,
-            "notes": list(snapshot.problems),
-            **({"warnings": list(snapshot.warnings)} if snapshot.warnings else {}),
-            "weights_equal_at": snapshot.weights_equal_at,
+            "job_id": status.job_id,
+            "cluster": status.cluster,
+            "host": status.host,
+            "state": status.state(alive).partition(":")[0],
+            "started": text.iso(status.started),
+            "elapsed": text.rounded(status.elapsed(now, alive)),
+            "news_age": text.rounded(status.age(now)),  # seconds since the last update
+            "exit_code": status.ended,
+            "stop": status.stop,
+            "restarts": status.restarts,
+            "notes": list(status.problems),
+            **({"warnings": list(status.warnings)} if status.warnings else {}),
+            "weights_equal_at": status.weights_equal_at,
         },
-        "replicas": [row_json(row) for row in snapshot.replicas],
+        "replicas": [row_json(row) for row in status.replicas],
     }
 
 
@@ -379,22 +383,22 @@ def row_json(row: ReplicaRow) -> dict[str, Any]:
     }
 
 
-def with_newest(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
-    """Updates a snapshot with the progress in `state.json`, if that file is readable."""
+def with_newest(status: RunStatus, paths: RunPaths) -> RunStatus:
+    """Updates a status with the progress in `state.json`, if that file is readable."""
     with contextlib.suppress(RunFolderError):
-        return with_measured(snapshot, from_state(read_json(paths.state)))
-    return snapshot
+        return with_measured(status, from_state(read_json(paths.state)))
+    return status
 
 
-def with_measured(snapshot: Snapshot, state: Snapshot) -> Snapshot:
+def with_measured(status: RunStatus, state: RunStatus) -> RunStatus:
     """Copies the timestamp, and each replica's training step, loss and tokens, from `state` where they are newer.
 
     In steady state, events are written only once a minute, so `state.json` is more recent. Values from a different
-    attempt are ignored, and replica states always come from `snapshot`.
+    attempt are ignored, and replica states always come from `status`.
     """
     rows = {row.id: row for row in state.replicas}
-    newest = max((t for t in (snapshot.t, state.t) if t is not None), default=None)
-    return replace(snapshot, t=newest, replicas=tuple(_newer(row, rows.get(row.id)) for row in snapshot.replicas))
+    newest = max((t for t in (status.t, state.t) if t is not None), default=None)
+    return replace(status, t=newest, replicas=tuple(_newer(row, rows.get(row.id)) for row in status.replicas))
 
 
 def _newer(row: ReplicaRow, other: ReplicaRow | None) -> ReplicaRow:

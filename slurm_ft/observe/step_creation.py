@@ -6,7 +6,7 @@ import contextlib
 import re
 from dataclasses import replace
 
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 
 LAUNCHING = "LAUNCHING"
@@ -16,15 +16,15 @@ SRUN_MESSAGE = re.compile(
 LOG_BYTES = 1 << 16
 
 
-def with_srun_reasons(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
+def with_srun_reasons(status: RunStatus, paths: RunPaths) -> RunStatus:
     """Uses srun's message as the reason of each replica that is waiting for its job step."""
     rows = tuple(
         replace(row, reason=f"waiting for Slurm to create the job step: {reason}")
         if row.state == LAUNCHING and (reason := _retry_reason(paths, row.id))
         else row
-        for row in snapshot.replicas
+        for row in status.replicas
     )
-    return replace(snapshot, replicas=rows)
+    return replace(status, replicas=rows)
 
 
 def _retry_reason(paths: RunPaths, replica: int) -> str:

@@ -11,7 +11,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_progress
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.lost_updates import LostUpdates
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 
 NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
 """The outcomes of an incident after which the replica has not trained again."""
@@ -40,11 +40,11 @@ class Training:
     protection: dict[str, Any] | None = None
 
 
-def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> Training:
-    """Combines the history in `ledger` with the latest values in `snapshot`. See `Snapshot.state` for `alive`."""
-    step = None if _counts_from_restart(ledger, snapshot) else snapshot.step
+def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> Training:
+    """Combines the history in `ledger` with the latest values in `status`. See `RunStatus.state` for `alive`."""
+    step = None if _counts_from_restart(ledger, status) else status.step
     total_steps = ledger.pace.total_steps
-    rows = [row for row in snapshot.replicas if row.loss is not None]
+    rows = [row for row in status.replicas if row.loss is not None]
     rows = [row for row in rows if row.state not in (State.FAILED, State.PARKED)] or rows
     newest = max((row.step or 0 for row in rows), default=0)
     losses = [row.loss for row in rows if row.loss is not None and (row.step or 0) == newest]
@@ -57,12 +57,12 @@ def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> 
         step=step,
         total_steps=total_steps,
         loss=sum(losses) / len(losses) if losses else None,
-        eta=ledger.pace.seconds_left(step, total_steps) if snapshot.ended is None else None,
+        eta=ledger.pace.seconds_left(step, total_steps) if status.ended is None else None,
         lost=lost,
         has_failed=has_failed,
         protection=ledger.protection,
     )
-    return of_dead_run(training) if snapshot.state(alive) == "DEAD" else training
+    return of_dead_run(training) if status.state(alive) == "DEAD" else training
 
 
 def of_dead_run(training: Training) -> Training:
@@ -70,10 +70,10 @@ def of_dead_run(training: Training) -> Training:
     return replace(training, eta=None, lost=training.lost._replace(exact=False), has_failed=True)
 
 
-def _counts_from_restart(ledger: Ledger, snapshot: Snapshot) -> bool:
-    """Returns whether the snapshot's step is only a count of the optimizer steps since a restart."""
+def _counts_from_restart(ledger: Ledger, status: RunStatus) -> bool:
+    """Returns whether the status's step is only a count of the optimizer steps since a restart."""
     reports_steps = any(progress.reports for progress in ledger.training.replicas.values())
-    has_restarted = bool(snapshot.restarts or ledger.moves) or len(ledger.sessions) > 1
+    has_restarted = bool(status.restarts or ledger.moves) or len(ledger.sessions) > 1
     return has_restarted and not reports_steps
 
 

@@ -180,7 +180,7 @@ class Simulation:
         return self._supervisor.state.ended is not None or self._supervisor.state.giving_up
 
     def _replace(self, r: Replica) -> None:
-        """Reuses the slot of a permanently lost replica for a replica that was not modeled so far."""
+        """Reuses the number of a permanently lost replica for a replica that was not modeled so far."""
         self._unmodeled = self._unmodeled - 1
         self._gone = self._gone + 1
         self._lost += self._setting.seconds - self._down_since.pop(r.id, self.now)

@@ -167,13 +167,13 @@ class Follower:
         return lines
 
 
-# --- Snapshots, which avoid replaying a long log --------------------------------------------------------------------
+# --- Caches, which avoid replaying a long log -----------------------------------------------------------------------
 
 
-SNAPSHOT_MIN_BYTES = 1 << 20
-"""A reader writes a new snapshot if it had to replay at least this many bytes."""
-SNAPSHOT_INTERVAL = 3600.0
-"""Seconds between snapshot updates during a run."""
+CACHE_MIN_BYTES = 1 << 20
+"""A reader writes a new cache if it had to replay at least this many bytes."""
+CACHE_INTERVAL = 3600.0
+"""Seconds between cache updates during a run."""
 
 
 class Fold(Protocol):
@@ -186,34 +186,34 @@ class Fold(Protocol):
 F = TypeVar("F", bound=Fold)
 
 
-def fold_cached(fold: F, log: Path, snapshot: Path) -> tuple[F, Follower]:
-    """Replays a log, starting from `snapshot` if that is valid. Returns the fold and a follower at the log's end.
+def fold_cached(fold: F, log: Path, cache: Path) -> tuple[F, Follower]:
+    """Replays a log, starting from `cache` if that is valid. Returns the fold and a follower at the log's end.
 
-    A snapshot is valid only if its checksums match both the log and the current code. Because it is a pickle, it is
+    A cache is valid only if its checksums match both the log and the current code. Because it is a pickle, it is
     stored in the run's secret directory and loaded only if no other user could have written it. Without a valid
-    snapshot, the whole log is replayed into `fold`, which must be empty.
+    cache, the whole log is replayed into `fold`, which must be empty.
     """
     code = _source_hash(fold)
-    result, follower = _load(log, snapshot, code) or (fold, Follower(log))
+    result, follower = _load(log, cache, code) or (fold, Follower(log))
     assert isinstance(result, type(fold))
     start = follower.position
     result.catch_up(follower)
-    if follower.position - start >= SNAPSHOT_MIN_BYTES:
+    if follower.position - start >= CACHE_MIN_BYTES:
         with contextlib.suppress(OSError):  # missing directory or full disk
-            if snapshot.parent.stat().st_uid == os.getuid():
-                _store(result, follower, log, snapshot, code)
+            if cache.parent.stat().st_uid == os.getuid():
+                _store(result, follower, log, cache, code)
     return result, follower
 
 
-def _store(fold: Fold, follower: Follower, log: Path, snapshot: Path, code: str) -> None:
+def _store(fold: Fold, follower: Follower, log: Path, cache: Path, code: str) -> None:
     where = follower.position, _checksum(log, follower.position), follower.epoch, follower.damaged
     header = " ".join(map(str, (code, *where))) + "\n"
-    private.write(snapshot, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL))
+    private.write(cache, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL))
 
 
-def _load(log: Path, snapshot: Path, code: str) -> tuple[Fold, Follower] | None:
+def _load(log: Path, cache: Path, code: str) -> tuple[Fold, Follower] | None:
     try:
-        with private.open_checked(snapshot) as file:
+        with private.open_checked(cache) as file:
             stored_code, *numbers = file.readline().decode().split()
             position, checksum, epoch, damaged = map(int, numbers)
             if stored_code != code or checksum != _checksum(log, position):

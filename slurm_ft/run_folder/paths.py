@@ -2,7 +2,7 @@
 
 run.json                    the latest job's run spec; private, because --env may contain secrets
 events.jsonl                the append-only event log, written by the controller
-state.json                  a snapshot of the run's state, replaced at most once per second
+state.json                  the run's current state, replaced at most once per second
 lease/                      the head's lease, one file per epoch (slurm_ft/run_folder/lease.py)
 session.json                the allocation details that a new head needs after a failover
 submission.json             an ID that changes when the user resubmits the run, written by the head

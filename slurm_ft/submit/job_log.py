@@ -22,7 +22,7 @@ from slurm_ft.observe import live, status
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
-from slurm_ft.run_folder.event_log import SNAPSHOT_INTERVAL, log_size
+from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json, write_atomic, write_json
 
@@ -220,7 +220,7 @@ class _JobLog:
 
     def _refresh_cache(self) -> None:
         """Keeps the event log's cached summary up to date, which keeps `slurm-ft status` fast."""
-        while not self._stopped.wait(SNAPSHOT_INTERVAL):
+        while not self._stopped.wait(CACHE_INTERVAL):
             ledger_of(self._paths)
 
 

@@ -1,6 +1,6 @@
 """Starts a run on this machine, without Slurm.
 
-The head is `python -m slurm_ft.submit.local_run RUN-DIR JOB-ID`. It runs in the background in a new session, so it
+The head is `python -m slurm_ft.submit.local_run RUN-DIR JOB-ID`. It runs in the background after setsid, so it
 outlives the terminal. A JSON RunSpec on its standard input replaces the one in the run folder.
 """
 

@@ -37,7 +37,7 @@ def warn_if_name_reused(runs_folder: Path, name: str) -> None:
     earlier_runs = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
     for paths in earlier_runs[:MAX_EARLIER_RUNS]:
         checkpoints = recorded_checkpoints(paths)
-        if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).snapshot.step:
+        if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).status.step:
             click.echo(
                 f"warning: this is a new run, from step 0 unless the program finds a checkpoint by itself. To resume "
                 f"{paths.root.name} (step {step}) instead, use --run-dir {shlex.quote(str(paths.root))}",

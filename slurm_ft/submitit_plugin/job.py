@@ -16,7 +16,7 @@ from slurm_ft.submit.submitit_files import NO_OUTCOME, run_folder
 
 if TYPE_CHECKING:
     from slurm_ft.api import Run
-    from slurm_ft.observe.status import Snapshot
+    from slurm_ft.observe.status import RunStatus
 
 
 WARNING_SIGNAL = "USR2"
@@ -90,7 +90,7 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
             return JobState(super().state)
         return JobState(self._slurm_state(status) or super().state, "" if status.started is None else status.state())
 
-    def _slurm_state(self, status: Snapshot) -> str:
+    def _slurm_state(self, status: RunStatus) -> str:
         """Maps the run's status to a Slurm state. Returns '' if only Slurm knows, as for a possible requeue."""
         if status.started is None:
             return ""

@@ -33,14 +33,14 @@ def test_a_node_is_named_at_once_and_replaced_when_it_repeats():
     world = training(3, hosts=2, spares=2)
     bad_steps(world, 2, (1, 1))
     assert "replica 1 on node3 has a non-finite gradient at step 5" in EventFormatter().line(world.recorded[-1])
-    notes = report.compute(Ledger(world.recorded)).snapshot.notes
+    notes = report.compute(Ledger(world.recorded)).status.notes
     assert notes == ("replica 1 on node3 had 2 non-finite gradients, the last at step 5",)
     world.restart()
     bad_steps(world, 1, (1, 1))
     assert world.replica(1).hosts == ("node2", "spare0")
     assert world.supervisor.state.bad_hosts == {"node3"}
     result = report.compute(Ledger(world.recorded))
-    assert not result.snapshot.notes and [incident.cause for incident in result.incidents] == ["non-finite"]
+    assert not result.status.notes and [incident.cause for incident in result.incidents] == ["non-finite"]
     assert "replica 1 on node3 had 3 non-finite gradients, the last at step 4" in report.lines(result)
     assert report.to_json(result)["nonfinite"] == [{"replica": 1, "host": "node3", "count": 3, "step": 4}]
 

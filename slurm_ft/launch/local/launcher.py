@@ -1,6 +1,6 @@
 """Runs job steps as processes on this machine, for laptops and tests. Needs neither root nor a network.
 
-A local node is only a name. A job step is `step.py` in a new session, with one agent per node. All of its
+A local node is only a name. A job step is a detached `step.py`, with one agent per node. All of its
 processes inherit a marker in their environment. When the job step exits, every process with that marker is killed.
 """
 
@@ -73,7 +73,7 @@ def _step_marker(request: Request) -> str:
 
 
 class LocalStep(CoupledStep):
-    """A job step on this machine. `pid` is its first process, which is also the session leader."""
+    """A job step on this machine. `pid` is its first process, the parent of its agents."""
 
     def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
         self.pid = pid or leader.pid
@@ -96,7 +96,7 @@ class LocalStep(CoupledStep):
         self._leader.signal(signal.SIGKILL)
 
     def mark_agents_exited(self) -> None:
-        """Does nothing: `wait` observes the exit of the session leader directly."""
+        """Does nothing: `wait` observes the exit of the first process directly."""
 
     def detach(self) -> None:
         """Does nothing: a local job step has no client process."""

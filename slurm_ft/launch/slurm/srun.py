@@ -1,6 +1,6 @@
 """Starts job steps with srun inside a Slurm allocation.
 
-The srun client runs in a new session, so it outlives the controller. If the client is killed, loses its node or belongs
+The srun client starts with setsid, so it outlives the controller. If the client is killed, loses its node or belongs
 to an earlier head, the job step keeps running *detached*. The agents' output is then lost, and one agent's failure no
 longer kills the others. A detached job step counts as ended when its agents announce their exit, when the controller
 kills it, or when Slurm stops listing it. One query to Slurm covers all detached job steps.

@@ -22,7 +22,7 @@ from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants, participants_chart
 from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import ReplicaRow, Snapshot, color, with_newest
+from slurm_ft.observe.status import ReplicaRow, RunStatus, color, with_newest
 from slurm_ft.observe.text import span, utc_time
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -144,13 +144,13 @@ def of_run(paths: RunPaths) -> str:
 def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[str, Any]:
     """Returns the template variables."""
     data = report.of_ledger(ledger, paths, damaged)
-    if data.snapshot.ended is None:
-        data = replace(data, snapshot=with_newest(data.snapshot, paths))
-    alive = liveness.is_alive(paths, data.snapshot, now)
-    snapshot = data.snapshot
-    job_state = "" if snapshot.started is not None else describe_job(paths, snapshot)
-    data = replace(data, training=training.summarize(ledger, snapshot, alive))
-    axis = Axis(ledger.began or 0.0, max(snapshot.t or 0.0, ledger.began or 0.0))
+    if data.status.ended is None:
+        data = replace(data, snapshot=with_newest(data.status, paths))
+    alive = liveness.is_alive(paths, data.status, now)
+    status = data.status
+    job_state = "" if status.started is not None else describe_job(paths, status)
+    data = replace(data, training=training.summarize(ledger, status, alive))
+    axis = Axis(ledger.began or 0.0, max(status.t or 0.0, ledger.began or 0.0))
     changes = participants(ledger)
     rows = bars(data, axis)
     failures = Counter(incident.replica for incident in data.incidents)
@@ -159,9 +159,9 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         answers += [last_failure(data, alive), failure_cost(data)]
     return {
         "report": data,
-        "snapshot": snapshot,
-        "state": snapshot.state(alive),
-        "about": _subtitle(snapshot, now, alive),
+        "status": status,
+        "state": status.state(alive),
+        "about": _subtitle(status, now, alive),
         "results": results.lines(data.checkpoints),
         "training": training.lines(data.training),
         "answers": answers,
@@ -176,7 +176,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "shares": _shares(data),
         "failures": failures,
         "ranks": {replica.id: replica.ranks for replica in ledger.state.replicas},
-        "worst": _worst(snapshot.replicas, failures),
+        "worst": _worst(status.replicas, failures),
         "hosts": failing_hosts(data),
         "shown": VISIBLE_ROWS,
         "max_rows": MAX_INCIDENTS,
@@ -184,14 +184,14 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     }
 
 
-def _subtitle(snapshot: Snapshot, now: float, alive: bool | None) -> str:
+def _subtitle(status: RunStatus, now: float, alive: bool | None) -> str:
     """Returns the subtitle below the run's name."""
-    hosts = len({host for row in snapshot.replicas for host in row.hosts})
-    parts = [f"job {snapshot.job_id}" if snapshot.job_id else ""]
-    if snapshot.replicas:
-        parts.append(f"{text.plural(len(snapshot.replicas), 'replica')} on {text.plural(hosts, 'node')}")
-    if snapshot.started is not None:
-        parts += [f"started {utc_time(snapshot.started)}", f"elapsed {span(snapshot.elapsed(now, alive) or 0.0)}"]
+    hosts = len({host for row in status.replicas for host in row.hosts})
+    parts = [f"job {status.job_id}" if status.job_id else ""]
+    if status.replicas:
+        parts.append(f"{text.plural(len(status.replicas), 'replica')} on {text.plural(hosts, 'node')}")
+    if status.started is not None:
+        parts += [f"started {utc_time(status.started)}", f"elapsed {span(status.elapsed(now, alive) or 0.0)}"]
     return " · ".join(filter(None, parts))
 
 

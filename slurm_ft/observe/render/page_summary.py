@@ -30,37 +30,35 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     def answer(level: str, headline: str, detail: str = "") -> Answer:
         return Answer("Is the run healthy?", headline, detail, level)
 
-    snapshot = data.snapshot
+    status = data.status
     why = data.end_reason
-    state = snapshot.state(alive).partition(":")[0]
-    rows = snapshot.replicas
+    state = status.state(alive).partition(":")[0]
+    rows = status.replicas
     if state == "WAITING":
         return answer("warn", "It has not started", job_state)
     if state == "DEAD":
-        return answer("bad", "No, its controller is gone", f"no update since {utc_time(snapshot.t)}")
-    if snapshot.bad_loss and not snapshot.ended:
-        return answer("bad", "No, its loss is not a number", snapshot.bad_loss[0])
-    if snapshot.ended is not None:
-        detail = f"exit code {snapshot.ended}, {text.exit_meaning(snapshot.ended)}" + (f": {why}" if why else "")
-        if snapshot.ended == 0:
-            return answer(
-                "good", "It was stopped gracefully" if snapshot.stop else "Yes, it finished successfully", why
-            )
-        if snapshot.ended == EXIT_TRY_AGAIN:
+        return answer("bad", "No, its controller is gone", f"no update since {utc_time(status.t)}")
+    if status.bad_loss and not status.ended:
+        return answer("bad", "No, its loss is not a number", status.bad_loss[0])
+    if status.ended is not None:
+        detail = f"exit code {status.ended}, {text.exit_meaning(status.ended)}" + (f": {why}" if why else "")
+        if status.ended == 0:
+            return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
+        if status.ended == EXIT_TRY_AGAIN:
             return answer("warn", "It has ended and can be resumed", detail)
         return answer("bad", "No, it has failed", detail)
-    if snapshot.stalls:
-        return answer("bad", "No, it is stalled", snapshot.stalls[0])
+    if status.stalls:
+        return answer("bad", "No, it is stalled", status.stalls[0])
     if data.out_of_sync:
-        return answer("bad", "No, its replicas are out of sync", snapshot.notes[0])
+        return answer("bad", "No, its replicas are out of sync", status.notes[0])
     if state == "STOPPING":
-        return answer("warn", "It is being stopped", snapshot.stop)
-    age = snapshot.age(now) or 0.0
+        return answer("warn", "It is being stopped", status.stop)
+    age = status.age(now) or 0.0
     if age > 3 * STALE_SECONDS:
         return answer("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
     down = [row for row in rows if row.state not in ("TRAINING", "DONE", "FINISHED")]
-    if not down and snapshot.notes:
-        return answer("warn", "It is training, but slowed by a straggler", snapshot.notes[0])
+    if not down and status.notes:
+        return answer("warn", "It is training, but slowed by a straggler", status.notes[0])
     if not down:
         return answer(
             "good", f"Yes, {'it is training' if len(rows) == 1 else f'all {len(rows)} replicas are training'}"
@@ -74,7 +72,7 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
 
 def last_failure(data: Report, alive: bool | None) -> Answer:
     question = "What failed last?"
-    if data.snapshot.state(alive) == "DEAD":
+    if data.status.state(alive) == "DEAD":
         return Answer(
             question, "The run's controller", "it was killed or lost its node, and no other node took over", "bad"
         )

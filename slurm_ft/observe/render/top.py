@@ -247,8 +247,8 @@ class Top(App[None]):
         if not self.is_running:  # An update can arrive after quitting has removed the widgets.
             return
         cells = self.size.width
-        state = view.snapshot.state(view.alive)
-        top = Text(text.fit(status.headline(view.snapshot, view.now, view.alive), cells))
+        state = view.status.state(view.alive)
+        top = Text(text.fit(status.headline(view.status, view.now, view.alive), cells))
         top.highlight_words([state], COLORS[status.color(state)])
         lines = {
             "headline": top,
@@ -266,7 +266,7 @@ class Top(App[None]):
     def _show_rows(self, view: View) -> None:
         """Updates only the cells that changed, which keeps tables with hundreds of replicas fast."""
         table = self.screen_stack[0].query_one(Replicas)
-        rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in view.snapshot.replicas]
+        rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in view.status.replicas]
         widths = self._column_widths(rows)
         if len(rows) != len(self._rows) or widths != self._widths:
             selected = table.cursor_row

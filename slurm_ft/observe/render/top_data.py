@@ -17,7 +17,7 @@ from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.jobs import describe_job, job_of
 from slurm_ft.observe.pace import samples
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.training import Training
 from slurm_ft.run_folder import event_log
@@ -82,7 +82,7 @@ class View:
     """The data for one refresh of the screen."""
 
     now: float
-    snapshot: Snapshot
+    status: RunStatus
     alive: bool | None = None
     time_left: float | None = None
     goodput: float | None = None
@@ -112,23 +112,23 @@ class Watch:
         with self._lock:
             now = self._now()
             self._catch_up()
-            snapshot = self._snapshot(now)
-            alive = liveness.is_alive(self.paths, snapshot, now)
-            self._query_slurm(snapshot, now)
-            stale = liveness.stale_warning(self.paths, snapshot, now, alive)
-            summary = training.summarize(self._ledger, snapshot, alive)
+            run_status = self._read_status(now)
+            alive = liveness.is_alive(self.paths, run_status, now)
+            self._query_slurm(run_status, now)
+            stale = liveness.stale_warning(self.paths, run_status, now, alive)
+            summary = training.summarize(self._ledger, run_status, alive)
             return View(
                 now=now,
-                snapshot=snapshot,
+                status=run_status,
                 alive=alive,
-                time_left=self._ends - now if snapshot.ended is None and self._ends < math.inf else None,
+                time_left=self._ends - now if run_status.ended is None and self._ends < math.inf else None,
                 training=summary,
                 goodput=measure(self._ledger).percent if summary.has_failed else None,
                 steps_per_second=rate(self._trend.steps),
                 tokens_per_second=rate(self._trend.tokens),
                 losses=self._trend.losses,
                 incidents=tuple(self._ledger.incidents.all[-SHOWN_INCIDENTS:]),
-                notes=tuple(filter(None, (self._queue, stale, *snapshot.problems))),
+                notes=tuple(filter(None, (self._queue, stale, *run_status.problems))),
             )
 
     def _catch_up(self) -> None:
@@ -139,28 +139,28 @@ class Watch:
         self._ledger.take(events)
         self._trend.take(events)
 
-    def _snapshot(self, now: float) -> Snapshot:
+    def _read_status(self, now: float) -> RunStatus:
         """Returns the status from the event log, updated from `state.json`: in steady state, events lag up to a
         minute."""
-        snapshot = status.from_ledger(self._ledger, now, self._policy)
+        run_status = status.from_ledger(self._ledger, now, self._policy)
         with contextlib.suppress(RunFolderError):
             newest = status.from_state(read_json(self.paths.state))
-            snapshot = status.with_measured(snapshot, newest)
+            run_status = status.with_measured(run_status, newest)
             if newest.t is not None and newest.ended is None:
                 at_newest = [row.loss for row in newest.replicas if row.loss is not None and row.step == newest.step]
                 loss = sum(at_newest) / len(at_newest) if at_newest else None
                 self._trend.add(newest.t, newest.step, loss, {row.id: row.tokens for row in newest.replicas})
-        return with_srun_reasons(runs.with_name(snapshot, self.paths), self.paths)
+        return with_srun_reasons(runs.with_name(run_status, self.paths), self.paths)
 
-    def _query_slurm(self, snapshot: Snapshot, now: float) -> None:
+    def _query_slurm(self, run_status: RunStatus, now: float) -> None:
         """Updates the job's remaining time or pending reason, at most once per QUERY_INTERVAL."""
-        if snapshot.ended is not None or now - self._queried_at < QUERY_INTERVAL:
+        if run_status.ended is not None or now - self._queried_at < QUERY_INTERVAL:
             return
         self._queried_at = now
         self._queue = ""
-        if snapshot.started is None:
-            self._queue = describe_job(self.paths, snapshot)
-        elif job := job_of(self.paths, snapshot):
+        if run_status.started is None:
+            self._queue = describe_job(self.paths, run_status)
+        elif job := job_of(self.paths, run_status):
             response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
             if isinstance(response, JobView) and isinstance(response.time_left, int):
                 self._ends = now + response.time_left
@@ -169,9 +169,9 @@ class Watch:
         """Returns the output of `slurm-ft explain` for one replica."""
         with self._lock:
             now = self._now()
-            snapshot = self._snapshot(now)
-            alive = liveness.is_alive(self.paths, snapshot, now)
-            selected = status.select(snapshot, str(replica))
+            run_status = self._read_status(now)
+            alive = liveness.is_alive(self.paths, run_status, now)
+            selected = status.select(run_status, str(replica))
             explained = explain.explain(selected, self._ledger, now, self._policy, alive)
             used = policy.features_of_run(self.paths, self._ledger)
             return [*explain.lines(explained, selected, alive), "", *policy.lines(self._policy, self._ledger, used)]

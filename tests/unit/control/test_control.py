@@ -16,7 +16,7 @@ from slurm_ft.control.commands import POLL_SECONDS, Cancellation, Deadline
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
 from slurm_ft.launch.base import Session
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
@@ -188,7 +188,7 @@ def head(paths: RunPaths) -> Any:
         process.kill()
 
 
-LOCAL = Snapshot(T0, cluster="local", job_id="L1", started=T0)
+LOCAL = RunStatus(T0, cluster="local", job_id="L1", started=T0)
 
 
 def test_cancel_sends_sigterm_to_a_local_head(paths: RunPaths, head: subprocess.Popen[bytes]) -> None:
@@ -221,17 +221,17 @@ def test_cancel_fails_with_an_empty_lease_file(paths: RunPaths) -> None:
 
 def test_cancel_uses_scancel_on_slurm(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "titan-4711", [])
-    assert control.plan_cancel(paths, Snapshot(T0, cluster="slurm", job_id="12")).argv == ["scancel", "12"]
-    assert control.plan_cancel(paths, Snapshot(None, cluster="slurm")).argv == ["scancel", "4711"]
+    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "12"]
+    assert control.plan_cancel(paths, RunStatus(None, cluster="slurm")).argv == ["scancel", "4711"]
     Session("s", "12", ("a",), task="10_2").write(paths)
-    assert control.plan_cancel(paths, Snapshot(T0, cluster="slurm", job_id="12")).argv == ["scancel", "10_2"]
+    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="12")).argv == ["scancel", "10_2"]
     with pytest.raises(RunFailed, match="not known"):
-        control.plan_cancel(write_run(tmp_path / "mine", []), Snapshot(None, cluster="slurm"))
+        control.plan_cancel(write_run(tmp_path / "mine", []), RunStatus(None, cluster="slurm"))
 
 
 def test_cancel_on_kubernetes_suggests_kubectl(paths: RunPaths) -> None:
     with pytest.raises(UsageError) as caught:
-        control.plan_cancel(paths, Snapshot(T0, cluster="kubernetes", job_id="train-1"))
+        control.plan_cancel(paths, RunStatus(T0, cluster="kubernetes", job_id="train-1"))
     assert "kubectl delete job train-1" in caught.value.hint
 
 
@@ -239,8 +239,8 @@ def test_chain_is_canceled_from_its_end(tmp_path: Path) -> None:
     """Each job starts when its predecessor ends, even if that was canceled."""
     paths = write_run(tmp_path / "mine", [])
     write_json(paths.chain, {"links": ["12", "13", "14"]})
-    assert control.plan_cancel(paths, Snapshot(None, cluster="slurm")).jobs == ("14", "13", "12")
-    assert control.plan_cancel(paths, Snapshot(T0, cluster="slurm", job_id="13")).jobs == ("14", "13")
+    assert control.plan_cancel(paths, RunStatus(None, cluster="slurm")).jobs == ("14", "13", "12")
+    assert control.plan_cancel(paths, RunStatus(T0, cluster="slurm", job_id="13")).jobs == ("14", "13")
 
 
 @pytest.mark.parametrize(
@@ -252,8 +252,8 @@ def test_pending_job_between_two_jobs(tmp_path: Path, again: dict[str, str] | No
     write_json(paths.chain, {"links": ["12", "13"]})
     if again:
         write_json(paths.again, again)
-    assert control.pending_job(paths, Snapshot(T0, cluster="slurm", job_id="12", ended=code)) == job
-    assert control.pending_job(paths, Snapshot(T0, cluster="slurm", job_id="12")) == ""
+    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code)) == job
+    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12")) == ""
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def test_pending_job_detects_a_requeue_by_slurm(
 ) -> None:
     if state:
         jobs["12"] = state
-    assert control.pending_job(paths, Snapshot(T0, cluster="slurm", job_id="12", ended=code)) == waits
+    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code)) == waits
 
 
 ENDED = {"t": T0, "started": T0, "job_id": "12", "cluster": "slurm", "ended": 75, "replicas": []}
@@ -285,25 +285,25 @@ def test_await_settled_waits_for_the_head_to_exit(paths: RunPaths) -> None:
         time = FakeClock(
             lambda: write_json(paths.again, {"after": "12", "job_id": "12", "how": ""}), lambda: head.release(75)
         )
-        snapshot = control.await_settled(paths, time.deadline(60))
+        status = control.await_settled(paths, time.deadline(60))
     assert time.now > POLL_SECONDS  # it has waited for both
-    assert (snapshot.ended, control.pending_job(paths, snapshot)) == (75, "12")
+    assert (status.ended, control.pending_job(paths, status)) == (75, "12")
 
 
 def test_await_settled_returns_the_next_job(paths: RunPaths) -> None:
     write_json(paths.state, ENDED)
     begun = {key: value for key, value in ENDED.items() if key != "ended"} | {"t": now(), "job_id": "13"}
     with closing(take_lease(paths, 1, "13")):
-        snapshot = control.await_settled(paths, FakeClock(lambda: write_json(paths.state, begun)).deadline(60))
-    assert (snapshot.ended, snapshot.job_id) == (None, "13")
+        status = control.await_settled(paths, FakeClock(lambda: write_json(paths.state, begun)).deadline(60))
+    assert (status.ended, status.job_id) == (None, "13")
 
 
 def test_await_settled_falls_back_to_the_lease_holders_job(paths: RunPaths) -> None:
     write_json(paths.state, ENDED)
     with closing(take_lease(paths, 1, "13")):
-        snapshot = control.await_settled(paths, FakeClock().deadline(0))
-    assert snapshot.ended is None
-    assert control.plan_cancel(paths, snapshot).jobs == ("13",)
+        status = control.await_settled(paths, FakeClock().deadline(0))
+    assert status.ended is None
+    assert control.plan_cancel(paths, status).jobs == ("13",)
 
 
 def test_stop_works_before_the_run_folder_exists(tmp_path: Path) -> None:
@@ -327,7 +327,7 @@ def test_scancel_result_is_reported(
 def test_canceled_chain_has_no_pending_job(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     write_json(paths.chain, {"links": ["12", "13"]})
     write_json(paths.again, {"after": "12", "job_id": "13", "how": ""})
-    ended = Snapshot(T0, cluster="slurm", job_id="12", ended=75)
+    ended = RunStatus(T0, cluster="slurm", job_id="12", ended=75)
     assert control.pending_job(paths, ended) == "13"
     monkeypatch.setattr(client.SlurmClient, "cancel", lambda self, job: client.Done())
     control.cancel(paths, control.plan_cancel(paths, ended))

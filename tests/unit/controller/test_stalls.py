@@ -80,7 +80,7 @@ class Training:
 
     @property
     def problems(self):
-        live = status.from_state(self.controller.state_writer.snapshot())
+        live = status.from_state(self.controller.state_writer.content())
         logged = status.from_ledger(Ledger(self.events), self.now)
         assert live.problems == logged.problems
         assert metrics.is_healthy(live, None) == (not live.problems)
@@ -188,4 +188,4 @@ def test_a_second_training_from_step_0_is_progress(start):
 def test_status_counts_the_optimizer_steps_of_a_program_that_reports_none(start):
     training = start()
     training.run(70, [0])
-    assert status.from_state(training.controller.state_writer.snapshot()).replicas[0].step == 7
+    assert status.from_state(training.controller.state_writer.content()).replicas[0].step == 7

@@ -269,7 +269,7 @@ def test_replicas_without_torchft_cause_one_warning(tmp_path: Path) -> None:
     for replica in range(4):
         stepped(controller, replica)
     assert controller.supervisor.state.separate
-    assert controller.state_writer.snapshot()["notes"][0].endswith(SUGGESTION)
+    assert controller.state_writer.content()["notes"][0].endswith(SUGGESTION)
     controller.recorder.writer.close()
     assert controller.paths.events.read_text().count('"separate"') == 1
 
@@ -320,9 +320,9 @@ def test_separate_warning_appears_in_all_views(tmp_path: Path) -> None:
     assert SUGGESTION in str(EventFormatter().line(history.events[-1]))
     assert any(SUGGESTION in line for line in report.lines(report.compute(ledger)))
     paths = write_run(tmp_path / "run", history.events)
-    snapshot = runs.read(paths, history.events[-1].t).snapshot
-    assert SUGGESTION in status.note_lines(snapshot)[0]
-    assert SUGGESTION in status.to_json(snapshot, 0.0)["run"]["notes"][0]
+    run_status = runs.read(paths, history.events[-1].t).status
+    assert SUGGESTION in status.note_lines(run_status)[0]
+    assert SUGGESTION in status.to_json(run_status, 0.0)["run"]["notes"][0]
 
 
 def test_quorum_clears_the_separate_warning() -> None:
@@ -353,7 +353,7 @@ def test_on_divergence_response(tmp_path: Path, wanted: str, values: list[float]
     for replica, value in enumerate(values):
         send_weights(controller, replica, value)
     state = controller.supervisor.state
-    assert state.divergence is not None and state.divergence.what == controller.state_writer.snapshot()["notes"][0]
+    assert state.divergence is not None and state.divergence.what == controller.state_writer.content()["notes"][0]
     assert (state.replicas[-1].state is State.BROKEN) is (then == "heal")
     assert (state.stop, state.stop_code) == ((state.divergence.what, 93) if then == "stop" else ("", 0))
     controller.recorder.writer.close()

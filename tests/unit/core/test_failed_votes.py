@@ -40,7 +40,7 @@ def report_after(votes, error=TIMEOUT, seconds=20):
 def test_incidents(votes, outcomes):
     result = report_after(votes)
     assert [incident.outcome for incident in result.incidents] == outcomes
-    assert any("fail repeatedly" in note for note in result.snapshot.problems) == (outcomes == ["open"])
+    assert any("fail repeatedly" in note for note in result.status.problems) == (outcomes == ["open"])
 
 
 def test_quick_retries_are_no_incident():

@@ -200,7 +200,7 @@ def test_status_and_report_show_stragglers() -> None:
     assert note.startswith("since ") and note.endswith("node2 takes 2.1 times as long")
     assert any("node2 takes 2.1 times" in line for line in report.lines(report.compute(ledger)))
     after = report.compute(Ledger(history().at(200, Kind.HOST_STEADY, 1, host="node2").sorted()))
-    assert after.snapshot.notes == ()
+    assert after.status.notes == ()
     assert [line for line in report.lines(after) if line.startswith("straggler: from ")]
 
 

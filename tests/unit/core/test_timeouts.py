@@ -79,7 +79,7 @@ def test_heartbeats_are_aligned_and_keep_their_interval(hosts: int, start: float
     moments = set[float]()
     for index in range(0, hosts, max(1, hosts // 50)):
         now = start + timeouts.until_heartbeat(start, every, index)
-        moments.add(round(now / timeouts.HEARTBEAT_SLOT, 3) % 1)
+        moments.add(round(now / timeouts.HEARTBEAT_TICK, 3) % 1)
         again = timeouts.until_heartbeat(now + late, every, index)
         assert every - timeouts.EARLY_TOLERANCE <= again + late <= every + timeouts.EARLY_TOLERANCE
     assert moments == {0.0}

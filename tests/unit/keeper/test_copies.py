@@ -30,7 +30,7 @@ from slurm_ft.keeper.memory_format import (
     MAGIC,
     PAGE,
     RECORD,
-    SLOTS,
+    RING_SIZE,
     WORD,
     Parts,
     SnapshotFile,
@@ -57,9 +57,9 @@ class Host:
 
     def write_snapshot(self, step: int, fill: int, name: str = NAME) -> None:
         """Writes a snapshot in a rank's order: invalidation, tensors, record, number, commit word."""
-        parts = Parts.of(b"[]", PAGE, SLOTS)
+        parts = Parts.of(b"[]", PAGE, RING_SIZE)
         if name not in self.store.names():
-            memory = self.store.make(parts.data + SLOTS * SLOT)
+            memory = self.store.make(parts.data + RING_SIZE * SLOT)
             os.pwrite(memory, HEADER.pack(MAGIC, FORMAT, COPIES, *parts), 0)
             os.pwrite(memory, b"[]", parts.layout_at)
             self.store.put(name, {"digest": "x"}, [memory], os.getpid())
@@ -68,7 +68,7 @@ class Host:
         record = json.dumps({"step": step}).encode()
         at = parts.record_at(number)
         os.pwrite(file.descriptor, WORD.pack(0), at)
-        os.pwrite(file.descriptor, bytes([fill]) * SLOT, file.slot_at(number))
+        os.pwrite(file.descriptor, bytes([fill]) * SLOT, file.offset_of(number))
         os.pwrite(file.descriptor, RECORD.pack(0, len(record), zlib.crc32(record), 0) + record, at)
         os.pwrite(file.descriptor, WORD.pack(number), at)
         os.pwrite(file.descriptor, WORD.pack(number), COMMIT_AT)
@@ -80,7 +80,7 @@ class Host:
         """Maps the training step of each complete snapshot to the byte that fills its tensors."""
         file = self.file(name)
         data = {
-            snapshot.step: os.pread(file.descriptor, SLOT, file.slot_at(snapshot.number))
+            snapshot.step: os.pread(file.descriptor, SLOT, file.offset_of(snapshot.number))
             for snapshot in file.snapshots()
         }
         assert all(set(tensors) == {tensors[0]} for tensors in data.values())

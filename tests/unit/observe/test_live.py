@@ -11,7 +11,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.live import choose, follow
-from slurm_ft.observe.status import ReplicaRow, Snapshot, with_measured
+from slurm_ft.observe.status import ReplicaRow, RunStatus, with_measured
 from slurm_ft.observe.text import width
 from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder.event_log import log_size
@@ -224,12 +224,12 @@ def test_terminal_shows_one_table_below_the_events(tmp_path: Path, monkeypatch: 
 
 def test_small_terminal_prefers_unhealthy_replicas() -> None:
     rows = tuple(ReplicaRow(i, "LOST" if i == 7 else "TRAINING") for i in range(9))
-    assert [row.id for row in choose(Snapshot(0.0, replicas=rows), 3)] == [0, 1, 7]
+    assert [row.id for row in choose(RunStatus(0.0, replicas=rows), 3)] == [0, 1, 7]
 
 
 def test_newer_progress_of_the_same_attempt_comes_from_the_state_file() -> None:
-    logged = Snapshot(0.0, replicas=(ReplicaRow(0, "TRAINING", step=5, attempt=1), ReplicaRow(1, "READY", attempt=2)))
-    state = Snapshot(44.0, replicas=(ReplicaRow(0, "RUNNING", step=9, attempt=1), ReplicaRow(1, step=7, attempt=1)))
+    logged = RunStatus(0.0, replicas=(ReplicaRow(0, "TRAINING", step=5, attempt=1), ReplicaRow(1, "READY", attempt=2)))
+    state = RunStatus(44.0, replicas=(ReplicaRow(0, "RUNNING", step=9, attempt=1), ReplicaRow(1, step=7, attempt=1)))
     shown = with_measured(logged, state)
     assert [(row.state, row.step) for row in shown.replicas] == [("TRAINING", 9), ("READY", None)]
     assert shown.t == 44.0, "state.json is newer than the last event"

@@ -73,9 +73,9 @@ def test_a_requeued_run_shows_its_newest_tables_and_all_tokens_and_incidents() -
     moved = [Event(event.t + 100, event.kind, event.replica, event.data) for event in second.sorted()]
     result = report_of(first.sorted() + moved)
     assert (result.sessions, len(result.incidents), result.tokens) == (2, 1, 2048)
-    assert result.snapshot.job_id == "4712"
-    assert result.snapshot.started == T0
-    assert [row.attempt for row in result.snapshot.replicas] == [3, 0]
+    assert result.status.job_id == "4712"
+    assert result.status.started == T0
+    assert [row.attempt for row in result.status.replicas] == [3, 0]
 
 
 def test_control_characters_in_tracebacks_are_replaced() -> None:

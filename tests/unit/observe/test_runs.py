@@ -10,7 +10,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import listing, liveness, runs
-from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
@@ -114,29 +114,29 @@ def test_damaged_state_file_falls_back_to_the_event_log(tmp_path: Path) -> None:
     paths.state.write_text('{"t": 1, "replicas": [{"id"')
     reading = runs.read(paths, T0 + 100)
     assert "computed from events.jsonl" in reading.warnings[0]
-    assert reading.snapshot.state() == "DONE:0"
-    assert len(reading.snapshot.replicas) == 3
+    assert reading.status.state() == "DONE:0"
+    assert len(reading.status.replicas) == 3
 
 
 def test_partial_and_binary_lines_are_skipped(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", healed_run()[:-1])
     with paths.events.open("ab") as file:
         file.write(b'\xff\xfe\n{"t":1700000026.5,"event":"run_end')
-    assert runs.read(paths, T0 + 100).snapshot.ended is None
+    assert runs.read(paths, T0 + 100).status.ended is None
 
 
 def test_newer_events_override_a_stale_state_file(tmp_path: Path) -> None:
     state = {"t": T0 + 1, "started": T0, "ended": None, "replicas": []}
     paths = write_run(tmp_path / "r", failed_run(), state)
-    assert runs.read(paths, T0 + 1000).snapshot.ended == 1
+    assert runs.read(paths, T0 + 1000).status.ended == 1
 
 
 def test_a_run_that_has_only_a_spec_is_waiting(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     reading = runs.read(paths, T0)
     assert reading.warnings == ()
-    assert reading.snapshot.name == "titan"
-    assert reading.snapshot.state(liveness.is_alive(paths, reading.snapshot, T0)) == "WAITING"
+    assert reading.status.name == "titan"
+    assert reading.status.state(liveness.is_alive(paths, reading.status, T0)) == "WAITING"
 
 
 def test_damaged_spec_gives_the_default_policy_and_a_warning(tmp_path: Path) -> None:
@@ -180,8 +180,8 @@ def test_lease_is_not_read_while_the_status_is_recent(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr(liveness, "is_held", read)
     paths = write_run(tmp_path / "r", [])
-    assert liveness.is_alive(paths, Snapshot(T0, started=T0), T0 + 2) is None
-    assert liveness.is_alive(paths, Snapshot(T0, started=T0, ended=0), T0 + 1000) is None
+    assert liveness.is_alive(paths, RunStatus(T0, started=T0), T0 + 2) is None
+    assert liveness.is_alive(paths, RunStatus(T0, started=T0, ended=0), T0 + 1000) is None
 
 
 def test_idle_run_without_a_head_is_abandoned(tmp_path: Path) -> None:
@@ -239,15 +239,15 @@ def test_the_list_shows_ended_dead_waiting_and_damaged_runs(tmp_path: Path) -> N
 def test_stale_status_of_a_live_run_gets_a_warning(
     tmp_path: Path, age: float, alive: bool, ended: int | None, warns: bool
 ) -> None:
-    snapshot = Snapshot(t=1000.0, ended=ended)
-    warning = liveness.stale_warning(RunPaths(tmp_path), snapshot, 1000.0 + age, alive)
+    status = RunStatus(t=1000.0, ended=ended)
+    warning = liveness.stale_warning(RunPaths(tmp_path), status, 1000.0 + age, alive)
     assert ("60 s old" in warning) is warns
 
 
 def test_a_full_file_system_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     result = os.statvfs_result((4096, 4096, 256, 0, 0, 100, 50, 50, 0, 255))
     monkeypatch.setattr("os.statvfs", lambda path: result)
-    warning = liveness.stale_warning(RunPaths(tmp_path), Snapshot(t=1000.0), 1060.0, True)
+    warning = liveness.stale_warning(RunPaths(tmp_path), RunStatus(t=1000.0), 1060.0, True)
     assert warning.endswith("the file system of the run folder is full")
 
 

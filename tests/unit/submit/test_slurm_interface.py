@@ -27,7 +27,7 @@ from slurm_ft.launch.slurm.srun_command import head_argv, keeper_argv, srun_argv
 from slurm_ft.node.gpu_visibility import shared_vni
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
-from slurm_ft.observe.status import ReplicaRow, Snapshot
+from slurm_ft.observe.status import ReplicaRow, RunStatus
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
@@ -239,8 +239,8 @@ def test_default_run_includes_submitted_scripts(tmp_path: Path) -> None:
     os.utime(old.spec, (1, 1))
     selected = runs.find(None, tmp_path, {})
     assert selected.root == new.root
-    snapshot = runs.read(selected, time.time()).snapshot
-    assert (snapshot.name, job_of(selected, snapshot)) == ("b", "7")
+    status = runs.read(selected, time.time()).status
+    assert (status.name, job_of(selected, status)) == ("b", "7")
 
 
 def test_waiting_for_a_run_skips_finished_runs(tmp_path: Path) -> None:
@@ -260,17 +260,17 @@ def test_waiting_for_a_run_skips_finished_runs(tmp_path: Path) -> None:
 def test_pending_job_step_shows_the_reason(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path)
     paths.step_log(0, 1).parent.mkdir(parents=True)
-    snapshot = Snapshot(t=1.0, replicas=(ReplicaRow(0, "LAUNCHING"), ReplicaRow(1, "TRAINING")))
+    status = RunStatus(t=1.0, replicas=(ReplicaRow(0, "LAUNCHING"), ReplicaRow(1, "TRAINING")))
     busy = "srun: Job 7 step creation temporarily disabled, retrying (Requested nodes are busy)\n"
     paths.step_log(0, 9).write_text("")
     paths.step_log(0, 10).write_text(busy)
     assert (
-        with_srun_reasons(snapshot, paths)
+        with_srun_reasons(status, paths)
         .replicas[0]
         .reason.endswith("Slurm to create the job step: Requested nodes are busy")
     )
     paths.step_log(0, 10).write_text(f"{busy}srun: Step created for job 7\n")
-    assert with_srun_reasons(snapshot, paths) == snapshot
+    assert with_srun_reasons(status, paths) == status
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from slurm_ft.keeper.memory_format import COPIES, SLOTS
+from slurm_ft.keeper.memory_format import COPIES, RING_SIZE
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
@@ -69,7 +69,7 @@ class Snapshots:
 
     @classmethod
     def create(cls, allocator: Allocator, layout: MemoryLayout, capacity: int) -> Snapshots:
-        return cls(KeptMemory.create(allocator, COPIES, layout, capacity, SLOTS, SLOTS))
+        return cls(KeptMemory.create(allocator, COPIES, layout, capacity, RING_SIZE, RING_SIZE))
 
     def take(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any], wait: bool = False) -> None:
         """Starts a snapshot. With `wait`, returns once it is committed.
@@ -116,7 +116,7 @@ class Snapshots:
 
     def _write(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
         number = self.memory.word + 1
-        slot = number % SLOTS
+        slot = number % RING_SIZE
         self.memory.invalidate_record(number)
         with _side_stream(ready):
             for entry in self.memory.layout.entries:
@@ -179,11 +179,11 @@ class Snapshot:
 
     def check(self) -> None:
         """Raises InvalidState if the tensors do not match their checksum."""
-        if not verify_checksum(self.memory.slot(self.number % SLOTS), str(self.record.get("checksum"))):
+        if not verify_checksum(self.memory.slot(self.number % RING_SIZE), str(self.record.get("checksum"))):
             raise InvalidState(f"the tensors of snapshot {self.number} are corrupt")
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        return {entry.name: self.memory.view(entry, self.number % SLOTS) for entry in self.memory.layout.entries}
+        return {entry.name: self.memory.view(entry, self.number % RING_SIZE) for entry in self.memory.layout.entries}
 
 
 def readable(memory: KeptMemory, newest_only: bool = False) -> list[Snapshot]:

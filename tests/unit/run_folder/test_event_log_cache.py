@@ -1,4 +1,4 @@
-"""A reader that starts from a snapshot gets the same result as one that replays the whole log."""
+"""A reader that starts from a cache gets the same result as one that replays the whole log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.histories import failed_run, healed_run, write_run
 
 @pytest.fixture
 def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
-    monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
+    monkeypatch.setattr(event_log, "CACHE_MIN_BYTES", 1)
     return write_run(tmp_path / "run", healed_run())
 
 
@@ -43,7 +43,7 @@ def reads_from(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_incremental_reads_equal_a_full_replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
+    monkeypatch.setattr(event_log, "CACHE_MIN_BYTES", 1)
     rng = random.Random(seed)
     paths = write_run(tmp_path / "run", [])
     offsets = reads_from(monkeypatch)
@@ -58,7 +58,7 @@ def test_incremental_reads_equal_a_full_replay(tmp_path: Path, monkeypatch: pyte
     assert report_json(result) == report_json(Ledger([*healed_run(), *failed_run()]))
 
 
-def test_snapshot_preserves_state_and_epoch(paths: RunPaths) -> None:
+def test_cache_preserves_state_and_epoch(paths: RunPaths) -> None:
     with paths.events.open("a") as log:
         log.write(Event(0.0, Kind.HEAD_STARTED, None, {"host": "b"}, 3).to_line())
     first, _ = event_log.fold_cached(History(), paths.events, paths.history)
@@ -78,7 +78,7 @@ def truncate_the_log(paths: RunPaths) -> None:
     paths.events.write_bytes(paths.events.read_bytes()[:-200])
 
 
-def damage_the_snapshot(paths: RunPaths) -> None:
+def damage_the_cache(paths: RunPaths) -> None:
     paths.ledger.write_bytes(paths.ledger.read_bytes()[:-50])
 
 
@@ -91,24 +91,22 @@ def change_source_hash(paths: RunPaths) -> None:
 
 
 @pytest.mark.parametrize(
-    "harm", [damage_the_log, truncate_the_log, damage_the_snapshot, make_writable_by_all, change_source_hash]
+    "harm", [damage_the_log, truncate_the_log, damage_the_cache, make_writable_by_all, change_source_hash]
 )
-def test_invalid_snapshot_falls_back_to_a_full_replay(
-    paths: RunPaths, monkeypatch: pytest.MonkeyPatch, harm: Any
-) -> None:
+def test_invalid_cache_falls_back_to_a_full_replay(paths: RunPaths, monkeypatch: pytest.MonkeyPatch, harm: Any) -> None:
     ledger.ledger_of(paths)
     harm(paths)
     offsets = reads_from(monkeypatch)
     assert report_json(ledger.ledger_of(paths)) == report_json(Ledger(Follower(paths.events).poll()))
     ledger.ledger_of(paths)
-    assert offsets[0] == 0 and offsets[1] > 0, "a full replay writes a new snapshot"
+    assert offsets[0] == 0 and offsets[1] > 0, "a full replay writes a new cache"
 
 
 def test_report_counts_corrupt_lines(paths: RunPaths) -> None:
     lines = paths.events.read_text().splitlines()
     newer = '{"t":1.0,"event":"of a newer version"}'
     paths.events.write_text("\n".join([*lines, lines[-2][:20], "", newer, ""]))
-    for _ in range(2):  # first from the log, then from the snapshot
+    for _ in range(2):  # first from the log, then from the cache
         result = report.of_run(paths)
         assert result.damaged == 1 and len(result.incidents) == 1
     assert "1 line of events.jsonl cannot be read: the report is incomplete" in report.lines(result)

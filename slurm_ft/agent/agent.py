@@ -37,9 +37,11 @@ from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.stacks import dump_stacks
+from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
 from slurm_ft.launch.clusters import backend_of
@@ -467,15 +469,31 @@ class Agent:
             await self._ranks.clear(self._spec.policy.kill_grace)
         is_swept = self._cleared == attempt - 1
         summary = "" if is_swept else await self._cleaner.sweep(attempt)
-        if summary:
-            print(f"slurm-ft agent: before attempt {attempt}: {summary}", file=sys.stderr)
+        unlocked = await self._cleaner.release_for_other_nodes(attempt, self._hosts) if attempt > 1 else ""
+        for text in filter(None, (summary, unlocked)):
+            print(f"slurm-ft agent: before attempt {attempt}: {text}", file=sys.stderr)
         self._oom.reset()
         still_wanted = (
             attempt == self._attempt.number and self._to_clear < attempt
         )  # commands may have arrived meanwhile
         if still_wanted:
             self._ranks.start(plans)
+            self._watch_startup(self._attempt)
         self._start_done.set()
+
+    def _watch_startup(self, attempt: Attempt) -> None:
+        def attached_ranks() -> list[int]:
+            all_attached = set(self._ranks.numbers) <= set(self._socket.ranks())
+            return list(self._ranks.command_pids.values()) if all_attached else []
+
+        policy = self._spec.policy
+        attempt.startup = StartupWatch(
+            timeout=policy.startup_timeout or startup_limit(policy.hang_after or HANG_AFTER),
+            pids=attached_ranks,
+            is_starting=lambda: attempt is self._attempt and not attempt.aggregator.trained,
+            show_stacks=lambda: self._socket.broadcast({"type": "show_stacks"}),
+        )
+        self._spawn(attempt.startup.run())
 
     async def _clear(self, attempt: int, grace: float, stacks: bool) -> None:
         """Stops an attempt's ranks, or cancels their start, and prepares the node for the next attempt.
@@ -522,6 +540,7 @@ class Agent:
 
     async def _shut_down(self, grace: float, code: int) -> None:
         await self._ranks.clear(grace, self._attempt.jit.write)
+        await self._cleaner.release(self._attempt.number + 1)
         if not self._exit_code.done():
             self._exit_code.set_result(code)
 

@@ -15,6 +15,7 @@ from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
@@ -70,6 +71,7 @@ class Attempt:
             report=link.report,
             on_change=link.request_heartbeat,
         )
+        self.startup: StartupWatch | None = None
         self.set_ranks_per_host(spec.replica.ranks_per_host)
 
     @property
@@ -142,4 +144,6 @@ class Attempt:
             heartbeat["jit"] = jit
         if self.protection.descriptions:
             heartbeat["protection"] = self.protection.descriptions
+        if self.startup is not None and self.startup.status:
+            heartbeat["startup"] = self.startup.status
         self.pauses.add_status(heartbeat)  # reads "jit"

@@ -1,9 +1,8 @@
-"""Cleans up the processes and /dev/shm files that an attempt leaves on its node.
+"""Cleans up the processes, lock files and shared memory that an attempt leaves behind.
 
 Processes are identified by their environment (SLURM_FT_RUN, SLURM_FT_HOST, SLURM_FT_ATTEMPT), which children inherit
 even if they leave the rank's session and process group. The start time is checked again before each kill, in case the
-PID was reused. A file is removed only if a rank was seen to map it, its inode is unchanged, and none of the user's
-processes maps it any longer.
+PID was reused. Locks go only after the processes, so no compiler still writes to the folder that a lock guards.
 """
 
 from __future__ import annotations
@@ -13,19 +12,21 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 from slurm_ft import env
+from slurm_ft.agent.shared_memory import SharedMemory
+from slurm_ft.agent.stale_locks import remove_lock
 from slurm_ft.node import gpus
+from slurm_ft.run_folder.holdings import read_holdings
 from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.syscalls import ProcessHandle
 
-SHM = "/dev/shm/"
 POLL_INTERVAL = 0.02
 
 
@@ -49,19 +50,16 @@ class Leftover:
 
 @dataclass
 class SweepResult:
-    """The processes that a sweep killed, those that survived SIGKILL, and the files that it removed."""
+    """The processes that a sweep killed, and those that survived SIGKILL."""
 
     killed: list[int] = field(default_factory=list)
     stuck: list[int] = field(default_factory=list)
-    files: list[str] = field(default_factory=list)
 
     @property
     def summary(self) -> str:
         parts = []
         if self.killed:
             parts.append(f"killed {len(self.killed)} leftover processes")
-        if self.files:
-            parts.append(f"removed {len(self.files)} leftover files from /dev/shm")
         if self.stuck:
             parts.append(f"processes {', '.join(map(str, self.stuck))} did not exit after SIGKILL")
         return "; ".join(parts)
@@ -113,53 +111,49 @@ def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = pr
     return alive
 
 
-class SharedMemory:
-    """Tracks the files in /dev/shm that ranks have mapped, by path and inode."""
-
-    def __init__(self, proc: Path = procfs.ROOT) -> None:
-        self._proc = proc
-        self._inodes: dict[str, int] = {}
-
-    def scan(self, pids: Iterable[int]) -> None:
-        for pid in pids:
-            self._inodes |= self._mapped(pid)
-
-    def _mapped(self, pid: int) -> dict[str, int]:
-        try:
-            files = procfs.mapped_files(pid, self._proc)
-        except OSError:
-            return {}
-        return {path: inode for path, inode in files.items() if path.startswith(SHM)}
-
-    def remove(self) -> list[str]:
-        """Removes the tracked files that are no longer mapped. Returns their paths."""
-        if not self._inodes:
-            return []
-        used: set[str] = set()
-        for pid in procfs.pids(self._proc):
-            used |= self._mapped(pid).keys()
-        removed = []
-        for path, inode in list(self._inodes.items()):
-            if path in used:
-                continue
-            del self._inodes[path]
-            with contextlib.suppress(OSError):
-                status = os.stat(path, follow_symlinks=False)
-                if status.st_uid == os.getuid() and status.st_ino == inode:
-                    os.unlink(path)
-                    removed.append(path)
-        return removed
-
-
 def sweep(attempt: AttemptId, memory: SharedMemory, timeout: float) -> SweepResult:
-    """Kills the processes of attempts before `attempt` on this node, and removes their shared memory files."""
+    """Kills the processes of attempts before `attempt` on this node. Notes their shared memory for `release`."""
     processes = find_older(attempt)
     memory.scan(process.pid for process in processes)
     stuck = [process.pid for process in kill_and_wait(processes, timeout)]
-    return SweepResult([p.pid for p in processes if p.pid not in stuck], stuck, memory.remove())
+    killed = [process.pid for process in processes if process.pid not in stuck]
+    return SweepResult(killed, stuck)
+
+
+def release(attempt: AttemptId, memory: SharedMemory) -> list[str]:
+    """Removes the locks and shared memory of this node's ranks before `attempt`. Returns what it has done."""
+    locks = []
+    for holdings in read_holdings(attempt.run, attempt.replica, attempt.number):
+        if holdings.host == attempt.host:
+            memory.add_holdings(holdings)
+            locks += [lock.path for lock in holdings.locks.values() if remove_lock(lock)]
+            holdings.file.unlink(missing_ok=True)
+    files = memory.remove()
+    return ([f"removed {len(files)} leftover files from /dev/shm"] if files else []) + _describe_locks(locks)
+
+
+def release_for_other_nodes(attempt: AttemptId, hosts: Collection[str]) -> list[str]:
+    """Removes the locks of earlier ranks whose own agent could not, because it was lost or killed with its job.
+
+    Every node does so before its ranks start. A rank that saw the lock vanish would take the build for finished.
+    """
+    locks = []
+    for holdings in read_holdings(attempt.run, attempt.replica, attempt.number):
+        removed = [lock.path for lock in holdings.locks.values() if remove_lock(lock)]
+        locks += removed
+        # A lock that is not visible from here may be on that node's own disk, and the replica may return there.
+        if holdings.host not in hosts and len(removed) == len(holdings.locks):
+            holdings.file.unlink(missing_ok=True)
+    return _describe_locks(locks)
+
+
+def _describe_locks(paths: list[str]) -> list[str]:
+    return [f"removed the stale lock {path}" for path in paths]
 
 
 SWEEP_TIMEOUT = 5.0
+RELEASE_TIMEOUT = 2.0
+"""Seconds to wait for the removal of files, which then goes on in the background."""
 GPU_RELEASE_TIMEOUT = 30.0
 SCAN_INTERVAL = 10.0
 
@@ -179,17 +173,34 @@ class Cleaner:
         self._pids = pids
         self._has_gpus = has_gpus
         self._proc = IOThread("leftovers")  # reading the /proc entry of a hung process can block
+        self._files = IOThread("holdings")  # the run folder's file system may hang
         self._memory = SharedMemory()
 
     async def sweep(self, attempt: int) -> str:
         """Cleans up after all earlier attempts and waits for their GPU memory. Returns a summary, or ''."""
-        attempt_id = AttemptId(str(self._run), self._host, self._replica, attempt)
         with contextlib.suppress(TimeoutError):
-            work = self._proc.do(partial(sweep, attempt_id, self._memory, SWEEP_TIMEOUT))
+            work = self._proc.do(partial(sweep, self._id(attempt), self._memory, SWEEP_TIMEOUT))
             result = await wait_for(work, 2 * SWEEP_TIMEOUT)
+            released = await self.release(attempt)
             held = await _wait_for_gpu_memory(result.killed) if self._has_gpus() and result.killed else ""
-            return "; ".join(part for part in (result.summary, held) if part)
+            return "; ".join(part for part in (result.summary, released, held) if part)
         return f"the search for leftover processes timed out after {2 * SWEEP_TIMEOUT:.0f} s"
+
+    async def release(self, attempt: int) -> str:
+        """Removes the locks and shared memory of this node's ranks before `attempt`. Returns a summary, or ''."""
+        return await self._in_run_folder(partial(release, self._id(attempt), self._memory))
+
+    async def release_for_other_nodes(self, attempt: int, hosts: Collection[str]) -> str:
+        """Precedes the start of `attempt` on `hosts`, when no earlier rank is left. Returns a summary, or ''."""
+        return await self._in_run_folder(partial(release_for_other_nodes, self._id(attempt), hosts))
+
+    async def _in_run_folder(self, work: Callable[[], list[str]]) -> str:
+        with contextlib.suppress(TimeoutError, OSError):
+            return "; ".join(await wait_for(self._files.do(work), RELEASE_TIMEOUT))
+        return ""
+
+    def _id(self, attempt: int) -> AttemptId:
+        return AttemptId(str(self._run), self._host, self._replica, attempt)
 
     async def scan_shared_memory(self) -> None:
         with contextlib.suppress(TimeoutError):

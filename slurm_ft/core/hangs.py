@@ -15,6 +15,9 @@ it is restarted only if the user has set `hang_after`; controller/detect/alerts.
 Without torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its
 training never hangs.
 
+A replica that has not started to train hangs only once no rank has worked for the startup timeout (startups.py). A
+first attempt may be meant to wait, such as for its data. So it needs peers that train, or a timeout from the user.
+
 A new controller resets each replica's timer and gets its step time from the agents.
 """
 
@@ -26,15 +29,15 @@ from statistics import median
 
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
+from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.timeouts import startup_limit
 
 FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""
 GRACE_FACTOR = 10.0
 """Multiplies `hang_after` if no peer moves or the step time is unknown: the replica may be saving a checkpoint."""
-MIN_STARTUP_TIMEOUT = 120.0
-"""The minimum time in seconds that a program gets for imports and for loading its data and model."""
 
 
 def hang_timeout(times: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
@@ -88,11 +91,6 @@ def deadlocked(
     return dict(sorted(stalled.items(), key=lambda item: -item[1])[:1])
 
 
-def startup_limit(hang_after: float, longest: float = 0.0) -> float:
-    """Returns the default startup timeout. `longest` is the longest startup that has succeeded."""
-    return max(MIN_STARTUP_TIMEOUT, 2 * hang_after, 3 * longest)
-
-
 def stuck_at_start(
     started: Mapping[int, float], joined: Iterable[int], peers_train: bool, now: float, limit: float
 ) -> dict[int, float]:
@@ -126,6 +124,7 @@ class HangDetector:
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
         self._waits: dict[int, dict[int, int]] = {}  # ranks waiting for a quorum, by replica and node
         self._waited_at: dict[int, float] = {}
+        self.startups = StartupActivity()
         self._enough = True  # enough replicas for a quorum are running or starting
 
     def started(self, replica: int) -> None:
@@ -135,6 +134,7 @@ class HangDetector:
         self._stepped_at.pop(replica, None)
         self._exited.pop(replica, None)
         self._waits.pop(replica, None)
+        self.startups.forget(replica)
 
     def moved(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """Records that the replica reported a training step or a commit."""
@@ -187,14 +187,36 @@ class HangDetector:
                 yield number, seconds, f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
         for number, seconds in hung.items():
             yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}"
-        started = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
-        if started and state.uses_torchft and state.first_done is None:
-            peers_train = any(r.state is State.TRAINING for r in state.replicas)
-            limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
-            joined = [r for r in started if r in progress.members and self._catches_up(state.replicas[r], now, wall)]
-            stuck = stuck_at_start(started, joined, peers_train, wall, limit)
-            for number, seconds in stuck.items():
-                yield number, seconds, f"hang: training did not start within {seconds:.0f} s"
+        yield from self._find_stuck_at_start(state, progress, now, wall)
+
+    def _find_stuck_at_start(
+        self, state: RunState, progress: RunProgress, now: float, wall: float
+    ) -> Iterator[tuple[int, float, str]]:
+        starting = [r for r in state.replicas if r.state is State.RUNNING]
+        if not starting or (state.uses_torchft and state.first_done is not None):
+            return
+        limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
+        members = progress.members
+        peers_train = state.uses_torchft and any(r.state is State.TRAINING for r in state.replicas)
+        joined = [r.id for r in starting if r.id in members and self._catches_up(r, now, wall)]
+        late = stuck_at_start({r.id: r.since for r in starting}, joined, peers_train, wall, limit)
+        for replica in starting:
+            seconds = wall - replica.since
+            if seconds <= limit:
+                continue
+            # A member of the quorum is judged by its peers: it may idle while it waits for them.
+            idle = None if replica.id in members else self.startups.idle_seconds(replica, starting)
+            if idle is None:
+                if replica.id in late:
+                    yield replica.id, seconds, f"hang: training did not start within {seconds:.0f} s"
+            elif idle >= limit and (replica.id in late or self._must_start(replica)):
+                cause = f"no rank has computed, read or written for {idle:.0f} s"
+                yield replica.id, seconds, f"hang: training did not start within {seconds:.0f} s, and {cause}"
+
+    def _must_start(self, replica: Replica) -> bool:
+        """Returns whether idling is a hang although no peer is kept waiting."""
+        may_wait = not {AFTER_TRAINING, *STEPLESS_PHASES}.isdisjoint(replica.phases.values())
+        return not may_wait and (replica.attempt > 1 or self._startup_timeout > 0)
 
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""

@@ -184,7 +184,7 @@ class RunProgress:
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"
         if replica.state is State.RUNNING and not state.uses_torchft:
-            return f"{decided}: not watched for hangs"
+            return f"{decided}: {'watched only for idle ranks' if replica.attempt > 1 else 'not watched for hangs'}"
         if replica.state is State.TRAINING and AFTER_TRAINING in replica.phases.values():
             return "the training has finished and the script continues: not watched for hangs"
         if replica.state is State.TRAINING and self.of(replica.id).counted_step:

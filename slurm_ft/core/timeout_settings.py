@@ -116,10 +116,9 @@ SETTINGS = {
     ),
     "startup": Setting(
         "startup_timeout",
-        "time for a replica to create its Manager while its peers train",
-        "by default at least 3 times the longest successful startup",
+        "time in which no rank computes, reads or writes before a restart that has not trained yet counts as hung",
+        "by default at least 3 times the longest successful startup; if set, it also applies to the first attempt",
         AUTOMATIC,
-        needs=Feature.PEERS,
     ),
     "slow": Setting(
         "slow_after", "how long a node must be slower than the others to be reported", zero=OFF, needs=Feature.NODES

@@ -20,7 +20,8 @@ from slurm_ft.core.timeout_settings import SETTINGS
 
 HANG_AFTER = 300.0
 """Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""
-
+MIN_STARTUP_TIMEOUT = 120.0
+"""The minimum time in seconds that a program gets for imports and for loading its data and model."""
 
 MAX_JOIN_FRACTION = 0.8
 """Limits the join timeout to this fraction of `quorum_timeout`, so that ranks waiting for a late peer do not fail."""
@@ -147,3 +148,8 @@ def order_warnings(timeouts: list[Timeout]) -> list[str]:
 def encode(defaults: Mapping[str, float]) -> str:
     """Serializes the default timeouts, which the agent passes to the bootstrap of its ranks."""
     return json.dumps(dict(defaults), separators=(",", ":"))
+
+
+def startup_limit(hang_after: float, longest: float = 0.0) -> float:
+    """Returns the default startup timeout. `longest` is the longest startup that has succeeded."""
+    return max(MIN_STARTUP_TIMEOUT, 2 * hang_after, 3 * longest)

@@ -22,7 +22,7 @@ from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying, forward_warnings
 from slurm_ft.train.replicas import nccl, survivors
-from slurm_ft.train.runtime import attachment, progress, protection, replica_use, utilization, weights
+from slurm_ft.train.runtime import attachment, holdings, progress, protection, replica_use, utilization, weights
 from slurm_ft.train.runtime.address import state_address, url_host
 from slurm_ft.train.runtime.load_tracker import LoadTracker
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -42,8 +42,16 @@ def install(channel: progress.Channel) -> None:
     _provide_store()
     replica_use.watch(channel)
     protection.watch()
+    holdings.watch()
+    progress.COMMANDS["show_stacks"] = _show_stacks
     _substitute_torchft_classes()
     adapters.install()
+
+
+def _show_stacks(command: Any) -> None:
+    """Writes the stacks of a rank that may be healthy. Unlike with STACKS_SIGNAL, the GIL keeps them from changing."""
+    os.write(2, b"slurm-ft: the training has not started yet; the stacks of this rank follow\n")
+    faulthandler.dump_traceback(2, all_threads=True)
 
 
 def _announce(channel: progress.Channel) -> None:

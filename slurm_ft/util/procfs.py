@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +39,19 @@ class Stat(NamedTuple):
         return self.state in ("Z", "X")
 
 
+class Usage(NamedTuple):
+    """What a process has consumed so far. CPU time and I/O include the children that it has reaped."""
+
+    name: str
+    cpu_seconds: float
+    reads: int
+    bytes_read: int
+    bytes_written: int
+    major_faults: int
+    resident_pages: int
+    waits_for_storage: bool
+
+
 def pids(proc: Path = ROOT) -> list[int]:
     return [int(name) for name in os.listdir(proc) if name.isdigit()]
 
@@ -46,6 +60,21 @@ def stat(pid: int, proc: Path = ROOT) -> Stat:
     fields = _stat_fields(pid, proc)
     return Stat(
         name=fields[2], state=fields[3], parent=int(fields[4]), threads=int(fields[20]), started=int(fields[22])
+    )
+
+
+def usage(pid: int, proc: Path = ROOT) -> Usage:
+    fields = _stat_fields(pid, proc)
+    io = dict(line.split(": ") for line in _read(pid, "io", proc).splitlines())
+    return Usage(
+        name=fields[2],
+        cpu_seconds=sum(int(fields[number]) for number in (14, 15, 16, 17)) / os.sysconf("SC_CLK_TCK"),
+        reads=int(io["syscr"]),
+        bytes_read=int(io["rchar"]),
+        bytes_written=int(io["wchar"]),
+        major_faults=int(fields[12]),
+        resident_pages=int(fields[24]),
+        waits_for_storage=fields[3] == "D",
     )
 
 
@@ -109,6 +138,24 @@ def descendants(pid: int, proc: Path = ROOT) -> list[int]:
     return found
 
 
+def families(leaders: Collection[int], proc: Path = ROOT) -> set[int]:
+    """Returns the living leaders, their descendants, and the orphans in their process groups."""
+    found = set()
+    parents = {}
+    for pid in pids(proc) if leaders else ():
+        with contextlib.suppress(OSError):
+            fields = _stat_fields(pid, proc)
+            if fields[3] in ("Z", "X"):
+                continue
+            parents[pid] = int(fields[4])
+            group = int(fields[5])
+            if pid in leaders or group in leaders:
+                found.add(pid)
+    while more := {pid for pid, parent in parents.items() if parent in found} - found:
+        found |= more
+    return found
+
+
 def descriptors(pid: int | str = "self", proc: Path = ROOT) -> dict[int, str]:
     """Maps the open file descriptors to what they refer to, such as a path or `socket:[INODE]`."""
     targets = {}
@@ -120,13 +167,14 @@ def descriptors(pid: int | str = "self", proc: Path = ROOT) -> dict[int, str]:
     return targets
 
 
-def mapped_files(pid: int, proc: Path = ROOT) -> dict[str, int]:
+def mapped_files(pid: int, proc: Path = ROOT, only_shared_writes: bool = False) -> dict[str, int]:
     """Maps the paths of the files that a process has mapped to their inodes. Leaves out deleted files."""
     inodes = {}
     for line in _read(pid, "maps", proc).splitlines():
         fields = line.split(None, 5)
         path = fields[5] if len(fields) == 6 else ""
-        if path.startswith("/") and not path.endswith(" (deleted)"):
+        is_wanted = not only_shared_writes or fields[1] == "rw-s"
+        if is_wanted and path.startswith("/") and not path.endswith(" (deleted)"):
             inodes[path] = int(fields[4])
     return inodes
 

@@ -345,6 +345,13 @@ class PauseStatus(TypedDict):
     error: NotRequired[str]
 
 
+class Startup(TypedDict):
+    """The state of a node whose ranks have not started to train."""
+
+    slow: bool  # the startup timeout has passed, and the ranks have written their stacks
+    idle: float | None  # seconds since a rank has last worked; None if the agent cannot tell
+
+
 class RankActivity(_Message):
     """The part of a heartbeat that summarizes the node's ranks."""
 
@@ -359,6 +366,7 @@ class RankActivity(_Message):
     pause: NotRequired[PauseStatus]
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.layout.Use`, until an `Ack` has `layout_settled`
+    startup: NotRequired[Startup]
 
 
 class Heartbeat(RankActivity):
@@ -479,6 +487,12 @@ class Shutdown(_Message):
     type: Literal["shutdown"]
     grace: NotRequired[float]  # 0 kills the ranks at once; omitted for a standby agent, which has no ranks
     jit: NotRequired[bool]  # False: do not wait for a just-in-time checkpoint
+
+
+class ShowStacks(TypedDict):
+    """Makes a rank that is slow to start write its stacks to its log."""
+
+    type: Literal["show_stacks"]
 
 
 class WriteJit(_Message):
@@ -610,7 +624,9 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
-RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause | RankProceed
+RankCommand = (
+    Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause | RankProceed | ShowStacks
+)
 
 
 # --- Between an agent and the user's launcher -------------------------------------------------------------------------

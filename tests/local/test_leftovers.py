@@ -8,7 +8,8 @@ import subprocess
 from pathlib import Path
 
 from slurm_ft.agent import leftovers
-from slurm_ft.agent.leftovers import AttemptId, Leftover, SharedMemory
+from slurm_ft.agent.leftovers import AttemptId, Leftover
+from slurm_ft.agent.shared_memory import SharedMemory
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON, Run
 from tests.processes import lives

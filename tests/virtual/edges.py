@@ -26,7 +26,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, rank_socket, stacks, unattached
+from slurm_ft.agent import leftovers, network, rank_socket, stacks, startup, unattached
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.launch import detached, process
@@ -125,6 +125,9 @@ def _slurm_ft(net: Network, slurm: Slurm) -> list[tuple[object, Callable]]:
         (process.watch_if_same, watch_if_same),
         (lease.machine, lambda: this_process().host),
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
+        (leftovers.release, lambda *arguments: []),
+        (leftovers.release_for_other_nodes, lambda *arguments: []),
+        (startup.sample, lambda roots: startup.Sample(net.kernel.now, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=_nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=_nothing, describe_kill=str)),
         (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),

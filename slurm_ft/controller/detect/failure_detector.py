@@ -50,6 +50,7 @@ class FailureDetector:
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, state, record)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
+        self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
         self.votes = FailedVotes()
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
 
@@ -69,10 +70,23 @@ class FailureDetector:
         self._hangs.waits(peer.replica, peer.index, message.get("waits", 0))
         self._stragglers.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
         replica = self._supervisor.state.replicas[peer.replica]
+        if message.get("attempt") == replica.attempt and replica.state is State.RUNNING:
+            self._on_startup(replica, peer.index, message.get("startup"))
         if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:
             self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
             if self._training.progress.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
                 self._hangs.optimizer_stepped(replica.id, now)
+
+    def _on_startup(self, replica: Replica, index: int, startup: protocol.Startup | None) -> None:
+        self._hangs.startups.record(replica.id, index, startup["idle"] if startup else None)
+        if startup and startup["slow"] and self._slow_attempts.get(replica.id) != replica.attempt:
+            self._slow_attempts[replica.id] = replica.attempt
+            seconds = self._clock() - replica.since
+            text = f"replica {replica.id} has not started to train after {seconds:.0f} s"
+            if startup["idle"] is not None:
+                logs = self._paths.rank_log(replica.id, replica.attempt, 0).parent
+                text += f"; the stacks of its ranks are in {logs}"
+            self._supervisor.record(Kind.NOTE, replica.id, text=text, slow_start=True)
 
     def on_weights(self, replica: int, report: protocol.Weights, now: float) -> None:
         if report["attempt"] == self._supervisor.state.replicas[replica].attempt:

@@ -1,0 +1,80 @@
+"""Removes the files that dead ranks have left in /dev/shm, where they would fill the node's memory.
+
+Killing a rank's process group also kills the helpers that would do so: torch_shm_manager and Python's resource tracker.
+A file counts as a rank's if the rank has recorded it, if its name contains the PID of the rank or of a worker, or if it
+appeared during the attempt and the rank was seen to map it for writing, as with NCCL's buffers. Anything else stays,
+such as a data set that the job has staged there. So does a file that any process still maps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from slurm_ft.run_folder.holdings import Holdings
+from slurm_ft.util import procfs
+
+SHM = "/dev/shm"
+NAMED_AFTER_CREATOR = re.compile(r"(?:torch_|sem\.loky-)(\d+)[_-]")
+"""torch's shared tensors and joblib's semaphores. The number is a PID."""
+
+
+class SharedMemory:
+    """Tracks the files of one node's ranks. Paths come with inodes, because a name may be used again."""
+
+    def __init__(self, proc: Path = procfs.ROOT) -> None:
+        self._proc = proc
+        self._owned: dict[str, int] = {}
+        self._older = _list_files()  # than the current attempt
+
+    def scan(self, pids: Iterable[int]) -> None:
+        """Adds the files that these living processes share."""
+        for pid in pids:
+            for path, inode in self._mapped(pid, only_shared_writes=True).items():
+                if self._older.get(path) != inode:
+                    self._owned[path] = inode
+
+    def add_holdings(self, holdings: Holdings) -> None:
+        """Adds the files of a rank that has died on this node."""
+        for path, inode in _list_files().items():
+            name = os.path.basename(path)
+            match = NAMED_AFTER_CREATOR.match(name)
+            creator = int(match[1]) if match else None
+            if name in holdings.segments or (creator in holdings.pids and not self._lives(creator)):
+                self._owned[path] = inode
+
+    def remove(self) -> list[str]:
+        """Removes the ranks' files that are no longer mapped. Returns their paths."""
+        in_use = {path for pid in procfs.pids(self._proc) for path in self._mapped(pid)} if self._owned else set()
+        removed = []
+        for path in sorted(self._owned.keys() - in_use):
+            inode = self._owned.pop(path)
+            with contextlib.suppress(OSError):
+                status = os.lstat(path)
+                if status.st_uid == os.getuid() and status.st_ino == inode:
+                    os.unlink(path)
+                    removed.append(path)
+        self._older = _list_files()
+        return removed
+
+    def _lives(self, pid: int) -> bool:
+        try:
+            return not procfs.stat(pid, self._proc).is_zombie
+        except OSError:
+            return False
+
+    def _mapped(self, pid: int, only_shared_writes: bool = False) -> dict[str, int]:
+        try:
+            files = procfs.mapped_files(pid, self._proc, only_shared_writes)
+        except OSError:
+            return {}
+        return {path: inode for path, inode in files.items() if os.path.dirname(path) == SHM}
+
+
+def _list_files() -> dict[str, int]:
+    with contextlib.suppress(OSError), os.scandir(SHM) as entries:
+        return {entry.path: entry.inode() for entry in entries}
+    return {}

@@ -1,0 +1,112 @@
+"""Tells a slow start from a stuck one, by whether the node's ranks and their children do any work.
+
+In doubt they count as working: ending a healthy start loses more than waiting for a stuck one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import NamedTuple
+
+from slurm_ft.util import procfs
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.wire.protocol import Startup
+
+MIN_CPU_SHARE = 0.03
+"""The share of a core above which a process computes. Polling a lock or a store takes far less."""
+MIN_BYTES_PER_READ = 512
+"""Smaller reads are polling, such as for the PID in a lock file."""
+BUILD_TOOLS = frozenset({"ninja", "make", "cmake", "nvcc", "hipcc", "ccache", "sccache", "distcc", "c++", "g++", "gcc"})
+"""These may wait for a server that compiles."""
+SAMPLES_PER_TIMEOUT = 20
+MIN_INTERVAL = 1.0
+MAX_INTERVAL = 30.0
+
+
+class Sample(NamedTuple):
+    """The processes of a node's ranks at one time. A process whose counters cannot be read has None."""
+
+    at: float
+    processes: dict[int, procfs.Usage | None]
+
+
+def sample(roots: Collection[int]) -> Sample:
+    processes: dict[int, procfs.Usage | None] = {}
+    for pid in procfs.families(roots):
+        try:
+            processes[pid] = procfs.usage(pid)
+        except OSError:
+            processes[pid] = None
+    return Sample(time.monotonic(), processes)
+
+
+def has_worked(before: Sample, after: Sample) -> bool:
+    """Returns whether any process has computed, read or written between two samples."""
+    seconds = after.at - before.at
+    return any(_has_worked(before.processes.get(pid), usage, seconds) for pid, usage in after.processes.items())
+
+
+def _has_worked(before: procfs.Usage | None, after: procfs.Usage | None, seconds: float) -> bool:
+    if before is None or after is None:
+        return True
+    bytes_read = after.bytes_read - before.bytes_read
+    computes = after.cpu_seconds - before.cpu_seconds > MIN_CPU_SHARE * seconds or after.name in BUILD_TOOLS
+    reads = bytes_read > 0 and bytes_read >= MIN_BYTES_PER_READ * (after.reads - before.reads)
+    writes = after.bytes_written > before.bytes_written
+    # The kernel counts neither recv() nor mapped files as reads, but both fill memory.
+    receives = after.resident_pages > before.resident_pages or after.major_faults > before.major_faults
+    return computes or reads or writes or receives or after.waits_for_storage
+
+
+class StartupWatch:
+    """Watches one attempt until it trains. `status` is for the heartbeat, and None while nothing is known.
+
+    Args:
+        timeout: Seconds after which the start counts as slow.
+        pids: Returns the PIDs of the ranks' commands, or nothing unless all ranks are attached. Otherwise they may work
+            out of sight, as behind `ssh` or `docker run`.
+        is_starting: Returns whether the attempt still runs and has not trained.
+        show_stacks: Makes the ranks write their stacks to their logs.
+    """
+
+    def __init__(
+        self,
+        timeout: float,
+        pids: Callable[[], Collection[int]],
+        is_starting: Callable[[], bool],
+        show_stacks: Callable[[], None],
+    ) -> None:
+        self._timeout = timeout
+        self._interval = min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
+        self._pids = pids
+        self._is_starting = is_starting
+        self._show_stacks = show_stacks
+        self.status: Startup | None = None
+
+    async def run(self) -> None:
+        # Time is counted in intervals, so that a suspended job does not look idle.
+        elapsed = 0.0
+        idle = 0.0
+        is_slow = False
+        previous: Sample | None = None
+        with contextlib.closing(IOThread("startup")) as proc:
+            while True:
+                await asyncio.sleep(self._interval)
+                if not self._is_starting():
+                    break
+                elapsed += self._interval
+                current = await proc.do(partial(sample, self._pids()))
+                is_idle = previous is not None and not has_worked(previous, current)
+                idle = idle + self._interval if is_idle and current.processes else 0.0
+                if elapsed >= self._timeout and not is_slow:
+                    is_slow = True
+                    self._show_stacks()
+                    await asyncio.sleep(MIN_INTERVAL)
+                    current = await proc.do(partial(sample, self._pids()))  # writing the stacks is not work
+                previous = current
+                self.status = {"slow": is_slow, "idle": idle if current.processes else None}
+        self.status = None

@@ -1,0 +1,67 @@
+"""Records what the processes of a rank hold that outlives SIGKILL: lock files and shared memory.
+
+Each rank of each attempt appends JSON lines to its own file. train/runtime/holdings.py writes them, and
+agent/leftovers.py cleans up after them. They are in the run folder, because a lock must go even if its node is lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from slurm_ft.util.json_lines import read_lines
+
+FOLDER = "holdings"
+
+
+class LockFile(NamedTuple):
+    """`created` is the file's first mtime. With the inode, it tells the file from a later one of the same name."""
+
+    path: str
+    inode: int
+    created: float
+
+
+@dataclass
+class Holdings:
+    """What one rank has not released. `segments` are names in /dev/shm, and `pids` includes the rank's workers."""
+
+    file: Path
+    attempt: int
+    host: str
+    pids: set[int] = field(default_factory=set)
+    locks: dict[str, LockFile] = field(default_factory=dict)
+    segments: set[str] = field(default_factory=set)
+
+
+def holdings_file(run: str, replica: str, attempt: str, rank: str, host: str) -> Path:
+    return Path(run, FOLDER, replica, f"{attempt}.{rank}.{host}")
+
+
+def read_holdings(run: str, replica: int, before: int) -> list[Holdings]:
+    """Returns the holdings of a replica's attempts before the attempt `before`."""
+    found = []
+    for file in Path(run, FOLDER, str(replica)).glob("*"):
+        with contextlib.suppress(OSError, ValueError, TypeError):  # another agent has deleted it, or it is not ours
+            attempt, _, host = file.name.split(".", 2)
+            if int(attempt) < before:
+                found.append(_replay(Holdings(file, int(attempt), host)))
+    return found
+
+
+def _replay(holdings: Holdings) -> Holdings:
+    for line in read_lines(holdings.file):
+        if "pid" in line:
+            holdings.pids.add(int(line["pid"]))
+        elif "lock" in line:
+            lock = LockFile(*line["lock"])
+            holdings.locks[lock.path] = lock
+        elif "unlock" in line:
+            holdings.locks.pop(line["unlock"], None)
+        elif "segment" in line:
+            holdings.segments.add(line["segment"])
+        elif "released_segment" in line:
+            holdings.segments.discard(line["released_segment"])
+    return holdings

@@ -1,0 +1,75 @@
+"""A start is stuck only if no rank works."""
+
+import os
+import signal
+import subprocess
+
+import pytest
+
+from slurm_ft.agent.startup import Sample, has_worked, sample
+from slurm_ft.core.events import Kind
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.transitions import fold
+from slurm_ft.util.procfs import Usage
+from tests.histories import History
+
+AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 1000, False)
+
+
+@pytest.mark.parametrize(
+    ("change", "works"),
+    [
+        ({}, False),
+        ({"cpu_seconds": 5.1, "reads": 600, "bytes_read": 30_000}, False),  # polls a lock and reads its holder's PID
+        ({"cpu_seconds": 8.0}, True),
+        ({"reads": 1, "bytes_read": 4096}, True),
+        ({"bytes_written": 100}, True),
+        ({"resident_pages": 1001}, True),
+        ({"major_faults": 1}, True),
+        ({"waits_for_storage": True}, True),
+        ({"name": "ninja"}, True),
+    ],
+)
+def test_what_counts_as_work(change, works):
+    before = Sample(0.0, {1: AT_REST, 2: AT_REST})
+    assert has_worked(before, Sample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)})) == works
+
+
+def test_the_work_of_a_grandchild_counts():
+    script = "(echo; read -r line; echo done; read -r line); true"
+    with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as rank:
+        try:
+            rank.stdout.readline()
+            before = sample([rank.pid])
+            assert len(before.processes) == 2
+            rank.stdin.write(b"\n")
+            rank.stdin.flush()
+            rank.stdout.readline()
+            while not has_worked(before, sample([rank.pid])):  # the kernel counts a write after it has delivered it
+                pass
+        finally:
+            os.killpg(rank.pid, signal.SIGKILL)
+
+
+def hung(idle, attempt=2, timeout=0.0, phase=None):
+    """`idle` has a value for each replica, all of which started long ago."""
+    history = History(len(idle))
+    detector = HangDetector(300, 1, startup_timeout=timeout)
+    for replica, seconds in enumerate(idle):
+        history.launch(0, replica).at(1, Kind.RANKS_STARTED, replica, attempt=attempt)
+        detector.startups.record(replica, 0, seconds)
+    if phase:
+        history.at(2, Kind.PHASE, 0, attempt=attempt, rank=0, phase=phase)
+    state = fold(history.sorted())
+    return [replica for replica, _, _ in detector.find(state, RunProgress(), 0.0, state.replicas[0].since + 9000)]
+
+
+def test_a_restart_is_ended_only_once_all_starting_ranks_have_idled():
+    assert hung([600]) == [0]
+    assert hung([599]) == hung([None]) == hung([8000, 0]) == hung([8000], phase="restore") == []
+
+
+def test_a_first_attempt_may_wait_unless_the_user_has_set_the_timeout():
+    assert hung([8000], attempt=1) == []
+    assert hung([20], attempt=1, timeout=20) == [0]

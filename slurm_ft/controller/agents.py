@@ -49,11 +49,11 @@ class Peers:
 
     def __init__(self, server: AgentServer, heartbeat_interval: float = 1.0) -> None:
         self._server = server
-        self._slack = heartbeat_interval - 1.0
+        self._slack = heartbeat_interval - 1.0  # the timeouts assume one heartbeat per second
         self.heartbeat_interval = heartbeat_interval
         self._peers: dict[bytes, Peer] = {}
         self._names: dict[int, list[bytes]] = {}  # by replica
-        self._expected: set[bytes] = set()
+        self._expected: set[bytes] = set()  # the names of the placeholders
         self._hello_requests: dict[bytes, float] = {}  # times of recent `Identify` commands
         self._quiet_from = float("-inf")  # lower bound of every `quiet_until`
 
@@ -156,8 +156,11 @@ class Peers:
         full resend.
         """
         now = time.monotonic()
-        while self._hello_requests and now - next(iter(self._hello_requests.values())) >= HELLO_RETRY:
-            del self._hello_requests[next(iter(self._hello_requests))]
+        while self._hello_requests:  # in the order of their times
+            oldest = next(iter(self._hello_requests))
+            if now - self._hello_requests[oldest] < HELLO_RETRY:
+                break
+            del self._hello_requests[oldest]
         if name not in self._hello_requests:
             self._hello_requests[name] = now
             self._server.send(name, {"type": "who"})

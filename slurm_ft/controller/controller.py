@@ -4,6 +4,9 @@ The controller is the only writer of `events.jsonl`, `state.json` and `saved.jso
 threads, so a stalled file system does not block it. After a crash or a failover, a new controller replays the event
 log and adopts the running job steps, and the agents resend what it missed. A controller that has lost the lease
 detaches from its job steps, writes nothing more, and exits with EXIT_DEPOSED.
+
+All parts run in the thread of the asyncio loop, so the state cannot change between two `await`s, and nothing needs a
+lock. Code that has awaited must read the state again. Parts only record events; `run` alone acts on them.
 """
 
 from __future__ import annotations
@@ -73,6 +76,9 @@ FINAL_WRITE_TIMEOUT = 5.0
 
 log = logging.getLogger("slurm_ft.controller")
 
+Service = Callable[[], Coroutine[Any, Any, None]]
+"""A background task. It starts once the state has been restored, and is cancelled when the controller ends."""
+
 
 class Controller:
     """Creates, drives and shuts down the parts. No part refers back to the Controller."""
@@ -88,90 +94,163 @@ class Controller:
         copy: str = "",
     ) -> None:
         """`session` is the session's ID, and `copy` the node-local directory for `--stage`."""
-        policy = spec.policy
-        is_one_machine = backend_of(spec.cluster).is_one_machine
-        clock = Clock()
-        agent_count = spec.replicas * spec.replica.hosts
         self.paths = paths
         self.server = server
-        self.lease = lease = holder or LeaseHolder()
-        self.tasks, self.files = tasks, files = Tasks(), IOThread("files")
-        self.recorder = recorder = Recorder(EventWriter(EventLog(paths.events)), lease)
-        self.supervisor = supervisor = Supervisor(policy, None, recorder.write, clock)
-        self.peers = peers = Peers(server, heartbeat_interval(agent_count))
-        state = supervisor.get_state
-        record = supervisor.record
-        launcher.note = supervisor.note
+        self.lease = holder or LeaseHolder()
+        self._spec = spec
+        self._launcher = launcher
+        self._clock = Clock()
+        self._agent_count = spec.replicas * spec.replica.hosts
+        self._is_one_machine = backend_of(spec.cluster).is_one_machine
+        self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
 
-        # Monitoring
+        self.tasks = Tasks()
+        self.files = IOThread("files")
+        self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
+        self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock)
+        self.peers = Peers(server, heartbeat_interval(self._agent_count))
+        launcher.note = self.supervisor.note
+
+        # Each group needs only those before it.
+        self._create_monitors()
+        self._create_actors(copy)
+        self._create_inputs(session)
+        self._create_outputs()
+        self.services = self._list_services()
+
+    def _create_monitors(self) -> None:
+        """Creates the parts that turn reports and timeouts into events."""
+        spec = self._spec
+        policy = spec.policy
+        supervisor = self.supervisor
         hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported, policy.startup_timeout)
-        prober = HostProber(tasks.spawn)
-        self.training = training = TrainingTracker(supervisor, recorder, hangs, clock)
-        self.failures = failures = FailureDetector(paths, spec, supervisor, peers, training, hangs, clock)
-        self.liveness = liveness = LivenessMonitor(spec, supervisor, peers, prober, launcher.can_probe_hosts)
-        self.checkpoints = checkpoints = CheckpointManager(paths, spec, supervisor, peers, clock)
-        self.jit = jit = JitTracker(supervisor, peers, training)
+        self._prober = HostProber(self.tasks.spawn)
+        self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)
+        self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
+        self.liveness = LivenessMonitor(spec, supervisor, self.peers, self._prober, self._launcher.can_probe_hosts)
+        self.checkpoints = CheckpointManager(self.paths, spec, supervisor, self.peers, self._clock)
+        self.jit = JitTracker(supervisor, self.peers, self.training)
         self.layout = LayoutCheck(spec, supervisor)
 
-        # Actions
-        self.standbys = standbys = Standbys(paths, spec, launcher, peers.send, tasks.spawn)
-        self.steps = steps = Steps(paths, launcher, peers, standbys, tasks.spawn, self._on_step_exit)
-        steps.before_kill = jit.protect_survivors
-        self.keepers = keepers = Keepers(paths, spec, launcher, record)
-        self.staging = staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, recorder.wakeup.set)
-        effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
-        supervisor.effects = effects
-        self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers), is_one_machine)
-        save_time = SaveTime(policy, checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
-        self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
-        self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)
-        self.survivors = SurvivorNotifier(supervisor, peers, training, tasks.spawn)
-        self.protection = ProtectionTracker(spec, supervisor, peers, checkpoints, keepers.copies)
-
-        # Input
-        majority = 0 if is_one_machine else agent_count // 2 + 1  # one machine cannot be partitioned
-        self.dispatcher = dispatcher = Dispatcher(
-            policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
-            standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,
-            moves, self.layout, self.protection,
-        )  # fmt: skip
-        self.startup = Startup(
-            paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,
-            staging, training, failures, checkpoints,
-        )  # fmt: skip
-        injector = Injector(paths, spec, recorder.writer, peers, state, record)
-
-        # Output
-        comment = JobComment(launcher.allocation)
-        self.notifier = notifier = Notifier(spec.on_event, paths, spec.name, policy.on_event_timeout)
-        self.state_writer = StateWriter(
-            paths.state, files, clock, supervisor, recorder, training, failures.divergence, comment
+    def _create_actors(self, copy: str) -> None:
+        """Creates the parts that launch processes and command the agents."""
+        paths = self.paths
+        spec = self._spec
+        launcher = self._launcher
+        supervisor = self.supervisor
+        spawn = self.tasks.spawn
+        self.standbys = Standbys(paths, spec, launcher, self.peers.send, spawn)
+        self.steps = Steps(paths, launcher, self.peers, self.standbys, spawn, self._on_step_exit)
+        self.steps.before_kill = self.jit.protect_survivors
+        self.keepers = Keepers(paths, spec, launcher, supervisor.record)
+        self.staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, self.recorder.wakeup.set)
+        self._effects = ClusterEffects(
+            policy=spec.policy,
+            lease=self.lease,
+            recorder=self.recorder,
+            peers=self.peers,
+            steps=self.steps,
+            staging=self.staging,
+            training=self.training,
+            failures=self.failures,
+            liveness=self.liveness,
         )
-        recorder.observers += [
-            checkpoints.observe,
-            training.observe,
-            failures.votes.observe,
-            lambda event: notifier.observe(event, state(), recorder.job_id),
+        supervisor.effects = self._effects
+        self.stopper = Stopper(spec.policy, supervisor, self._effects, SaveRequests(self.peers), self._is_one_machine)
+        save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
+        self.save_deadline = SaveDeadline(spec, save_time, self.stopper, self.training, self._clock)
+        self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
+        self.survivors = SurvivorNotifier(supervisor, self.peers, self.training, spawn)
+        self.protection = ProtectionTracker(spec, supervisor, self.peers, self.checkpoints, self.keepers.copies)
+
+    def _create_inputs(self, session: str) -> None:
+        """Creates the parts that feed the others: from the agents' messages, and at startup from the event log."""
+        majority = 0 if self._is_one_machine else self._agent_count // 2 + 1  # one machine cannot be partitioned
+        self.dispatcher = Dispatcher(
+            policy=self._spec.policy,
+            supervisor=self.supervisor,
+            lease=self.lease,
+            recorder=self.recorder,
+            peers=self.peers,
+            deliveries=Deliveries(self._spec.replica.ranks_per_host),
+            prober=self._prober,
+            steps=self.steps,
+            standbys=self.standbys,
+            confirmations=Confirmations(self.peers, self.lease, majority),
+            training=self.training,
+            failures=self.failures,
+            checkpoints=self.checkpoints,
+            stopper=self.stopper,
+            jit=self.jit,
+            keepers=self.keepers,
+            moves=self.moves,
+            layout=self.layout,
+            protection=self.protection,
+        )
+        self.startup = Startup(
+            paths=self.paths,
+            spec=self._spec,
+            session=session,
+            clock=self._clock,
+            files=self.files,
+            lease=self.lease,
+            supervisor=self.supervisor,
+            recorder=self.recorder,
+            peers=self.peers,
+            dispatcher=self.dispatcher,
+            steps=self.steps,
+            keepers=self.keepers,
+            staging=self.staging,
+            training=self.training,
+            failures=self.failures,
+            checkpoints=self.checkpoints,
+        )
+
+    def _create_outputs(self) -> None:
+        """Creates the parts that inform the user, and subscribes the observers of new events."""
+        spec = self._spec
+        self.notifier = Notifier(spec.on_event, self.paths, spec.name, spec.policy.on_event_timeout)
+        self.state_writer = StateWriter(
+            path=self.paths.state,
+            files=self.files,
+            clock=self._clock,
+            supervisor=self.supervisor,
+            recorder=self.recorder,
+            training=self.training,
+            divergence=self.failures.divergence,
+            comment=JobComment(self._launcher.allocation),
+        )
+        self.recorder.observers += [
+            self.checkpoints.observe,
+            self.training.observe,
+            self.failures.votes.observe,
+            lambda event: self.notifier.observe(event, self.supervisor.state, self.recorder.job_id),
         ]
 
-        self.services: list[Callable[[], Coroutine[Any, Any, None]]] = [
-            partial(dispatcher.run, server),
+    def _list_services(self) -> list[Service]:
+        paths = self.paths
+        spec = self._spec
+        files = self.files
+        state = self.supervisor.get_state
+        record = self.supervisor.record
+        injector = Injector(paths, spec, self.recorder.writer, self.peers, state, record)
+        return [
+            partial(self.dispatcher.run, self.server),
             self._run_ticks,
-            lambda: keep_published(paths.endpoint, server.endpoint, files, lease),
-            partial(poll_requests, paths, files, peers, stopper, injector.inject, supervisor.note),
-            partial(moves.poll_requests, paths, files, recorder.writer),
+            lambda: keep_published(paths.endpoint, self.server.endpoint, files, self.lease),
+            partial(poll_requests, paths, files, self.peers, self.stopper, injector.inject, self.supervisor.note),
+            partial(self.moves.poll_requests, paths, files, self.recorder.writer),
             partial(watch_drains, spec, state, record),
-            partial(self.state_writer.run, lease, peers.heartbeat_interval),
+            partial(self.state_writer.run, self.lease, self.peers.heartbeat_interval),
             self.startup.refresh_history_cache,
-            SpareWatch(spec, launcher, state, record).run,
-            ReturnWatch(launcher.allocation, clock, state, record).run,
-            partial(standbys.run, state, effects.hold),
-            partial(comment.run, state, self.state_writer.summary),
-            checkpoints.catalog.publish,
-            checkpoints.catalog.prune,
+            SpareWatch(spec, self._launcher, state, record).run,
+            ReturnWatch(self._launcher.allocation, self._clock, state, record).run,
+            partial(self.standbys.run, state, self._effects.hold),
+            partial(self.state_writer.comment.run, state, self.state_writer.summary),
+            self.checkpoints.catalog.publish,
+            self.checkpoints.catalog.prune,
             partial(self.save_deadline.exchange, paths, files),
         ]
-        self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
 
     async def run(self, hosts: list[str], job_id: str, host: str) -> int:
         """Supervises the run from the node `host` until it ends, and returns its exit code."""
@@ -195,13 +274,14 @@ class Controller:
                 return EXIT_RELAUNCH
             self._steady = is_steady(self.supervisor.state)
             if self.supervisor.state.ended is None:
-                wakeup.clear()
+                wakeup.clear()  # nothing was awaited since act(), so no event is missed
                 await wakeup.wait()
         code = self.supervisor.state.ended
         await self._shut_down()
         return code
 
     async def _run_ticks(self) -> None:
+        """Checks all timeouts, and wakes the decision loop, whose own timeouts cause no event."""
         ticked_at = scanned_at = time.monotonic()
         while True:
             await asyncio.sleep(TICK)
@@ -209,12 +289,13 @@ class Controller:
             self.supervisor.flush_phases()
             self.dispatcher.send_acks()
             now = time.monotonic()
-            if now - ticked_at > PAUSE_THRESHOLD:
+            if now - ticked_at > PAUSE_THRESHOLD:  # the silence was this process's, and not the agents'
                 self.failures.reset_timers(now)
             ticked_at = now
             self.check_timers(now)
             if now - scanned_at >= self.peers.heartbeat_interval / 2:
-                self.scan_replicas(scanned_at := now)
+                scanned_at = now
+                self.scan_replicas(now)
                 self.recorder.wakeup.set()
             elif not self._steady:
                 self.recorder.wakeup.set()
@@ -258,7 +339,8 @@ class Controller:
         await self.notifier.end()
         self.server.close()
         state = self.supervisor.state
-        if self.recorder.writer.close() and state.relaunch and state.ready_to_relaunch and self.lease.may_act():
+        log_is_complete = self.recorder.writer.close()
+        if log_is_complete and state.relaunch and state.ready_to_relaunch and self.lease.may_act():
             minimum = self.recorder.session_info["requested_min_replicas"]
             await asyncio.to_thread(retry, self.layout.install, self.paths, state.relaunch, minimum)
 

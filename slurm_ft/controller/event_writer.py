@@ -42,13 +42,14 @@ class EventWriter:
     def __init__(self, log: EventLog, clock: Callable[[], float] = time.monotonic) -> None:
         self._log = log
         self._clock = clock
+        # Guards the fields below. It is never held during a write, which may block for as long as the file system does.
         self._changed = threading.Condition()
-        self._waiting: list[str] = []
-        self._writing = 0
-        self._began: float | None = None
-        self._since: float | None = None
+        self._waiting: list[str] = []  # lines that the thread has not taken yet
+        self._writing = 0  # lines that it has taken, and that are not on disk yet
+        self._write_began: float | None = None  # None between writes
+        self._failing_since: float | None = None  # None while writes succeed
         self._error = ""
-        self._ended: Backlog | None = None
+        self._cleared_backlog: Backlog | None = None
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
         self._thread.start()
@@ -68,21 +69,23 @@ class EventWriter:
         """The current backlog, or None if writes are succeeding."""
         with self._changed:
             count = len(self._waiting) + self._writing
-            if self._since is not None:
-                return Backlog(self._since, count, self._error)
-            return Backlog(self._began, count, NOT_RESPONDING) if self._began is not None and self.stalled else None
+            if self._failing_since is not None:
+                return Backlog(self._failing_since, count, self._error)
+            if self._write_began is not None and self.stalled:
+                return Backlog(self._write_began, count, NOT_RESPONDING)
+            return None
 
     def pop_cleared_backlog(self) -> Backlog | None:
         """Returns, once, the last backlog that has since been written."""
         with self._changed:
-            ended = self._ended
-            self._ended = None
+            ended = self._cleared_backlog
+            self._cleared_backlog = None
             return ended
 
     @property
     def stalled(self) -> bool:
         """Whether the current write has taken longer than STALLED_AFTER."""
-        began = self._began
+        began = self._write_began
         return began is not None and self._clock() - began > STALLED_AFTER
 
     def flush(self, seconds: float) -> bool:
@@ -91,7 +94,7 @@ class EventWriter:
         with self._changed:
             while self._waiting or self._writing:
                 remaining = deadline - time.monotonic()
-                if remaining <= 0 or self._since is not None or self.stalled:
+                if remaining <= 0 or self._failing_since is not None or self.stalled:
                     return False
                 self._changed.wait(min(remaining, RETRY_INTERVAL))
         return True
@@ -116,34 +119,33 @@ class EventWriter:
         self._log.close()
 
     def _write_batch(self) -> bool:
-        """Writes the next batch. Returns False when the thread should exit."""
+        """Writes the next batch, in the writer's thread. Returns False when the thread should exit."""
         with self._changed:
-            while not self._waiting and self._log.flushed:
+            while not self._waiting and self._log.flushed:  # after an error, the log holds lines to retry
                 if self._closed:
                     return False
                 self._changed.wait()
             batch = self._waiting
             self._waiting = []
             self._writing += len(batch)
-            self._began = self._clock()
+            began = self._clock()
+            self._write_began = began
         error = self._log.extend(batch)
         with self._changed:
-            since = self._since if self._since is not None else self._began
-            stalled = self.stalled
-            assert since is not None
-            self._began = None
-            if error is None:
-                if self._since is not None or stalled:
-                    self._ended = Backlog(since, self._writing, self._error or NOT_RESPONDING)
-                self._writing = 0
-                self._since = None
-                self._error = ""
-                self._changed.notify_all()
-                return True
-            self._since = since
-            self._error = f"the run folder cannot be written: {error.strerror}"
+            was_late = self._failing_since is not None or self.stalled
+            since = began if self._failing_since is None else self._failing_since
+            self._write_began = None
             self._changed.notify_all()
-            if self._closed:
-                return False
-            self._changed.wait(RETRY_INTERVAL)
+            if error is not None:
+                self._failing_since = since
+                self._error = f"the run folder cannot be written: {error.strerror}"
+                if self._closed:
+                    return False
+                self._changed.wait(RETRY_INTERVAL)
+                return True
+            if was_late:
+                self._cleared_backlog = Backlog(since, self._writing, self._error or NOT_RESPONDING)
+            self._writing = 0
+            self._failing_since = None
+            self._error = ""
             return True

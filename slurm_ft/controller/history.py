@@ -45,6 +45,11 @@ class History:
     """Whether any session has passed --require-protection."""
 
     @property
+    def session(self) -> str | None:
+        """The ID of the last session, if there was one."""
+        return self.started.data.get("session") if self.started else None
+
+    @property
     def step_reached(self) -> int:
         """The training step of the last session that reported one, or 0."""
         return max((progress.step or 0 for progress in self.training.replicas.values()), default=0) or self.earlier_step

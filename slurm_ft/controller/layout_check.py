@@ -48,12 +48,14 @@ class LayoutCheck:
         if self.settled or state.relaunch is not None or state.stop:
             return
         nodes = self.spec.replicas * self.spec.replica.hosts
-        has_results = state.uses_torchft or state.first_done is not None
+        has_results = state.uses_torchft or state.first_done is not None  # which a relaunch would throw away
         replicas = self.spec.replicas if has_results else needed_replicas(self.spec.replicas, nodes, use)
         relaunch = replicas != self.spec.replicas
-        what = f"{FINDINGS[use]}: relaunching as {describe(replicas, nodes)}" if relaunch else ""
-        if relaunch and self.spec.policy.min_replicas > replicas:
-            what += "; --min-replicas does not apply"
+        what = ""
+        if relaunch:
+            what = f"{FINDINGS[use]}: relaunching as {describe(replicas, nodes)}"
+            if self.spec.policy.min_replicas > replicas:
+                what += "; --min-replicas does not apply"
         if use == Use.AWARE and replicas == 1:
             what = READS_VARIABLES
         self.supervisor.record(Kind.LAYOUT, use=use, replicas=replicas, relaunch=relaunch, what=what)

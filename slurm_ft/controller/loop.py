@@ -85,8 +85,11 @@ class Supervisor:
     def record(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
         """Writes an event and applies it to the state, after any buffered commits and phases that precede it."""
         self.flush_phases()
-        if self.commits and (groups := self.commits.take(replica if kind in REPLICA_LOCAL else None)):
-            self._apply(Kind.COMMITS, None, to_record(groups))
+        if self.commits:
+            # A decision about one replica may depend on the commits of all, so those come first for most events.
+            groups = self.commits.take(replica) if kind in REPLICA_LOCAL else self.commits.take()
+            if groups:
+                self._apply(Kind.COMMITS, None, to_record(groups))
         self._apply(kind, replica, data)
 
     def note(self, text: str) -> None:
@@ -112,6 +115,7 @@ class Supervisor:
             self._apply(Kind.COMMITS, None, to_record(groups))
 
     def _apply(self, kind: Kind, replica: int | None, data: Mapping[str, Any]) -> None:
+        """The only place that changes the state of a running controller, so the log always explains it."""
         event = Event(self._clock(), kind, replica, data)
         self._write(event)
         self.state = observe(self.state, event)
@@ -211,7 +215,8 @@ class Supervisor:
 
     def _launch(self, replica: Replica, free: bool) -> None:
         # Skip any number that an unrecorded job step may have, so that its agents are recognized and shut down.
-        step = max(replica.step + 1 + (replica.id in self.maybe_launched), self.highest_steps.get(replica.id, 0) + 1)
+        maybe_used = replica.step + 1 if replica.id in self.maybe_launched else replica.step
+        step = max(maybe_used, self.highest_steps.get(replica.id, 0)) + 1
         self.maybe_launched.discard(replica.id)
         pid = None
         name = ""

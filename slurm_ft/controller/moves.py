@@ -19,7 +19,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_decisions import unwanted
-from slurm_ft.core.move_state import Method
+from slurm_ft.core.move_state import Method, Move
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.errors import RunFolderError
@@ -39,35 +39,44 @@ class MoveCoordinator:
         self._paused: dict[int, str] = {}  # the move for which each node has paused last, by index
 
     def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
+        """Brings the agent in line with the move in progress, and records when the ranks have paused."""
         state = self._supervisor.state
-        status = message.get("pause")
         replica = state.replicas[peer.replica]
-        move = state.moves.current
         if replica.state not in RANKS_RUN or message.get("attempt") != replica.attempt:
             return
         if peer.index == 0:
             self._record_methods(replica, message.get("methods", []))
-        if move is None or (move.replica, move.attempt) != (replica.id, replica.attempt):
-            if status:
-                self._send(peer, replica, "", "")
+        move = state.moves.current
+        status = message.get("pause")
+        if move is None or move.replica != replica.id or move.attempt != replica.attempt:
+            if status:  # its move was called off, so let the ranks continue
+                self._send(peer, replica, id="", method="")
         elif status is None or status["id"] != move.id:
             self._send(peer, replica, move.id, move.method)
-        elif "step" in status and move.paused_at is None and move.method is not Method.CHECKPOINT:
-            self._paused[peer.index] = move.id
-            error = status.get("error", "")
-            everywhere = all(self._paused.get(index) == move.id for index in range(len(replica.hosts)))
-            if error or everywhere or move.method is Method.PEERS:
-                self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)
+        elif "step" in status:
+            self._on_paused(peer, replica, move, status)
+
+    def _on_paused(self, peer: Peer, replica: Replica, move: Move, status: protocol.PauseStatus) -> None:
+        if move.paused_at is not None or move.method is Method.CHECKPOINT:  # `check` records the latter
+            return
+        self._paused[peer.index] = move.id
+        error = status.get("error", "")
+        all_paused = all(self._paused.get(index) == move.id for index in range(len(replica.hosts)))
+        # The peers hold the state of a replica that leaves after a commit, so one node's word is enough.
+        if error or all_paused or move.method is Method.PEERS:
+            self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)
 
     def _send(self, peer: Peer, replica: Replica, id: str, method: str) -> None:
         command: protocol.Pause = {"type": "pause", "attempt": replica.attempt, "id": id, "method": method}
         self._peers.send_to_host(replica.id, peer.index, command)
 
     def _record_methods(self, replica: Replica, methods: list[str]) -> None:
+        """Logs the methods from when a replica should first move. Most never do, and leave nothing in the log."""
         state = self._supervisor.state
         known = state.moves.methods.get(replica.id)
-        changed = known != (replica.attempt, tuple(methods))
-        if changed and (known or not unwanted(state, self._policy).keys().isdisjoint(replica.hosts)):
+        if known == (replica.attempt, tuple(methods)):
+            return
+        if known or any(host in replica.hosts for host in unwanted(state, self._policy)):
             self._supervisor.record(Kind.MOVE_PROBED, replica.id, attempt=replica.attempt, methods=methods)
 
     def check(self) -> None:

@@ -36,10 +36,10 @@ class ProtectionTracker:
         self._checkpoints = checkpoints
         self._copies = copies
         self._by_node: dict[tuple[int, int], list[Packet]] = {}
-        self._descriptions: Counter[Description] = Counter()
+        self._descriptions: Counter[Description] = Counter()  # how many nodes give each
         self._described_replica: int | None = None  # the first one whose rank 0 has trained
-        self._stated: Mapping[str, Any] | None = None
-        self._has_heard_all = False
+        self._stated: Mapping[str, Any] | None = None  # this session's latest PROTECTION event
+        self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
         self._must_verify = spec.policy.require_protection
 
     def restore(self, history: History, same_session: bool) -> None:

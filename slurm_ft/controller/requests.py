@@ -91,11 +91,11 @@ async def poll_requests(
         if await files.do(partial(consume_flag, paths.stop)):
             stopper.stop("the user requested a stop", 128 + signal.SIGTERM, Reason.USER_STOP)
         if await files.do(partial(consume_flag, paths.save)):
-            stopper.save(
-                "the user requested a checkpoint", max(stopper.policy.save_timeout, stopper.policy.save_within)
-            )
+            timeout = max(stopper.policy.save_timeout, stopper.policy.save_within)
+            stopper.save("the user requested a checkpoint", timeout)
         if not peers.missing:  # an agent that has not reconnected yet would miss the command
             errors: list[str] = []
+            # The generator runs in the file thread, which must not record events, so its errors are collected.
             requests = await files.do(partial(list[InjectRequest], consume_injections(paths, errors.append)))
             for error in errors:
                 note(error)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.controller.history import History
 from slurm_ft.controller.spec_changes import changes, data_position, program_of
@@ -61,13 +61,22 @@ def recorded_checkpoints(paths: RunPaths) -> list[dict[str, Any]]:
         return []
 
 
-def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> tuple[int, str] | None:
-    """Returns the training step and path that `last_save()` finds in this replica. Independent replicas have their
-    own."""
+class _ResumePoint(NamedTuple):
+    """A checkpoint's training step, and its path if that is known."""
+
+    step: int
+    path: str
+
+
+def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> _ResumePoint | None:
+    """Returns what `last_save()` finds in this replica. Independent replicas have their own checkpoints."""
     for save in recorded:
         part = save["parts"].get(str(replica)) if "parts" in save else (save["step"], save.get("path", ""))
-        if part and (not part[1] or os.path.exists(part[1])):
-            return part[0], part[1]
+        if not part:
+            continue
+        point = _ResumePoint(part[0], part[1])
+        if not point.path or os.path.exists(point.path):
+            return point
     return None
 
 
@@ -82,10 +91,16 @@ class Resume:
         self._unchecked = set(range(spec.replicas))
         self._jit_directory = ""
         self.notes = self._add_jit_checkpoints(paths, spec, history) + self._starting_point()
-        with contextlib.suppress(SlurmFTError):
-            if (previous := previous_spec(paths)) and (changed := changes(previous, spec)):
-                self.notes += [f"changed: {change}" for change in changed]
-                self.notes += [f"data position: {data_position(previous, spec)}"] if self._has_progress else []
+        with contextlib.suppress(SlurmFTError):  # a damaged file must not keep the run from resuming
+            self.notes += self._spec_changes(previous_spec(paths), spec)
+
+    def _spec_changes(self, previous: RunSpec | None, spec: RunSpec) -> list[str]:
+        if previous is None:
+            return []
+        notes = [f"changed: {change}" for change in changes(previous, spec)]
+        if notes and self._has_progress:
+            notes.append(f"data position: {data_position(previous, spec)}")
+        return notes
 
     @property
     def _has_progress(self) -> bool:
@@ -95,14 +110,14 @@ class Resume:
         """Prefers the just-in-time checkpoints that are newer. Returns a warning if this job cannot find them."""
         for replica, ordinary in enumerate(self._checkpoints):
             saved = history.jit.current.get(replica)
-            if saved is None or (ordinary and ordinary[0] >= saved.data["step"]):
+            if saved is None or (ordinary and ordinary.step >= saved.data["step"]):
                 continue
             step = saved.data["step"]
             directory = jit_directory(paths, spec)
             if not self._jit_directory and not jit_checkpoints(directory):
                 return [f"warning: the just-in-time checkpoint of step {step} is not in {directory}: check --jit-dir"]
             self._jit_directory = str(directory)
-            self._checkpoints[replica] = step, self._jit_directory
+            self._checkpoints[replica] = _ResumePoint(step, self._jit_directory)
         return []
 
     def _starting_point(self) -> list[str]:
@@ -115,7 +130,7 @@ class Resume:
             kind = "just-in-time checkpoint" if path and path == self._jit_directory else "checkpoint"
             notes.append(f"resuming from the {kind} of step {step}{lost}{f': {path}' if path else ''}")
             if len(available) > 1:
-                notes.append(f"each replica has its own checkpoint, of step {step} to {max(available)[0]}")
+                notes.append(f"each replica has its own checkpoint, of step {step} to {max(available).step}")
             if lacking := [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]:
                 notes.append(f"warning: these replicas have no checkpoint and start from step 0: {', '.join(lacking)}")
         elif self._has_progress:
@@ -131,14 +146,16 @@ class Resume:
 
         A program that reports no `step` is judged by whether it has `loaded` anything with torch.load.
         """
-        if replica not in self._unchecked or (step is None and (loaded is None or self._reached)):
+        # If an earlier job has reported steps, this one will too, and a step says more than a call of torch.load.
+        can_judge = step is not None or (loaded is not None and not self._reached)
+        if replica not in self._unchecked or not can_judge:
             return ""
         self._unchecked.remove(replica)
         checkpoint = self._checkpoints[replica]
         if step is None and self._has_progress and not loaded:
             problem = "trains without having called torch.load: it has probably started from step 0"
-        elif step is not None and checkpoint and step < checkpoint[0]:
-            problem = f"is at step {step}: the program has not loaded the checkpoint of step {checkpoint[0]}"
+        elif step is not None and checkpoint and step < checkpoint.step:
+            problem = f"is at step {step}: the program has not loaded the checkpoint of step {checkpoint.step}"
         elif step is not None and not checkpoint and step < self._reached:
             problem = f"is back at step {step}, and the run had reached step {self._reached}"
         else:

@@ -91,8 +91,7 @@ def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
             yield from _field_changes(before, after, "" if isinstance(old, RunSpec) else f"{label} ")
         elif name == "environment":
             for variable in sorted({variable for variable, _ in before.items() ^ after.items()}):
-                how = "added" if variable not in before else "removed" if variable not in after else "has a new value"
-                yield f"--env {variable} {how}"
+                yield f"--env {variable} {_variable_change(variable, before, after)}"
         elif name == "command":
             yield from _argument_changes(label, _split_shell(before), _split_shell(after))
         elif isinstance(before, tuple):
@@ -103,15 +102,25 @@ def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
             yield f"{label} {before!r} -> {after!r}"
 
 
+def _variable_change(variable: str, old: Mapping[str, str], new: Mapping[str, str]) -> str:
+    if variable not in old:
+        return "added"
+    return "has a new value" if variable in new else "removed"
+
+
 def _argument_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[str]:
     before = _arguments(old)
     after = _arguments(new)
-    for tag, i, j, k, m in difflib.SequenceMatcher(None, before, after, autojunk=False).get_opcodes():
-        removed, added = (" ".join(map(_redact, part)) for part in (before[i:j], after[k:m]))
+    matcher = difflib.SequenceMatcher(None, before, after, autojunk=False)
+    for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        removed = " ".join(map(_redact, before[old_start:old_end]))
+        added = " ".join(map(_redact, after[new_start:new_end]))
         if tag == "replace":
             yield f"{label} `{removed}` -> `{added}`"
-        elif tag != "equal":
-            yield f"{label} `{removed}` removed" if tag == "delete" else f"{label} `{added}` added"
+        elif tag == "delete":
+            yield f"{label} `{removed}` removed"
+        elif tag == "insert":
+            yield f"{label} `{added}` added"
 
 
 def _arguments(argv: Sequence[str]) -> list[str]:
@@ -136,9 +145,10 @@ def _redact(argument: str) -> str:
 
 def data_position(old: RunSpec, new: RunSpec) -> str:
     """Explains what the changes mean for the position in the training data."""
-    before, after = (spec.replicas * spec.replica.ranks for spec in (old, new))
+    before = old.replicas * old.replica.ranks
+    after = new.replicas * new.replica.ranks
     is_titan = new.replica.command[0] == "titan"
-    if (old.replicas, before) == (new.replicas, after):
+    if old.replicas == new.replicas and before == after:
         return "unaffected, unless the changes alter the dataset, the batch size or the seed"
     if is_titan:
         repeats = ", and no sequence is repeated" if old.replica.ranks == new.replica.ranks else ""

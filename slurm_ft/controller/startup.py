@@ -65,12 +65,14 @@ class Startup:
 
     def __post_init__(self) -> None:
         self._host = ""
-        self._adopting = False
+        self._adopting = False  # True from a takeover until the agents have reconnected
 
     async def run(self, hosts: list[str], job_id: str, host: str, endpoint: str) -> None:
+        """Runs before any other task of the controller may record an event."""
         self._host = host
         history, follower = await asyncio.to_thread(retry, self._read_log)
         self.clock.not_before(await asyncio.to_thread(retry, last_timestamp, self.paths.events))
+        # Readers ignore what a deposed controller writes after this point, but not what it wrote since the read above.
         self._open_epoch(history.epoch)
         await asyncio.to_thread(history.catch_up, follower)
         adopted = self.restore(history)
@@ -91,29 +93,31 @@ class Startup:
 
     def restore(self, history: History) -> bool:
         """Restores the list of checkpoints. If this session has already started, restores it too and returns True."""
-        same_session = history.started is not None and history.started.data.get("session") == self.session
+        same_session = history.session == self.session
         for event in history.saves:
             if same_session and event.t >= history.state.started:
                 self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json
             else:
                 self.checkpoints.catalog.observe(event, publish=False)
-        self.dispatcher.protection.restore(history, same_session and not self._is_relaunch(history))
-        if history.started is None or not same_session or self._is_relaunch(history):
+        takes_over = same_session and not self._is_relaunch(history)
+        self.dispatcher.protection.restore(history, takes_over)
+        if history.started is None or not takes_over:
             return False
         self.supervisor.state = history.state
         self.recorder.session_info = {**history.started.data, "started": history.started.t, "head_host": self._host}
         self.training.progress = history.training
         self.dispatcher.deliveries = history.deliveries
         self.keepers.replay(history.keepers)
-        self.supervisor.maybe_launched = {r.id for r in history.state.replicas if r.state is State.PENDING}
+        self.supervisor.maybe_launched = {
+            replica.id for replica in history.state.replicas if replica.state is State.PENDING
+        }
         if (version := history.started.data.get("version", __version__)) != __version__:
             self.supervisor.note(f"slurm-ft {__version__} now supervises this run, which started with {version}")
         return True
 
     def _is_relaunch(self, history: History) -> bool:
         """Returns whether the last controller of this session has ended its job steps and changed the layout."""
-        same_session = history.started is not None and history.started.data.get("session") == self.session
-        return same_session and history.state.relaunch == self.spec.replicas
+        return history.session == self.session and history.state.relaunch == self.spec.replicas
 
     def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
         spec = self.spec
@@ -122,7 +126,8 @@ class Startup:
         bad_hosts = previous.bad_nodes
         relaunched = self._is_relaunch(history)
         missing = {*previous.lost, *previous.removed} if relaunched else set()
-        hosts = sorted(hosts, key=(bad_hosts | missing).__contains__)  # those become the last spares
+        avoided = bad_hosts | missing
+        hosts = sorted(hosts, key=lambda name: name in avoided)  # those become the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         self.supervisor.record(
             Kind.RUN_STARTED,
@@ -138,14 +143,19 @@ class Startup:
             restart=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
             version=__version__,
             # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
-            attempts=previous_start.get("attempts", {}) | {str(r.id): r.attempt for r in previous.replicas},
-            steps=previous_start.get("steps", {}) | {str(r.id): r.step for r in previous.replicas},
+            attempts=previous_start.get("attempts", {})
+            | {str(replica.id): replica.attempt for replica in previous.replicas},
+            steps=previous_start.get("steps", {}) | {str(replica.id): replica.step for replica in previous.replicas},
             trained=previous.trained,
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,
             relaunched=relaunched,
             requested_min_replicas=previous_start["requested_min_replicas"] if relaunched else spec.policy.min_replicas,
         )
+        self._note_setup()
+
+    def _note_setup(self) -> None:
+        spec = self.spec
         if reason := REASONS.get(spec.layout):
             self.supervisor.note(f"running as {describe(spec.replicas, spec.hosts - spec.spares)}, {reason}")
         if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
@@ -192,7 +202,8 @@ class Startup:
     async def _record_resume(self, history: History) -> None:
         if history.started is None or self._is_relaunch(history):
             return
-        self.training.resume = resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
+        resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
+        self.training.resume = resume
         for text in resume.notes:
             self.supervisor.record(Kind.NOTE, **notes.resume(text))
         remove = partial(self.paths.previous_spec.unlink, missing_ok=True)

@@ -47,14 +47,18 @@ class Steps:
         self._standbys = standbys
         self._spawn = spawn
         self._exited = exited
-        self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}
-        self._numbers: dict[int, int] = {}
+        self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}  # by replica; the event is set on its exit
+        self._numbers: dict[int, int] = {}  # the number of each of those job steps
         self.before_kill: Callable[[int, int, Ended], Awaitable[None]] | None = None
         """Like `CoupledStep.before_kill`, with the replica as the first argument."""
 
     def launch(self, replica: Replica, step: int) -> Launched:
         """Launches a job step, or uses standby agents if they are ready. Raises LaunchError."""
-        name, handle = self._standbys.take(replica, step) or ("", self._launcher.launch(self._request(replica, step)))
+        if standby := self._standbys.take(replica, step):
+            name, handle = standby
+        else:
+            name = ""
+            handle = self._launcher.launch(self._request(replica, step))
         self._watch(replica.id, step, handle)
         return Launched(handle.pid, name)
 
@@ -65,7 +69,8 @@ class Steps:
             name: self._launcher.adopt(self._request(replica, replica.step, name), leader)
             for name, leader in members.items()
         }
-        self._watch(replica.id, replica.step, combine_steps(steps)[1])
+        _, handle = combine_steps(steps)
+        self._watch(replica.id, replica.step, handle)
 
     def end(self, replica: Replica, grace: float, lost: LostAgents) -> None:
         """Terminates a job step with a shutdown command, then SIGTERM, then SIGKILL.
@@ -77,7 +82,8 @@ class Steps:
     def mark_agents_exited(self, replica: int, step: int) -> None:
         """Notes that all agents of a job step have announced their exit."""
         if self._numbers.get(replica) == step:
-            self._steps[replica][0].mark_agents_exited()
+            handle, _ = self._steps[replica]
+            handle.mark_agents_exited()
 
     def detach(self) -> None:
         """Releases local resources, and leaves the job steps running for another controller."""
@@ -106,9 +112,11 @@ class Steps:
         handle, done = self._steps[replica.id]
 
         async def wait_for_agents(seconds: float) -> bool:
+            """Returns False if agents that are not lost have outlasted `seconds`."""
             deadline = time.monotonic() + seconds
             while not await _wait_for_event(END_POLL, done):
-                if not self._peers.has_step(replica.id, replica.step) and lost():
+                only_lost_agents_remain = not self._peers.has_step(replica.id, replica.step) and lost()
+                if only_lost_agents_remain:
                     break
                 if "writing" in self._peers.jit_states(replica):  # the agents time out a write that stalls
                     deadline = time.monotonic() + seconds

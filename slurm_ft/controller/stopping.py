@@ -64,10 +64,13 @@ class Stopper:
                 self.effects.end_step(replica, self.policy.kill_grace)
 
     def _on_signal(self, why: str, code: int) -> None:
-        self.hurried |= code != EXIT_TRY_AGAIN and bool(self.supervisor.state.stop)
-        self.hurried |= self.local and code == SIGNALS[signal.SIGTERM][1]
+        """Runs in the asyncio loop like any other callback, and not in a signal handler."""
+        state = self.supervisor.state
+        is_warning = code == EXIT_TRY_AGAIN  # of a time limit or a preemption
+        is_local_cancel = self.local and code == 128 + signal.SIGTERM
+        if is_local_cancel or (state.stop and not is_warning):
+            self.hurried = True
         # A signal during `slurm-ft stop` is a cancellation. The run must record its end before Slurm kills it.
-        cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
-        if cancelled:
+        if state.stop_reason is Reason.USER_STOP and not is_warning:
             self.cancel(f"{why} while it was stopping")
         self.stop(why, code)

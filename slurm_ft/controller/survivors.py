@@ -11,7 +11,7 @@ from slurm_ft.controller.tasks import Spawn
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_state import Method
-from slurm_ft.core.state import RANKS_RUN, RunState, State
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.wire import protocol
 
 BATCH_SIZE = 50
@@ -25,12 +25,21 @@ def failed_members(state: RunState, members: Collection[int]) -> list[int]:
     """
     if state.stop or state.ended is not None:
         return []
-    healthy = RANKS_RUN | {State.FINISHED, State.DONE}
-    return [
-        r.id
-        for r in state.replicas
-        if r.id in members and r.state not in healthy and (r.state, r.then) != (State.ENDING, State.DONE)
-    ]
+    return [replica.id for replica in state.replicas if replica.id in members and not _runs_or_is_done(replica)]
+
+
+def _runs_or_is_done(replica: Replica) -> bool:
+    if replica.state is State.ENDING:
+        return replica.then is State.DONE
+    return replica.state in RANKS_RUN | {State.FINISHED, State.DONE}
+
+
+def _has_left_for_move(state: RunState, replica: int) -> bool:
+    """Returns whether the replica was stopped as planned, between two sync steps."""
+    move = state.moves.current
+    if move is None or move.replica != replica:
+        return False
+    return move.stopped and move.method is Method.PEERS and state.replicas[replica].failure is None
 
 
 class SurvivorNotifier:
@@ -46,13 +55,13 @@ class SurvivorNotifier:
         state = self._supervisor.state
         members = self._training.progress.members
         for replica in failed_members(state, members):
-            self._training.progress.of(replica).member = None
-            move = state.moves.current
-            paused = move and move.replica == replica and move.stopped and move.method is Method.PEERS
-            if paused and state.replicas[replica].failure is None:
+            self._training.progress.of(replica).member = None  # so that it is announced only once
+            if _has_left_for_move(state, replica):
                 continue  # it is in no collective, and an abort could hit a peer that is still finishing the last one
             self._spawn(self._send_aborts(replica, members[replica], list(state.running)))
-        unreachable = {r.id for r in state.replicas if r.unreachable and r.state in RANKS_RUN and r.id in members}
+        unreachable = {
+            replica for replica in state.running if replica in members and state.replicas[replica].unreachable
+        }
         for replica in unreachable - self._unreachable:
             survivors = [other for other in state.running if other not in unreachable]
             self._spawn(self._send_aborts(replica, members[replica], survivors, may_return=True))

@@ -13,7 +13,7 @@ from slurm_ft.core.divergence import resume_source
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
-from slurm_ft.core.state import State
+from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.wire import protocol
 
@@ -32,7 +32,8 @@ class TrainingTracker:
         self.progress = RunProgress()
         self.resume: Resume | None = None
         """Set if this job continues an earlier one, to verify that the program loads its checkpoint."""
-        self._flushed_at = self._sampled_at = 0.0
+        self._flushed_at = 0.0
+        self._sampled_at = 0.0
         self._launcher_warnings: set[str] = set()
         self._restored: dict[int, int] = {}  # the last attempt of each replica that has named the source of its state
 
@@ -58,8 +59,10 @@ class TrainingTracker:
     def on_phase(self, replica: int, report: protocol.Phase) -> None:
         if report.get("source"):
             self._restored[replica] = report["attempt"]
-        training = self._supervisor.state.replicas[replica].state is State.TRAINING
-        if training and self._is_current(replica, report["attempt"]) and not report.get("source"):
+        is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
+        # The phases of a start or a recovery get events of their own, because the report shows their exact times.
+        is_routine = is_training and self._is_current(replica, report["attempt"]) and not report.get("source")
+        if is_routine:
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
         else:
             self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
@@ -70,17 +73,22 @@ class TrainingTracker:
             if warning not in self._launcher_warnings:
                 self._launcher_warnings.add(warning)
                 self._supervisor.note(warning)
-        state = self._supervisor.state.replicas[replica]
+        if self._is_current(replica, report["attempt"]):
+            self._check_rank_count(self._supervisor.state.replicas[replica], report)
+
+    def _check_rank_count(self, replica: Replica, report: protocol.LauncherStarted) -> None:
+        """Fails the attempt if its launcher starts different numbers of ranks on two nodes."""
         count = report["ranks_per_host"]
         stage = report["stage"]
-        expected = state.rank_counts[stage] if stage < len(state.rank_counts) else count
-        if self._is_current(replica, report["attempt"]) and count != expected:
-            fewer, more = sorted((count, expected))
-            what = f"{report['name']} starts {more} ranks on one node and {fewer} on another; all need the same number"
-            # The node with fewer ranks has probably lost a GPU. It is known only if it is the one that reports.
-            host = state.hosts[report["index"]] if count == fewer else ""
-            rank = report["index"] * state.ranks_per_host
-            self._supervisor.record(Kind.RANK_FAILED, replica, attempt=state.attempt, rank=rank, host=host, what=what)
+        expected = replica.rank_counts[stage] if stage < len(replica.rank_counts) else count
+        if count == expected:
+            return
+        fewer, more = sorted((count, expected))
+        what = f"{report['name']} starts {more} ranks on one node and {fewer} on another; all need the same number"
+        # The node with fewer ranks has probably lost a GPU. It is known only if it is the one that reports.
+        host = replica.hosts[report["index"]] if count == fewer else ""
+        rank = report["index"] * replica.ranks_per_host
+        self._supervisor.record(Kind.RANK_FAILED, replica.id, attempt=replica.attempt, rank=rank, host=host, what=what)
 
     def on_member(self, replica: int, report: protocol.Member) -> None:
         if self._is_current(replica, report["attempt"]):
@@ -111,7 +119,8 @@ class TrainingTracker:
         attempt = report["attempt"]
         ended = self._clock() - report["age"]
         batch = Commits.of(report, ended - report["seconds"], ended)
-        _, new = batch.cut(batch.last - (report["votes"] - progress.votes.get(attempt, 0)))
+        unlogged = report["votes"] - progress.votes.get(attempt, 0)
+        _, new = batch.cut(batch.last - unlogged)
         if new is None:
             return
         if attempt != progress.attempt:  # the previous controller died before it had written them
@@ -171,7 +180,7 @@ class TrainingTracker:
         state = self._supervisor.state
         independent = not self.uses_torchft(replica) and world_size <= state.replicas[replica].ranks
         if independent and len(state.replicas) > 1 and not state.uses_torchft and not state.separate:
-            hosts = sum(len(r.hosts) for r in state.replicas)
+            hosts = sum(len(each.hosts) for each in state.replicas)
             self._supervisor.record(Kind.SEPARATE, replicas=len(state.replicas), hosts=hosts)
 
     def _check_resumed(self, replica: int, step: int | None, loaded: bool | None = None) -> None:

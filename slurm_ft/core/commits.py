@@ -15,7 +15,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.core import phases
 from slurm_ft.core.events import Event, Kind, fast_replace, get_float, get_int, occurred_at
@@ -72,20 +72,20 @@ class Commits:
         assume if both batches are too short to have one."""
         if not (self.committed and other.committed):
             return None
-        if (other.first, other.quorum_id) != (self.last + 1, self.quorum_id):
+        if other.first != self.last + 1 or other.quorum_id != self.quorum_id:
             return None
         if not math.isfinite(self.loss or 0.0) and math.isfinite(other.loss or 0.0):
             return None  # the mean would hide that the loss has recovered
         usual = self.step_seconds or other.step_seconds or usual
         pause = other.began - self.ended
         waited = max(0.0, pause - WAIT_FACTOR * usual) if usual else 0.0
-        train = (self.train or other.train or (0, 0))[0], (other.train or self.train or (0, 0))[1]
+        train = (self.train[0], other.train[1]) if self.train and other.train else self.train or other.train
         return fast_replace(
             other,
             first=self.first,
             began=self.began,
             ended=max(self.ended, other.ended),
-            train=train if self.train or other.train else None,
+            train=train,
             lost=max(self.lost, other.lost),
             loss=_mean_loss(self, other),
             tokens=self.tokens if other.tokens is None else other.tokens,
@@ -97,7 +97,10 @@ class Commits:
         if start <= self.began and self.ended <= end:
             return len(self)
         step_seconds = (self.ended - self.began) / max(1, len(self) - 1)
-        return max(0, int((min(end, self.ended) - max(start, self.began)) / step_seconds + 1)) if step_seconds else 0
+        if not step_seconds:
+            return 0
+        overlap = min(end, self.ended) - max(start, self.began)
+        return max(0, int(overlap / step_seconds + 1))
 
     def at(self, step: int) -> tuple[float, int | None]:
         """Returns the time and the training step of a sync step, by linear interpolation."""
@@ -111,8 +114,8 @@ class Commits:
             return self, None
         if last < self.first:
             return None, self
-        (ended, train_end) = self.at(last)
-        (began, train_began) = self.at(last + 1)
+        ended, train_end = self.at(last)
+        began, train_began = self.at(last + 1)
         share = (last - self.first + 1) / len(self)
         before = fast_replace(self, last=last, ended=ended, tokens=None, waited=self.waited * share)
         after = fast_replace(self, first=last + 1, began=began, waited=self.waited * (1 - share))
@@ -193,69 +196,78 @@ Group = tuple[tuple[int, ...], Commits]
 def to_groups(commits: Iterable[tuple[int, Commits]]) -> list[Group]:
     """Groups replicas that committed the same sync steps, and averages their times, losses and tokens."""
     groups: dict[tuple[object, ...], dict[int, Commits]] = {}
-    for replica, item in commits:
-        key = item.first, item.last, item.quorum_id, item.committed, item.train, item.lost, item.error
-        groups.setdefault(key, {})[replica] = item
-    return [(tuple(sorted(items)), _mean(list(items.values()))) for items in groups.values()]
+    for replica, batch in commits:
+        key = batch.first, batch.last, batch.quorum_id, batch.committed, batch.train, batch.lost, batch.error
+        groups.setdefault(key, {})[replica] = batch
+    return [(tuple(sorted(batches)), _mean(list(batches.values()))) for batches in groups.values()]
 
 
-def _mean(items: Sequence[Commits]) -> Commits:
-    count = len(items)
-    loss = mean((item.loss, 1) for item in items)
-    tokens = mean((item.tokens, 1) for item in items)
+def _mean(batches: Sequence[Commits]) -> Commits:
+    count = len(batches)
+    loss = mean((batch.loss, 1) for batch in batches)
+    tokens = mean((batch.tokens, 1) for batch in batches)
     return replace(
-        items[0],
-        began=sum(item.began for item in items) / count,
-        ended=sum(item.ended for item in items) / count,
+        batches[0],
+        began=sum(batch.began for batch in batches) / count,
+        ended=sum(batch.ended for batch in batches) / count,
         loss=None if loss is None else float(f"{loss:.6g}"),
         tokens=None if tokens is None else round(tokens),
-        waited=round(sum(item.waited for item in items) / count, 3),
+        waited=round(sum(batch.waited for batch in batches) / count, 3),
     )
 
 
+class _OpenBatch(NamedTuple):
+    first_message: int  # the sequence number of the first agent message with these commits
+    commits: Commits
+
+
 class OpenCommits:
-    """Batches that are not logged yet, by replica, each with the sequence number of its first agent message."""
+    """Batches that are not logged yet. Their messages must not be acknowledged, so that a crash loses none of them."""
 
     def __init__(self) -> None:
-        self._open: dict[int, list[tuple[int, Commits]]] = {}
-        self._usual: dict[int, float] = {}
+        self._open: dict[int, list[_OpenBatch]] = {}  # by replica, oldest first; no list is empty
+        self._usual: dict[int, float] = {}  # each replica's latest step time
 
     def __bool__(self) -> bool:
         return bool(self._open)
 
     def add(self, replica: int, n: int, commits: Commits) -> None:
-        items = self._open.setdefault(replica, [])
-        merged = items[-1][1].joined(commits, self._usual.get(replica, 0.0)) if items else None
+        """Adds the commits of the agent's message number `n`."""
+        batches = self._open.setdefault(replica, [])
+        merged = batches[-1].commits.joined(commits, self._usual.get(replica, 0.0)) if batches else None
         if merged is None:
-            items.append((n, commits))
+            batches.append(_OpenBatch(n, commits))
         else:
-            items[-1] = items[-1][0], merged
+            batches[-1] = _OpenBatch(batches[-1].first_message, merged)
             self._usual[replica] = merged.step_seconds
 
     def first_message(self, replica: int) -> int | None:
         """Returns the sequence number of the replica's oldest message whose commits are not logged yet, or None."""
-        return self._open[replica][0][0] if replica in self._open else None
+        return self._open[replica][0].first_message if replica in self._open else None
 
     def take(self, replica: int | None = None) -> list[Group]:
         """Removes and returns the batches of one replica, or of all."""
-        taken = [replica] if replica is not None else list(self._open)
-        return to_groups((r, commits) for r in taken for _, commits in self._open.pop(r, ()))
+        numbers = [replica] if replica is not None else list(self._open)
+        return to_groups((number, batch.commits) for number in numbers for batch in self._open.pop(number, ()))
 
     def take_common(self) -> list[Group]:
         """Removes and returns the commits up to the last sync step that every member of a quorum has reported, so that
         the members form one group."""
-        reported: dict[int | None, int] = {}
-        for *_, (_, newest) in self._open.values():
-            reported[newest.quorum_id] = min(newest.last, reported.get(newest.quorum_id, newest.last))
+        common_step: dict[int | None, int] = {}  # by quorum
+        for batches in self._open.values():
+            latest = batches[-1].commits
+            common_step[latest.quorum_id] = min(latest.last, common_step.get(latest.quorum_id, latest.last))
+
         taken = []
-        left = dict[int, list[tuple[int, Commits]]]()
-        for replica, (*before, (n, newest)) in self._open.items():
-            taken += [(replica, commits) for _, commits in before]
-            common, rest = newest.cut(reported[newest.quorum_id])
-            taken += [(replica, common)] if common else []
+        still_open = {}
+        for replica, (*older, newest) in self._open.items():
+            taken += [(replica, batch.commits) for batch in older]
+            common, rest = newest.commits.cut(common_step[newest.commits.quorum_id])
+            if common:
+                taken.append((replica, common))
             if rest:
-                left[replica] = [(n, rest)]
-        self._open = left
+                still_open[replica] = [_OpenBatch(newest.first_message, rest)]
+        self._open = still_open
         return to_groups(taken)
 
 
@@ -263,8 +275,8 @@ def to_record(groups: Iterable[Group]) -> dict[str, Any]:
     """Returns the data of a `commits` event."""
     return {
         "groups": [
-            {"replicas": to_ranges(replicas), "t": [round(item.began, 3), round(item.ended, 3)], **item.to_data()}
-            for replicas, item in groups
+            {"replicas": to_ranges(replicas), "t": [round(batch.began, 3), round(batch.ended, 3)], **batch.to_data()}
+            for replicas, batch in groups
         ]
     }
 
@@ -290,9 +302,9 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
     Failed and retried commits, and the first commits of each attempt, pass through unchanged.
     """
     pending = OpenCommits()
-    seen = Counter[int | None]()
-    began = 0.0
-    last = Event(0.0, Kind.COMMITS)
+    seen = Counter[int | None]()  # the ordinary commits of each replica's attempt
+    began = 0.0  # the time of the first pending commit
+    last = Event(0.0, Kind.COMMITS)  # the latest pending one
     for event in events:
         ordinary = event.kind is Kind.COMMIT and event.data.get("committed") is True and not event.data.get("again")
         seen[event.replica] += ordinary
@@ -304,7 +316,8 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
         if not joins:
             yield event
             continue
-        began = began if pending else event.t
+        if not pending:
+            began = event.t
         last = event
         assert event.replica is not None
         pending.add(event.replica, 0, from_event(event))
@@ -355,8 +368,11 @@ def expand(events: Iterable[Event], attempts: dict[int | None, Any] | None = Non
         if event.kind is not Kind.COMMITS:
             yield event
             continue
-        per_replica = (expand_commits(replica, attempts.get(replica), item, event.epoch)
-                 for replicas, item in from_record(event) for replica in replicas)  # fmt: skip
+        per_replica = (
+            expand_commits(replica, attempts.get(replica), batch, event.epoch)
+            for replicas, batch in from_record(event)
+            for replica in replicas
+        )
         yield from heapq.merge(*per_replica, key=lambda commit: commit.t)
 
 

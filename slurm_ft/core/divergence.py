@@ -67,8 +67,14 @@ def compare(step: int, fingerprints: Mapping[RankId, Fingerprint]) -> Divergence
         majority = 2 * len(largest) > len(rank_ids)
         clear = clear and majority
         outliers.update(rank_id for rank_id in rank_ids if not majority or rank_id not in largest)
-        within = within or any({r for r, _ in a} & {r for r, _ in b} for a in groups for b in groups if a is not b)
+        within = within or _splits_a_replica(groups)
     return Divergence(step, tuple(sorted(outliers)), clear, within) if outliers else None
+
+
+def _splits_a_replica(groups: Sequence[Sequence[RankId]]) -> bool:
+    """Returns whether two ranks of one replica are in different groups."""
+    replicas = [{replica for replica, _ in group} for group in groups]
+    return sum(map(len, replicas)) > len(set().union(*replicas))
 
 
 def _comparable(fingerprints: Mapping[RankId, Fingerprint]) -> Iterable[Sequence[RankId]]:
@@ -76,7 +82,9 @@ def _comparable(fingerprints: Mapping[RankId, Fingerprint]) -> Iterable[Sequence
     whole = all(fingerprint.whole for fingerprint in fingerprints.values())
     sets: dict[tuple[int, int], list[RankId]] = {}
     for rank_id, fingerprint in sorted(fingerprints.items()):
-        sets.setdefault((0 if whole else rank_id[1], fingerprint.size), []).append(rank_id)
+        _, rank = rank_id
+        shard = 0 if whole else rank
+        sets.setdefault((shard, fingerprint.size), []).append(rank_id)
     return sets.values()
 
 
@@ -84,12 +92,12 @@ def _groups(rank_ids: Sequence[RankId], fingerprints: Mapping[RankId, Fingerprin
     """Groups ranks whose fingerprints match."""
     groups: list[list[RankId]] = []
     for rank_id in rank_ids:
-        matching = next(
-            (group for group in groups if same_weights(fingerprints[group[0]], fingerprints[rank_id])), None
-        )
-        if matching is None:
-            groups.append(matching := [])
-        matching.append(rank_id)
+        for group in groups:
+            if same_weights(fingerprints[group[0]], fingerprints[rank_id]):
+                group.append(rank_id)
+                break
+        else:
+            groups.append([rank_id])
     return groups
 
 
@@ -119,8 +127,9 @@ class Comparison:
 
     def __init__(self, wait: float = WAIT) -> None:
         self._wait = wait
+        # For each (quorum, sync step): when its first fingerprint arrived, and those that have so far.
         self._open: dict[tuple[int, int], tuple[float, dict[RankId, Fingerprint]]] = {}
-        self._last = (-1, -1)
+        self._last = (-1, -1)  # the (quorum, sync step) that was compared last
         self.equal_at: int | None = None
 
     def __bool__(self) -> bool:
@@ -131,7 +140,7 @@ class Comparison:
         key = int(message["quorum_id"]), int(message["step"])
         if key <= self._last:
             return 0
-        fingerprints = self._open.setdefault(key, (now, {}))[1]
+        _, fingerprints = self._open.setdefault(key, (now, {}))
         ranks = message["ranks"]
         fingerprints.update({(replica, int(rank)): Fingerprint.of(data) for rank, data in ranks.items()})
         return len(fingerprints)
@@ -149,14 +158,15 @@ class Comparison:
             self._open = {other: data for other, data in self._open.items() if other > key}
             if len(fingerprints) < 2:
                 continue
-            result = compare(key[1], fingerprints)
+            _, step = key
+            result = compare(step, fingerprints)
             if result is None:
-                self.equal_at = key[1]
-                if known and fingerprints.keys() >= set(known.odd):
-                    return Divergence(key[1], (), True, False, key[1])
+                self.equal_at = step
+                if known and fingerprints.keys() >= set(known.odd):  # the outliers took part, so they have healed
+                    return Divergence(step, odd=(), clear=True, within=False, equal_at=step)
             elif complete and not (known and _explains(known, result, fingerprints)):
                 return replace(result, equal_at=self.equal_at)
-            elif known is None:
+            elif known is None:  # the missing ranks might change the majority, so nobody is blamed
                 return replace(result, odd=tuple(sorted(fingerprints)), clear=False, equal_at=self.equal_at)
         return None
 
@@ -169,7 +179,7 @@ def active_divergence(state: RunState) -> Divergence | None:
     comparison shows that it has healed. A finished one stays for good, because it may have written the model."""
     if state.divergence is None:
         return None
-    inactive = {r.id for r in state.replicas if r.state in (State.PARKED, State.FAILED)}
+    inactive = {replica.id for replica in state.replicas if replica.state in (State.PARKED, State.FAILED)}
     return replace(
         state.divergence, odd=tuple(rank_id for rank_id in state.divergence.odd if rank_id[0] not in inactive)
     )
@@ -196,8 +206,11 @@ def choose_response(state: RunState, divergence: Divergence, on_divergence: str)
     otherwise it falls back to `note`."""
     if not divergence.odd:
         return "note"
-    healthy = [r.id for r in state.replicas if r.state in RANKS_RUN and r.id not in divergence.replicas]
-    return "note" if on_divergence == "heal" and not (divergence.clear and healthy) else on_divergence
+    healthy = [
+        replica.id for replica in state.replicas if replica.state in RANKS_RUN and replica.id not in divergence.replicas
+    ]
+    can_heal = divergence.clear and healthy
+    return "note" if on_divergence == "heal" and not can_heal else on_divergence
 
 
 def describe(state: RunState, divergence: Divergence) -> str:
@@ -208,13 +221,11 @@ def describe(state: RunState, divergence: Divergence) -> str:
     before = "" if divergence.equal_at is None else f" (last equal at sync step {divergence.equal_at})"
     when = f"at sync step {divergence.step}{before}"
     if divergence.clear:
-        verb = (
-            "has" if len(divergence.odd) == 1 or (not divergence.within and len(divergence.replicas) == 1) else "have"
-        )
+        is_one_replica = not divergence.within and len(divergence.replicas) == 1
+        verb = "has" if is_one_replica or len(divergence.odd) == 1 else "have"
         return f"{names} {verb} weights that diverged from the majority {when}"
-    return f"{names} have different weights {when}" + (
-        ": each rank trains a separate model" if divergence.within else ""
-    )
+    consequence = ": each rank trains a separate model" if divergence.within else ""
+    return f"{names} have different weights {when}{consequence}"
 
 
 def _name(state: RunState, divergence: Divergence, number: int) -> str:
@@ -287,7 +298,12 @@ class DivergenceDetector:
         if not self._comparison:
             return
         state = self._state()
-        running = [(r.id, rank) for r in state.replicas if r.state in RANKS_RUN for rank in range(r.ranks)]
+        running = [
+            (replica.id, rank)
+            for replica in state.replicas
+            if replica.state in RANKS_RUN
+            for rank in range(replica.ranks)
+        ]
         result = self._comparison.poll(running, active_divergence(state), now)
         if result is None or state.stop:
             return
@@ -296,8 +312,9 @@ class DivergenceDetector:
         self._record(Kind.WEIGHTS, **{**asdict(result), "what": what}, then=response)
         if response == "stop":  # no checkpoint: it is unknown which weights are right
             self._record(Kind.STOP_REQUESTED, why=what, reason_code=Reason.OTHER, code=EXIT_PERMANENT)
-        for replica in result.replicas if response == "heal" else ():
-            self._restart(state.replicas[replica], result)
+        elif response == "heal":
+            for number in result.replicas:
+                self._restart(state.replicas[number], result)
 
     def _restart(self, replica: Replica, divergence: Divergence) -> None:
         """Records a failure of a diverged replica, so that it restarts and heals from a peer."""

@@ -104,7 +104,9 @@ def unwanted(state: RunState, policy: Policy) -> dict[str, str]:
 
 def _free_spares(state: RunState) -> list[str]:
     """Returns the good spare nodes that no recovery is about to take."""
-    needed = sum(len({*r.suspects, *r.unreachable}) for r in state.replicas if r.state not in FINAL)
+    needed = sum(
+        len({*replica.suspects, *replica.unreachable}) for replica in state.replicas if replica.state not in FINAL
+    )
     return [host for host in state.spares if host not in state.unhealthy and host not in state.faulty][needed:]
 
 
@@ -127,13 +129,23 @@ def last_resort_spares(state: RunState) -> tuple[str, ...]:
     maintenance, says nothing against its spare nodes.
     """
     moves = state.moves
-    hosts = list[str]()
-    if (move := moves.current) and (r := state.replicas[move.replica]).failure and r.state not in RANKS_RUN:
-        hosts = [host for host in move.spares if host in state.lost or host in moves.withheld]
-        hosts = [host for host in hosts if move.spares[host] in r.hosts]
-    if moves.withheld and all(host in moves.drained for r in state.replicas for host in r.hosts):
+    in_use = (host for replica in state.replicas for host in replica.hosts)
+    if moves.withheld and all(host in moves.drained for host in in_use):
         hosts = list(moves.withheld)
+    else:
+        hosts = _vacated_by_failed_move(state)
     return tuple(host for host in hosts if host not in state.removed and host not in state.unhealthy)
+
+
+def _vacated_by_failed_move(state: RunState) -> list[str]:
+    move = state.moves.current
+    if move is None:
+        return []
+    replica = state.replicas[move.replica]
+    if not replica.failure or replica.state in RANKS_RUN:
+        return []
+    set_aside = {*state.lost, *state.moves.withheld}
+    return [host for host, spare in move.spares.items() if host in set_aside and spare in replica.hosts]
 
 
 def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple[Action | None, dict[int, str]]:
@@ -143,30 +155,34 @@ def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple
     requested = state.moves.requested
     if not hosts and move is None:
         return None, {}
-    ending = stopping or (state.uses_torchft and state.first_done is not None)
+    ending = stopping or state.training_is_finished
     if move and (action := _advance(now, move, state, policy, ending)):
         return action, {}
-    owners = {host: r for r in state.replicas for host in r.hosts}
+    owners = {host: replica for replica in state.replicas for host in replica.hosts}
     waiting = [host for host in hosts if move is None or host not in move.hosts]
     if gone := tuple(host for host in waiting if host in requested and host not in owners):
         return EndMove(gone), {}  # a recovery has replaced them
     reasons = {}
-    for r in {owners[host].id: owners[host] for host in waiting if host in owners}.values():
-        own = {host: hosts[host] for host in waiting if host in r.hosts}
-        choice = ENDING if ending or r.state in FINAL or _is_exiting(r) else _plan(now, r, own, state)
+    for number in dict.fromkeys(owners[host].id for host in waiting if host in owners):
+        replica = state.replicas[number]
+        own = {host: hosts[host] for host in waiting if host in replica.hosts}
+        is_too_late = ending or replica.state in FINAL or _is_exiting(replica)
+        choice = ENDING if is_too_late else _plan(now, replica, own, state)
         if isinstance(choice, StartMove):
             return choice, {}
         if isinstance(choice, Obstacle):
             if refused := tuple(host for host in own if host in requested):
                 return EndMove(refused, obstacle=choice), {}
             choice = f"training continues there: {choice.error}"
-        reasons[r.id] = f"{'; '.join(own.values())}; {choice}"
+        reasons[replica.id] = f"{'; '.join(own.values())}; {choice}"
     if move and not move.stopped:
         reasons[move.replica] = f"{'; '.join(move.hosts.values())}; waiting for its ranks to pause"
-    return None, {} if ending else {number: why for number, why in reasons.items() if number in state.running}
+    if ending:
+        return None, {}
+    return None, {number: why for number, why in reasons.items() if number in state.running}
 
 
-def _plan(now: float, r: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | Obstacle | str:
+def _plan(now: float, replica: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | Obstacle | str:
     """Returns a move off these nodes, the reason why there can be none, or what it waits for."""
     moves = state.moves
     due = [host for host in hosts if host not in moves.failed or now >= moves.failed[host].retry_at]
@@ -174,62 +190,81 @@ def _plan(now: float, r: Replica, hosts: Mapping[str, str], state: RunState) -> 
         return Obstacle(moves.failed[next(iter(hosts))].error)
     if moves.current:
         return f"its move waits for that of replica {moves.current.replica}"
-    if r.state not in RANKS_RUN | {State.PARKED} or r.unreachable:
+    if replica.state not in RANKS_RUN | {State.PARKED} or replica.unreachable:
         return "its move waits until it has recovered"
-    if obstacle := lack_of_spares(state, [host for host in due if host in moves.requested] or due[:1]):
+    # A user's request is granted in full or not at all. Other nodes are vacated as far as the spares go.
+    required = [host for host in due if host in moves.requested] or due[:1]
+    if obstacle := lack_of_spares(state, required):
         return obstacle
-    attempt, supported = moves.methods.get(r.id, (-1, ()))
+    method = _choose_method(now, replica, due, state)
+    if not isinstance(method, Method):
+        return method
+    vacated = due[: len(_free_spares(state))]
+    return StartMove(replica.id, {host: hosts[host] for host in vacated}, method)
+
+
+def _choose_method(now: float, replica: Replica, due: list[str], state: RunState) -> Method | Obstacle | str:
+    """Returns how to keep the training state during a move off the nodes `due`, or else like `_plan`."""
+    moves = state.moves
+    probed_attempt, supported = moves.methods.get(replica.id, (-1, ()))
     forced = any(moves.requested.get(host) for host in due)
-    if attempt != r.attempt or not (_trains(now, r, state) or (forced and r.state is State.RUNNING)):
+    trains = _trains(now, replica, state)
+    may_start = trains or (forced and replica.state is State.RUNNING)
+    if probed_attempt != replica.attempt or not may_start:
         return "its move waits until it is training"
-    if state.save or state.is_writing(r):
+    if state.save or state.is_writing(replica):
         return "its move waits for a checkpoint"
-    if Method.PEERS in supported and _peer_is_recovering(r, state):
+    if Method.PEERS in supported and _peer_is_recovering(replica, state):
         return "its move waits until the other replicas are training"
-    usable = [method for method in Method if method in supported and (method is not Method.PEERS or _donors(r, state))]
-    if not usable or not _trains(now, r, state) or (forced and due[0] in moves.failed):
-        if r.state is State.TRAINING and now - r.since < REGISTER_HEARTBEATS * _heartbeat(state):
-            return "its move waits until it can save"
-        # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
-        heals = state.uses_torchft and _donors(r, state) and not _peer_is_recovering(r, state)
-        if not forced and not (heals and due[0] not in {*moves.requested, *moves.drained}):
-            return CANNOT_SAVE
-        usable = [Method.RESTART]
-    return StartMove(r.id, {host: hosts[host] for host in due[: len(_free_spares(state))]}, usable[0])
+
+    has_donors = bool(_donors(replica, state))
+    usable = [method for method in Method if method in supported and (method is not Method.PEERS or has_donors)]
+    has_tried_lossless = forced and due[0] in moves.failed
+    if usable and trains and not has_tried_lossless:
+        return usable[0]
+    if replica.state is State.TRAINING and now - replica.since < REGISTER_HEARTBEATS * _heartbeat(state):
+        return "its move waits until it can save"
+    # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
+    is_straggler = due[0] not in moves.requested and due[0] not in moves.drained
+    can_heal = state.uses_torchft and has_donors and not _peer_is_recovering(replica, state)
+    return Method.RESTART if forced or (is_straggler and can_heal) else CANNOT_SAVE
 
 
 def _heartbeat(state: RunState) -> float:
     return heartbeat_interval(len(state.replicas) * len(state.replicas[0].hosts))
 
 
-def _trains(now: float, r: Replica, state: RunState) -> bool:
-    unreported = r.state is State.RUNNING and not state.uses_torchft and now - r.since > ASSUME_PROGRESS_AFTER
-    return r.state is State.TRAINING or unreported
+def _trains(now: float, replica: Replica, state: RunState) -> bool:
+    unreported = (
+        replica.state is State.RUNNING and not state.uses_torchft and now - replica.since > ASSUME_PROGRESS_AFTER
+    )
+    return replica.state is State.TRAINING or unreported
 
 
-def _is_exiting(r: Replica) -> bool:
-    return bool(r.done_ranks) and r.state in RANKS_RUN | {State.FINISHED}
+def _is_exiting(replica: Replica) -> bool:
+    return bool(replica.done_ranks) and replica.state in RANKS_RUN | {State.FINISHED}
 
 
-def _donors(r: Replica, state: RunState) -> list[Replica]:
-    return [x for x in state.replicas if x.id != r.id and x.state is State.TRAINING and not x.unreachable]
+def _donors(replica: Replica, state: RunState) -> list[Replica]:
+    return [peer for peer in state.replicas if peer.id != replica.id and peer.is_donor]
 
 
-def _peer_is_recovering(r: Replica, state: RunState) -> bool:
+def _peer_is_recovering(replica: Replica, state: RunState) -> bool:
     """Such a peer may be fetching its state from this replica."""
-    active = sum(x.id != r.id and x.state not in FINAL | {State.PARKED} for x in state.replicas)
-    return active > len(_donors(r, state))
+    active = sum(peer.id != replica.id and peer.state not in FINAL | {State.PARKED} for peer in state.replicas)
+    return active > len(_donors(replica, state))
 
 
 def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bool) -> Action | None:
-    r = state.replicas[move.replica]
+    """Calls the move off, or stops the ranks once their state is secured. Returns None while it waits for that."""
+    replica = state.replicas[move.replica]
     end = EndMove(tuple(move.hosts), move)
     if move.stopped:
         return _relaunch(now, move, state, ending)
-    if ending or _is_exiting(r):
+    if ending or _is_exiting(replica):
         return replace(end, obstacle=ENDING)
-    if r.attempt != move.attempt or r.state not in RANKS_RUN or r.unreachable:
-        return _retry_once(end, state, f"replica {r.id} failed during the move")
+    if replica.attempt != move.attempt or replica.state not in RANKS_RUN or replica.unreachable:
+        return _retry_once(end, state, f"replica {replica.id} failed during the move")
     if move.error:
         forced = any(map(state.moves.requested.get, move.hosts))
         return replace(end, obstacle=Obstacle(move.error, TRY_AGAIN), retry=forced, failed=True)
@@ -237,7 +272,7 @@ def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bo
         return replace(end, obstacle=obstacle, retry=True)
     if unwanted(state, policy).keys().isdisjoint(move.hosts):
         return replace(end, obstacle=Obstacle("it is no longer necessary"))
-    stop = StopRanks(r.id, "; ".join(move.hosts.values()))
+    stop = StopRanks(replica.id, "; ".join(move.hosts.values()))
     if move.method is Method.PEERS:
         return _leave_peers(now, move, state, stop, end)
     if move.paused_at is not None or move.method in (Method.JIT, Method.RESTART):
@@ -259,13 +294,13 @@ def _retry_once(end: EndMove, state: RunState, error: str) -> EndMove:
 
 def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: EndMove) -> Action | None:
     """Stops a paused replica once its peers have its last sync step too."""
-    r = state.replicas[move.replica]
-    donors = _donors(r, state)
-    if not donors or _peer_is_recovering(r, state):
+    replica = state.replicas[move.replica]
+    donors = _donors(replica, state)
+    if not donors or _peer_is_recovering(replica, state):
         return replace(end, obstacle=Obstacle("another replica has failed"), retry=True)
-    if move.paused_at is None or state.is_writing(r):
+    if move.paused_at is None or state.is_writing(replica):
         return None
-    committed = [x.committed is not None and x.committed >= (move.step or 0) for x in donors]
+    committed = [peer.committed is not None and peer.committed >= (move.step or 0) for peer in donors]
     if all(committed):
         return stop
     if now - move.paused_at < COMMIT_HEARTBEATS * _heartbeat(state):
@@ -275,18 +310,19 @@ def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: 
 
 def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action | None:
     """Swaps the nodes once the old job step has exited, and ends the move when the replica trains again."""
-    r = state.replicas[move.replica]
+    replica = state.replicas[move.replica]
     end = EndMove(tuple(move.hosts), move)
-    remaining = [host for host in move.hosts if host in r.hosts]
-    if r.state is State.PENDING and r.failure is None and not ending:
-        if r.suspects and state.spares:
-            return SwapNode(r.id, r.suspects[0], state.good_spare or state.spares[0], planned=False)
+    remaining = [host for host in move.hosts if host in replica.hosts]
+    if replica.state is State.PENDING and replica.failure is None and not ending:
+        if replica.suspects and state.spares:
+            return SwapNode(replica.id, replica.suspects[0], state.good_spare or state.spares[0], planned=False)
         free = [host for host in _free_spares(state) if host not in move.hosts]
-        return SwapNode(r.id, remaining[0], free[0]) if remaining and free else None
-    if r.state in (State.FAILED, State.PARKED, State.STOPPED):
-        return replace(end, obstacle=ENDING if r.state is State.STOPPED else Obstacle(r.why))
-    started = r.state is State.RUNNING and move.method is Method.RESTART
-    if not (started or _trains(now, r, state) or r.state is State.DONE):
+        return SwapNode(replica.id, remaining[0], free[0]) if remaining and free else None
+    if replica.state in (State.FAILED, State.PARKED, State.STOPPED):
+        return replace(end, obstacle=ENDING if replica.state is State.STOPPED else Obstacle(replica.why))
+    has_nothing_to_restore = replica.state is State.RUNNING and move.method is Method.RESTART
+    has_arrived = has_nothing_to_restore or _trains(now, replica, state) or replica.state is State.DONE
+    if not has_arrived:
         return None
     if remaining:
         error = f"a spare node failed or was needed for a recovery, so the ranks restarted on {', '.join(remaining)}"

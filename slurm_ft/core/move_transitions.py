@@ -38,10 +38,16 @@ def _probed(state: RunState, event: Event) -> RunState:
 
 def _started(state: RunState, event: Event) -> RunState:
     data = event.data
-    if event.replica is None or event.replica not in range(len(state.replicas)):
+    replica = state.replica_of(event)
+    if replica is None:
         return state
     move = Move(
-        str(data["id"]), event.replica, int(data["attempt"]), dict(data["hosts"]), Method(data["method"]), event.t
+        id=str(data["id"]),
+        replica=replica.id,
+        attempt=int(data["attempt"]),
+        hosts=dict(data["hosts"]),
+        method=Method(data["method"]),
+        began=event.t,
     )
     return _update(state, current=move)
 
@@ -78,7 +84,8 @@ def spare_taken(state: RunState, event: Event) -> RunState:
     if moves.current is None:
         return state
     state = update_current(state, spares={**moves.current.spares, host: str(event.data["spare"])})
-    if host in moves.requested or (host in state.slow and state.slow[host].until is None):
+    is_straggler = host in state.slow and state.slow[host].until is None
+    if host in moves.requested or is_straggler:
         return replace(state, lost={**state.lost, host: LostHost(event.t, moves.current.hosts[host], away=False)})
     return withhold_drained(replace(state, spares=(*state.spares, host)))
 
@@ -106,7 +113,7 @@ def _ended(state: RunState, event: Event) -> RunState:
             lost[host] = LostHost(lost[host].t, lost[host].why, away=False)
     return _update(
         replace(state, lost=lost),
-        current=None if data.get("id") else moves.current,
+        current=None if data.get("id") else moves.current,  # without an ID, it only answers a request
         requested={host: force for host, force in moves.requested.items() if retry or host not in hosts},
         failed=failed,
     )

@@ -12,7 +12,7 @@ from statistics import median
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind, get_int
-from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState, State
+from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState
 
 REPEATS = 3
 WINDOW = 24 * 3600.0
@@ -28,13 +28,14 @@ Finding = tuple[Kind, int | None, dict[str, Any]]
 
 def observe(state: RunState, event: Event) -> RunState:
     """Applies a NONFINITE event."""
-    if event.replica is None or not 0 <= event.replica < len(state.replicas):
+    replica = state.replica_of(event)
+    if replica is None:
         return state
     host = str(event.data.get("host", ""))
-    known = state.nonfinite.get(host) or NonFinite(host, event.replica)
+    known = state.nonfinite.get(host) or NonFinite(host, replica.id)
     entry = replace(
         known,
-        replica=event.replica,
+        replica=replica.id,
         rank=get_int(event.data, "rank") or 0,
         step=get_int(event.data, "step"),
         count=known.count + 1,
@@ -67,33 +68,42 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
     if not state.nonfinite or state.stop or state.first_done is not None or len(state.replicas) < 2:
         return
     times = {host: [t for t in entry.times if now - t < WINDOW] for host, entry in state.nonfinite.items()}
-    counts = [max(len(times.get(host, ())) for host in r.hosts) for r in state.replicas]
+    counts = [max(len(times.get(host, ())) for host in replica.hosts) for replica in state.replicas]
     typical = median(sorted(counts)[:-1])  # bad data and a diverging model affect all replicas alike
-    for r, count in zip(state.replicas, counts, strict=True):
-        if count < REPEATS or r.state not in RANKS_RUN:
+    for replica, count in zip(state.replicas, counts, strict=True):
+        if count < REPEATS or replica.state not in RANKS_RUN:
             continue
         # NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
-        host, *others = (host for host in r.hosts if 2 * len(times.get(host, ())) > count)
-        if former := _replaced_nodes(r, state, now):
-            for name in (name for name in former if name in state.lost):
-                text = f"non-finite gradients continue without {name}, which is a spare again; check the data and model"
-                yield Kind.NOTE, r.id, {"text": text}
-                yield Kind.HOST_RETURNED, None, {"host": name}
+        host, *others = (host for host in replica.hosts if 2 * len(times.get(host, ())) > count)
+        if former := _replaced_nodes(replica, state, now):
+            yield from _reinstate(former, replica, state)
             continue
         stands_out = not others and count >= REPEATS * (1 + typical)
-        if stands_out and now - times[host][REPEATS - 1] >= REPORT_DELAY and _can_replace(r, state):
+        if not stands_out:
+            continue
+        peers_had_time_to_report = now - times[host][REPEATS - 1] >= REPORT_DELAY
+        if peers_had_time_to_report and _can_replace(replica, state):
             rank = state.nonfinite[host].rank
-            origin = {"attempt": r.attempt, "rank": rank, "host": host, "nonfinite": True}
-            yield Kind.RANK_FAILED, r.id, {**origin, "what": f"rank {rank} repeatedly had non-finite gradients"}
+            origin = {"attempt": replica.attempt, "rank": rank, "host": host, "nonfinite": True}
+            yield Kind.RANK_FAILED, replica.id, {**origin, "what": f"rank {rank} repeatedly had non-finite gradients"}
             return
 
 
-def _replaced_nodes(r: Replica, state: RunState, now: float) -> list[str]:
+def _reinstate(hosts: list[str], replica: Replica, state: RunState) -> Iterator[Finding]:
+    for host in hosts:
+        if host in state.lost:
+            text = f"non-finite gradients continue without {host}, which is a spare again; check the data and model"
+            yield Kind.NOTE, replica.id, {"text": text}
+            yield Kind.HOST_RETURNED, None, {"host": host}
+
+
+def _replaced_nodes(replica: Replica, state: RunState, now: float) -> list[str]:
+    """Returns the nodes that the replica has recently given up for non-finite gradients."""
     blamed = (entry for entry in state.nonfinite.values() if entry.blamed is not None and now - entry.blamed < WINDOW)
-    return [entry.host for entry in blamed if entry.replica == r.id and entry.host not in r.hosts]
+    return [entry.host for entry in blamed if entry.replica == replica.id and entry.host not in replica.hosts]
 
 
-def _can_replace(r: Replica, state: RunState) -> bool:
+def _can_replace(replica: Replica, state: RunState) -> bool:
     """Returns whether there is a spare and a peer to heal from, and no checkpoint would be interrupted."""
-    has_donor = any(peer.state is State.TRAINING and not peer.unreachable for peer in state.replicas if peer is not r)
-    return bool(state.good_spare) and has_donor and not r.writing and not state.is_writing(r)
+    has_donor = any(peer.is_donor for peer in state.replicas if peer is not replica)
+    return bool(state.good_spare) and has_donor and not replica.writing and not state.is_writing(replica)

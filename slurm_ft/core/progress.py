@@ -80,7 +80,9 @@ class ReplicaProgress:
     made_at: float = 0.0
     """When the last training step was reported."""
     recorded_at: float = float("-inf")
+    """When the last sample was logged."""
     unrecorded: bool = False
+    """Whether there is progress that no sample or commit in the log shows yet."""
     optimizer_steps: dict[int, int] = field(default_factory=dict)
     """Optimizer steps of this attempt, by node. They come from heartbeats, so only the controller has them."""
     optimizer_moves: int = 0
@@ -163,18 +165,22 @@ class RunProgress:
         entry = self.of(replica)
         highest = count > max(entry.optimizer_steps.values(), default=0)
         # The first count proves no progress: a new controller may receive it from a stalled replica.
-        entry.optimizer_moves += count > entry.optimizer_steps.get(index, count)
+        if index in entry.optimizer_steps and count > entry.optimizer_steps[index]:
+            entry.optimizer_moves += 1
         entry.optimizer_steps[index] = count
         return highest
 
     def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
         """Returns one sentence for each current stall, and one if commit votes keep failing."""
-        votes = (self.failed_votes,) if self.failed_votes and state.ended is None else ()
-        return votes + tuple(
-            f"{'the run' if n is None else f'replica {n}'} is stalled: no progress for {now - occurred_at(stall):.0f} s"
-            for n, stall in self.stalls.items()
-            if state.ended is None and (n is None or any(r.id == n and r.state not in FINAL for r in state.replicas))
-        )
+        if state.ended is not None:
+            return ()
+        sentences = [self.failed_votes] if self.failed_votes else []
+        for number, stall in self.stalls.items():
+            replica = state.replica_of(stall)
+            if number is None or (replica and replica.state not in FINAL):
+                subject = "the run" if number is None else f"replica {number}"
+                sentences.append(f"{subject} is stalled: no progress for {now - occurred_at(stall):.0f} s")
+        return tuple(sentences)
 
     def reason(self, state: RunState, replica: Replica, decided: str) -> str:
         """Returns the REASON column of `status`: the message from `decide`, amended if the replica is stalled or is not
@@ -207,11 +213,13 @@ class RunProgress:
     def joined(self, replica: int, message: Mapping[str, Any]) -> None:
         """Records the ID and the timeouts of the replica's new torchft Manager."""
         entry = self.of(replica)
-        values = message.get("timeouts")
         entry.member = message.get("id")
-        entry.timeouts = (
-            {n: v for n in values if (v := get_number(values, n)) is not None} if isinstance(values, dict) else {}
-        )
+        entry.timeouts = {}
+        timeouts = message.get("timeouts")
+        if isinstance(timeouts, dict):
+            entry.timeouts = {
+                name: seconds for name, seconds in timeouts.items() if get_number(timeouts, name) is not None
+            }
 
     def progress(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
         """Records a progress report from time `t` (0 if unknown)."""
@@ -239,9 +247,12 @@ class RunProgress:
         """Records a batch of commit votes of the replica's current attempt."""
         entry = self.of(replica)
         entry.votes[entry.attempt] = entry.votes.get(entry.attempt, 0) + len(batch)
-        entry.step = batch.train[1] if batch.train else entry.step
-        entry.loss = entry.loss if batch.loss is None else batch.loss
-        entry.tokens = entry.tokens if batch.tokens is None else batch.tokens
+        if batch.train:
+            entry.step = batch.train[1]
+        if batch.loss is not None:
+            entry.loss = batch.loss
+        if batch.tokens is not None:
+            entry.tokens = batch.tokens
         entry.quorum_id = batch.quorum_id
         entry.unrecorded = False
         if batch.committed:

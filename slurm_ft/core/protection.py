@@ -171,12 +171,15 @@ def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
 
 def _assess(state: Description, setup: Setup) -> Statement:
     job = _checkpoint_cost(state, setup)
+    # What each store would lose after a failed rank and a failed node. A restart uses the best one.
     after_rank = [job]
     after_node = [job]
     if state.jit:
         jit = Cost(Loss.NOTHING, "no update", f"just-in-time checkpoints in {setup.jit_dir or 'the run folder'}")
-        after_rank += [jit] if setup.ranks > 1 else []
-        after_node += [jit] if setup.nodes > 1 else []
+        if setup.ranks > 1:  # it takes a survivor to write one
+            after_rank.append(jit)
+        if setup.nodes > 1:
+            after_node.append(jit)
     if state.live:
         after_rank.append(Cost(Loss.NOTHING, "no update", "the node's memory"))
     if state.snapshots:
@@ -184,7 +187,8 @@ def _assess(state: Description, setup: Setup) -> Statement:
         store = "snapshots in the memory of two nodes" if setup.copies > 1 else "snapshots in the node's memory"
         snapshot = Cost(Loss.SINCE_SNAPSHOT, f"the steps since the last snapshot{limit}", store)
         after_rank.append(snapshot)
-        after_node += [snapshot] if setup.copies > 1 else []
+        if setup.copies > 1:
+            after_node.append(snapshot)
     if _has_peers(state, setup):
         peers = Cost(Loss.NOTHING, "no update", "the other replicas")
         if state.local_steps:

@@ -67,7 +67,11 @@ class SaveTime:
 
     @property
     def _write_seconds(self) -> float:
-        recent = (c for known in self._index.owners.values() for c in islice(reversed(known.values()), RECENT_WRITES))
+        recent = (
+            checkpoint
+            for known in self._index.owners.values()
+            for checkpoint in islice(reversed(known.values()), RECENT_WRITES)
+        )
         return max((checkpoint.seconds for checkpoint in recent), default=0.0)
 
     @property
@@ -97,16 +101,17 @@ class SaveTime:
             times = self._steps.times.get(number)
             if replica.state not in awaited or not save.asked(number, replica.attempt):
                 continue
-            if replica.state is State.RUNNING:
+            if replica.state is State.RUNNING:  # in its first step, which may include compilation
                 moved_at = max(save.began, times.moved_at if times else 0.0)
                 first_step = max(stall, policy.save_within + (policy.hang_after or HANG_AFTER))
                 if number in responders:
                     deadlines.append(min(moved_at + first_step, save.began + policy.save_timeout))
-            elif not STEPLESS_PHASES.isdisjoint(replica.phases.values()):
+            elif not STEPLESS_PHASES.isdisjoint(replica.phases.values()):  # evaluating, restoring or saving
                 deadlines.append(save.began + longest_write)
-            elif times and number in responders:
+            elif times and number in responders:  # worth waiting for as long as it takes steps
                 deadlines.append(min(times.moved_at + stall, save.began + policy.save_timeout))
             elif times and save.began - stall < times.moved_at < now - 2 * step_seconds:
                 # Ranks that only got a signal report nothing. If their steps pause after it, they are writing.
                 deadlines.append(save.began + longest_write)
+        # Extend a little at a time, so that the wait ends soon after the progress does.
         return min(max(deadlines), now + policy.save_within)

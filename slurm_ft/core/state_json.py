@@ -29,7 +29,10 @@ def state_json(
         "notes": [*divergence.notes(state), *nonfinite.notes(state, now)],
         "warnings": list(training.warnings.values()),
         "stalls": list(training.stall_notes(state, now)),
-        "replicas": [_row(r, training, training.reason(state, r, reasons.get(r.id, ""))) for r in state.replicas],
+        "replicas": [
+            _row(replica, training, training.reason(state, replica, reasons.get(replica.id, "")))
+            for replica in state.replicas
+        ],
     }
 
 

@@ -71,29 +71,35 @@ class SampleWindow(Generic[K]):
 
     def __init__(self, span: float) -> None:
         self._span = span
-        self._newest: dict[K, tuple[float, float]] = {}
+        self._newest: dict[K, tuple[float, float]] = {}  # (time, share)
         self._samples: dict[K, deque[Sample]] = {}
-        self._cached = float("-inf"), 0.0  # (time computed, median)
+        self._cached_median = 0.0
+        self._cached_at = float("-inf")
 
     def add(self, key: K, t: float, share: float) -> None:
         """Adds a sample. It is compared only with recent samples of the peers, because all of them may slow down for a
         while, for example during a restart."""
-        before, _ = self._newest.get(key, (t, 0.0))
+        previous, _ = self._newest.get(key, (t, 0.0))
         self._newest[key] = t, share
-        if (peers := self._peer_median(key, t, before - (t - before))) is not None:
-            samples = self._samples.setdefault(key, deque())
-            samples.append(Sample(t, share, peers))
-            while len(samples) > MIN_SAMPLES and samples[1].t <= t - self._span:
-                samples.popleft()
+        interval = t - previous
+        peers = self._peer_median(key, t, since=previous - interval)
+        if peers is None:
+            return
+        samples = self._samples.setdefault(key, deque())
+        samples.append(Sample(t, share, peers))
+        # One sample from before the window stays, which shows `judge` that the window is covered.
+        while len(samples) > MIN_SAMPLES and samples[1].t <= t - self._span:
+            samples.popleft()
 
     def _peer_median(self, key: K, now: float, since: float) -> float | None:
         """Returns the median share of the peers that have reported since `since`, or None."""
-        if now - self._cached[0] < self._span / CHECKS_PER_WINDOW:
-            return self._cached[1]
+        if now - self._cached_at < self._span / CHECKS_PER_WINDOW:
+            return self._cached_median
         shares = [share for other, (t, share) in self._newest.items() if t >= since and other != key]
         result = median(shares) if shares else None
         if result is not None and len(shares) > CACHE_ABOVE:
-            self._cached = now, result
+            self._cached_median = result
+            self._cached_at = now
         return result
 
     def forget(self, key: K) -> None:
@@ -143,9 +149,8 @@ class Links:
         the run, such as to a file server."""
         shares: dict[str, float] = {}
         for source in self._addresses.get(host, ()):
-            outgoing = self._samples[source] = {
-                to: sample for to, sample in self._samples[source].items() if sample[0] >= now - self._span
-            }
+            outgoing = {to: (t, share) for to, (t, share) in self._samples[source].items() if t >= now - self._span}
+            self._samples[source] = outgoing  # forget the expired ones
             incoming = {
                 other: sample for other in self._senders.get(source, ()) if (sample := self._samples[other].get(source))
             }
@@ -199,32 +204,39 @@ class Utilization:
 
     def find(self, training: Sequence[Replica], now: float) -> Iterator[Finding]:
         """Yields the conclusive results for the nodes of these replicas."""
-        replica_of = {host: r.id for r in training for host in r.hosts}
+        replica_of = {host: replica.id for replica in training for host in replica.hosts}
         for host, slowdown in self._network.judge(replica_of, now):
             yield Finding(host, replica_of[host], NETWORK, slowdown)
         located = set[int]()
-        for r in training:
-            for finding in self._within(r, now):
-                located |= {r.id} if finding.slowdown else set()
+        for replica in training:
+            for finding in self._within(replica, now):
+                if finding.slowdown:
+                    located.add(replica.id)
                 yield finding
-        hosts = {r.id: r.hosts for r in training}
-        for replica, slowdown in self._work.judge(hosts, now):
-            if replica not in located:  # otherwise the exact node was reported above
-                yield Finding(one_of(hosts[replica]), replica, WORK, slowdown)
+        hosts = {replica.id: replica.hosts for replica in training}
+        for number, slowdown in self._work.judge(hosts, now):
+            if number not in located:  # otherwise the exact node was reported above
+                yield Finding(one_of(hosts[number]), number, WORK, slowdown)
 
-    def _within(self, r: Replica, now: float) -> Iterator[Finding]:
+    def _within(self, replica: Replica, now: float) -> Iterator[Finding]:
         """Compares the nodes of one replica, which wait for each other in every training step."""
-        if (window := self._runs.get(r.id)) is not None:
-            for index, slowdown in window.judge(range(len(r.hosts)), now):
+        if (window := self._runs.get(replica.id)) is not None:
+            for index, slowdown in window.judge(range(len(replica.hosts)), now):
                 waits = window.median_share(index) < BUSY_SHARE
-                yield Finding(r.hosts[index], r.id, WORK, None if waits else slowdown)
+                yield Finding(replica.hosts[index], replica.id, WORK, None if waits else slowdown)
 
 
 def parse_links(report: Mapping[str, Any]) -> dict[tuple[str, str], float]:
     """Parses `{"10.0.0.1>10.0.0.2": 0.3}` into shares by (source, destination)."""
     links = report.get("links")
-    items = links.items() if isinstance(links, dict) else ()
-    return {(ends[0], ends[2]): float(share) for name, share in items if (ends := str(name).partition(">"))[1]}
+    if not isinstance(links, dict):
+        return {}
+    shares = {}
+    for name, share in links.items():
+        source, arrow, destination = str(name).partition(">")
+        if arrow:
+            shares[source, destination] = float(share)
+    return shares
 
 
 def one_of(hosts: Sequence[str]) -> str:
@@ -289,7 +301,8 @@ class StragglerDetector:
         """Records new stragglers and those that have caught up."""
         if self._utilization is None or now - self._checked_at < self._every:
             return
-        self._checked_at, state = now, self._state()
-        training = [r for r in state.replicas if r.state is State.TRAINING]
-        for kind, replica, details in to_events(self._utilization.find(training, now), state):
-            self._record(kind, replica, **details)
+        self._checked_at = now
+        state = self._state()
+        training = [replica for replica in state.replicas if replica.state is State.TRAINING]
+        for kind, number, details in to_events(self._utilization.find(training, now), state):
+            self._record(kind, number, **details)

@@ -46,10 +46,11 @@ class Confirmations:
         self._peers = peers
         self._lease = lease
         self._majority = majority
-        self._current: dict[tuple[bytes, str], Confirmed] = {}
-        self._queued: dict[tuple[bytes, str], Confirmed] = {}
+        self._current: dict[tuple[bytes, str], Confirmed] = {}  # the replies that this round will release
+        self._queued: dict[tuple[bytes, str], Confirmed] = {}  # and those for the next
         self._replied: set[bytes] = set()
-        self._began = self._pinged = -math.inf
+        self._began = -math.inf  # also identifies the round in pings
+        self._pinged = -math.inf
 
     def request(self, name: bytes, message: Confirm, now: float, refusal: str = "") -> None:
         reply = Confirmed(type="confirmed", id=message["id"], received=message["received"], refusal=refusal)

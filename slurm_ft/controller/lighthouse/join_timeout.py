@@ -102,7 +102,8 @@ class JoinTimeout:
         self._training_since.update(dict.fromkeys(replicas, commits.ended))
         self._longest = 0.0
         before = self._newest
-        if not commits.committed or (before and commits.last <= before.last and commits.quorum_id == before.quorum_id):
+        is_known = before and commits.quorum_id == before.quorum_id and commits.last <= before.last
+        if is_known or not commits.committed:
             return
         self._newest = commits
         if not before and len(self._joined_at) > 1:
@@ -110,11 +111,17 @@ class JoinTimeout:
         if before and commits.first == before.last + 1:
             self._intervals.append(max(0.0, commits.began - before.ended))
         self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
-        self.between = self.between or (len(self._intervals) >= MIN_SAMPLES and commits.lost > 1)
+        if self._is_reliable and commits.lost > 1:
+            self.between = True
+
+    @property
+    def _is_reliable(self) -> bool:
+        return len(self._intervals) >= MIN_SAMPLES
 
     @property
     def _interval(self) -> float:
-        if len(self._intervals) >= MIN_SAMPLES:
+        """The seconds between sync steps. Until that is reliable, the longest wait so far, including this one."""
+        if self._is_reliable:
             return max(median_low(self._intervals), self._longest if self.between else 0.0)
         if len(self._joined_at) < 2:
             return max(self._intervals, default=0.0)
@@ -125,14 +132,14 @@ class JoinTimeout:
     def provisional(self) -> bool:
         """Whether the timeout is at its maximum because the run is slow, and it is not yet known how slow."""
         slow = RAISE_FACTOR * DEFAULT_TIMEOUT / INTERVAL_FACTOR if self.between else SLOW_START
-        return len(self._intervals) < MIN_SAMPLES and self._interval > slow
+        return not self._is_reliable and self._interval > slow
 
     @property
     def _required(self) -> float:
         if self.provisional:
             return max(self.maximum, INTERVAL_FACTOR * self._interval)
         floor = min(DEFAULT_TIMEOUT, self.maximum) if self.between else 0.0
-        if len(self._intervals) < MIN_SAMPLES:
+        if not self._is_reliable:
             return floor
         return max(INTERVAL_FACTOR * self._interval, min(floor, SLOWDOWN_FACTOR * median_low(self._intervals)))
 
@@ -148,4 +155,4 @@ class JoinTimeout:
 
     def is_too_long(self, seconds: float) -> bool:
         """Returns whether a provisional timeout of `seconds` has turned out to be far longer than required."""
-        return len(self._intervals) >= MIN_SAMPLES and seconds > LOWER_FACTOR * self.seconds
+        return self._is_reliable and seconds > LOWER_FACTOR * self.seconds

@@ -92,7 +92,8 @@ def _quorum(client: Any) -> Any:
 def _filled_quorum(torchft: ModuleType, address: str, client: Any, placeholders: int, heartbeat_timeout: float) -> Any:
     """Returns a quorum for which new placeholders make up the minimum size."""
     lighthouse = torchft.LighthouseClient(address, connect_timeout=RPC_TIMEOUT)
-    missing = names = [f"slurm-ft-placeholder:{uuid.uuid4().hex[:12]}" for _ in range(placeholders)]
+    names = [f"slurm-ft-placeholder:{uuid.uuid4().hex[:12]}" for _ in range(placeholders)]
+    missing = names
 
     def send_heartbeats(first: int) -> None:
         for name in names[first::THREADS]:
@@ -104,7 +105,8 @@ def _filled_quorum(torchft: ModuleType, address: str, client: Any, placeholders:
         for tries in range(MAX_TRIES):
             wait([pool.submit(lighthouse.quorum, name, REGISTER_TIMEOUT * 2**tries) for name in missing])
             status = fetch_status(address, RPC_TIMEOUT.total_seconds()) or Status()
-            if not (missing := [name for name in missing if name not in status.heartbeats]):
+            missing = [name for name in missing if name not in status.heartbeats]
+            if not missing:
                 break
         quorum = pool.submit(_quorum, client)
         while wait([quorum], heartbeat_timeout / 5).not_done:

@@ -36,6 +36,8 @@ POLL_INTERVAL = 0.5
 """Seconds between checks of the run's step time."""
 LOG_TAIL_BYTES = 8 << 20
 """Bytes at the end of the event log from which a new Lighthouse estimates the step time."""
+MAX_REPLICAS = 8192
+"""The number of connections that the open file limit must allow."""
 
 
 def extension_path() -> Path | None:
@@ -97,8 +99,7 @@ def _serve(torchft: ModuleType, options: argparse.Namespace, port: int, join_tim
     )
 
 
-def main() -> None:
-    ignore_stdio_errors()
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--host", required=True, help="the address to listen on, which agents connect to")
     parser.add_argument("--port", type=int, default=0, help="the preferred port; a random one is used if it is taken")
@@ -108,6 +109,12 @@ def main() -> None:
         parser.add_argument(f"--{name}", type=int, required=True)
     parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="join timeout during a slow start")
     parser.add_argument("--between", action="store_true", help="each sync step covers several training steps")
+    return parser
+
+
+def main() -> None:
+    ignore_stdio_errors()
+    parser = _parser()
     options = parser.parse_args()
     path = extension_path()
     if path is None:
@@ -139,15 +146,12 @@ def main() -> None:
     if seen or options.port:  # a restart
         reached = advance(torchft, address, seen + MARGIN, options.min_replicas, options.heartbeat_timeout_ms / 1000)
         print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
+    # Only now may agents connect: an earlier request could get a quorum ID that was used before.
     write_atomic(options.address_file, f"{address}\n", 0o600)
     args = log, estimate, join_timeout, options.address_file
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
     signal.sigwait({signal.SIGTERM, signal.SIGINT})
     server.shutdown()
-
-
-MAX_REPLICAS = 8192
-"""The number of connections that the open file limit must allow."""
 
 
 if __name__ == "__main__":

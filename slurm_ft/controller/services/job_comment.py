@@ -7,6 +7,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 
 from slurm_ft.controller.services.notify import FINAL_TIMEOUT
 from slurm_ft.core.progress import RunProgress
@@ -27,8 +28,12 @@ SLURM_TIMEOUT = 5.0
 
 def summary(state: RunState, training: RunProgress) -> str:
     """Returns a one-line status. It contains no text from the user or the program."""
-    status = "stopping" if state.stop else "running"
-    status = status if state.ended is None else f"exit code {state.ended}"
+    if state.ended is not None:
+        status = f"exit code {state.ended}"
+    elif state.stop:
+        status = "stopping"
+    else:
+        status = "running"
     restarts = sum(len(replica.restarts) for replica in state.replicas)
     steps = [progress.step or len(progress.committed) for progress in training.replicas.values()]
     return f"{PREFIX}{status}, {restarts} restart{'' if restarts == 1 else 's'}, step {max(steps, default=0)}"
@@ -60,10 +65,11 @@ class JobComment:
         updated_at = -math.inf
         while True:
             now = time.monotonic()
-            new = _incidents(state())
-            if now - updated_at >= (UPDATE_INTERVAL if new != reported else REFRESH_INTERVAL):
-                await self._thread.do(lambda new=new != reported: self._update(text(), new))  # type: ignore[misc]
-                reported = new
+            incidents = _incidents(state())
+            has_news = incidents != reported
+            if now - updated_at >= (UPDATE_INTERVAL if has_news else REFRESH_INTERVAL):
+                await self._thread.do(partial(self._update, text(), has_news))
+                reported = incidents
                 updated_at = now
             await asyncio.sleep(POLL_INTERVAL)
 
@@ -75,7 +81,7 @@ class JobComment:
 
     def _update(self, text: str, new: bool) -> None:
         """Refreshes `ends`. Writes `text` over an earlier summary or, if there is a `new` incident, into an empty
-        comment."""
+        comment. Runs in the comment's own thread, because Slurm may be slow to respond."""
         try:
             response = self._client.note(self._job)
             if isinstance(response, Unreachable):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shutil
 from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 from typing import Any
 
 from slurm_ft.controller.loop import Record
@@ -22,6 +23,14 @@ TERMINATE_TIMEOUT = 5.0
 """Seconds between SIGTERM and SIGKILL."""
 
 
+class _Phase(Enum):
+    """The life cycle of a run's keepers. It only moves forward."""
+
+    ON_DEMAND = auto()  # none runs until a rank asks for one
+    RUNNING = auto()  # one that exits is restarted
+    ENDING = auto()  # none is launched any more
+
+
 class Keepers:
     """Runs the keepers, with at most MAX_STARTS launches. A keeper's failure is recorded, and never stops the
     training."""
@@ -30,14 +39,14 @@ class Keepers:
         self._paths = paths
         self._spec = spec
         self._record = record
-        self._enabled = spec.replica.keeper != "off"
-        self.copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
+        is_configured = spec.replica.keeper != "off"
+        self._phase = _Phase.RUNNING if is_configured else _Phase.ON_DEMAND
+        self.copies = spec.replica.copies if is_configured else min(spec.replica.on_demand_copies, spec.hosts)
         self._launcher = launcher
-        self._running: dict[int, Mapping[str, Any]] = {}
+        self._running: dict[int, Mapping[str, Any]] = {}  # an earlier controller's KEEPER events, by PID
         self._handles: list[StepHandle] = []
         self._watching: set[asyncio.Task[None]] = set()
-        self._starts = 0
-        self._ending = False
+        self._starts = 0  # launches in this session, by any controller
 
     def replay(self, events: Iterable[Event]) -> None:
         """Restores the list of keepers that an earlier controller of this session launched."""
@@ -51,8 +60,9 @@ class Keepers:
 
     def start(self, hosts: Iterable[str]) -> None:
         """Adopts the running keepers or, if there are none, launches one on each node."""
-        self._enabled |= self._starts > 0  # a rank has asked an earlier controller
-        if not self._enabled:
+        if self._phase is _Phase.ON_DEMAND and self._starts:  # a rank has asked an earlier controller
+            self._phase = _Phase.RUNNING
+        if self._phase is not _Phase.RUNNING:
             return
         for pid, data in self._running.items():
             request = self._request(data["hosts"], int(data["start"]))
@@ -62,10 +72,15 @@ class Keepers:
 
     def start_on_demand(self, state: RunState) -> None:
         """Starts the keepers for a rank that has asked for them. Skips lost nodes, which would fail the job step."""
-        if self._enabled or self._ending or not self.copies:
+        if self._phase is not _Phase.ON_DEMAND or not self.copies:
             return
-        self._enabled = True
-        hosts = [host for r in state.replicas for host in r.hosts if host not in (*r.suspects, *r.unreachable)]
+        self._phase = _Phase.RUNNING
+        hosts = [
+            host
+            for replica in state.replicas
+            for host in replica.hosts
+            if host not in replica.suspects and host not in replica.unreachable
+        ]
         self._launch([host for host in (*hosts, *state.spares) if host not in state.removed])
 
     def _request(self, hosts: list[str], start: int) -> KeeperRequest:
@@ -94,17 +109,17 @@ class Keepers:
     async def _restart_on_exit(self, handle: StepHandle, hosts: list[str]) -> None:
         ended = await handle.wait()
         self._handles.remove(handle)
-        if self._ending:
+        if self._phase is _Phase.ENDING:
             return
         self._record(Kind.KEEPER, what="ended", hosts=hosts, pid=handle.pid, why=ended.what)
         if self._starts < MAX_STARTS:
             await asyncio.sleep(RESTART_DELAY)
-            if not self._ending:
+            if self._phase is _Phase.RUNNING:
                 self._launch(hosts)
 
     def detach(self) -> None:
         """Leaves the keepers running for another controller."""
-        self._ending = True
+        self._phase = _Phase.ENDING
         for task in list(self._watching):
             task.cancel()
         for handle in self._handles:
@@ -112,7 +127,7 @@ class Keepers:
 
     async def end(self) -> None:
         """Terminates all keepers, and waits a limited time for them to exit."""
-        self._ending = True
+        self._phase = _Phase.ENDING
         for stop in ("terminate", "kill"):
             for handle in list(self._handles):
                 with contextlib.suppress(Exception):

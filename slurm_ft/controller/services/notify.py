@@ -77,13 +77,14 @@ class Notifier:
         notification = notice(event, before) if self._command else None
         if notification is None:
             return
+        kind, message = notification
         payload = {
             "schema": SCHEMA,
             "run": self._name,
             "job_id": job_id,
-            "kind": notification[0],
+            "kind": kind,
             "replica": event.replica,
-            "what": notification[1][:MAX_MESSAGE_LENGTH],
+            "what": message[:MAX_MESSAGE_LENGTH],
             "time": datetime.fromtimestamp(event.t, UTC).isoformat(timespec="seconds").replace("+00:00", "Z"),
             "exit_code": event.data["code"] if event.kind is Kind.RUN_ENDED else None,
         }
@@ -143,7 +144,9 @@ class Notifier:
                     os.killpg(process.pid, signal.SIGKILL)
                 with contextlib.suppress(TimeoutError):  # a process stuck in file system I/O may never exit
                     await wait_for(process.wait(), KILL_TIMEOUT)
-        return f"{describe_exit(code)}{output and ': '}{output}" if code else ""
+        if code == 0:
+            return ""
+        return f"{describe_exit(code)}: {output}" if output else describe_exit(code)
 
 
 READ_BYTES = 1 << 16

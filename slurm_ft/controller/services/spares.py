@@ -36,6 +36,7 @@ IMMEDIATE = "--immediate=10"
 """Makes srun give up if the job step cannot start within 10 s."""
 PROBE_SECONDS = 30.0
 """Timeout of one probe."""
+NEVER_PROBED = 0, 0.0
 
 
 class SpareWatch:
@@ -88,7 +89,7 @@ class ReturnWatch:
         self._clock = clock
         self._state = state
         self._record = record
-        self._probes: dict[str, tuple[int, float]] = {}
+        self._probes: dict[str, tuple[int, float]] = {}  # each node's failed probes, and the time of the last
 
     async def run(self) -> None:
         """Probes the lost nodes until cancelled."""
@@ -99,41 +100,52 @@ class ReturnWatch:
             await asyncio.sleep(POLL_INTERVAL)
             state = self._state()
             lost = {host: loss.t for host, loss in state.lost.items() if loss.away and host not in state.removed}
-            awaited = lost and any(r.state is State.PARKED for r in state.replicas)
-            hosts = due(lost, self._probes, self._clock(), URGENT_MAX_BACKOFF if awaited else MAX_BACKOFF)
-            hosts.sort(key=lambda host: self._probes.get(host, (0, 0.0))[1])
+            if not lost:
+                continue
+            is_urgent = any(replica.state is State.PARKED for replica in state.replicas)
+            hosts = due(lost, self._probes, self._clock(), URGENT_MAX_BACKOFF if is_urgent else MAX_BACKOFF)
+            hosts.sort(key=self._last_probed)  # so that every node gets its turn
             await asyncio.gather(*map(self._probe_host, hosts[:MAX_CONCURRENT_PROBES]))
+
+    def _last_probed(self, host: str) -> float:
+        _, probed_at = self._probes.get(host, NEVER_PROBED)
+        return probed_at
 
     async def _find_removed(self) -> None:
         """While a replica lacks a node, asks Slurm which nodes the job still has. The others will not return."""
         pause = FIRST_PROBE_DELAY / 2
         while self._allocation is not None:
             await asyncio.sleep(pause)
-            if not any(_lacks_host(r, self._state()) for r in self._state().replicas):
+            if not any(_lacks_host(replica, self._state()) for replica in self._state().replicas):
                 pause = FIRST_PROBE_DELAY / 2
                 continue
             pause = min(1.5 * pause, 3 * URGENT_MAX_BACKOFF)
             job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.slurm_id)
-            if isinstance(job, JobView) and job.nodelist and not (state := self._state()).stop:
-                known = {*state.spares, *state.lost, *(host for r in state.replicas for host in r.hosts)}
+            state = self._state()
+            if isinstance(job, JobView) and job.nodelist and not state.stop:
+                known = {*state.spares, *state.lost, *(host for replica in state.replicas for host in replica.hosts)}
                 for host in sorted(known - state.removed - set(expand(job.nodelist))):
                     self._record(Kind.HOST_REMOVED, host=host)
 
     async def _probe_host(self, host: str) -> None:
         argv = probe_argv(self._allocation, host)
         environ = step_environment(os.environ, "")
-        if await check_host(argv, environ, PROBE_SECONDS):
-            self._probes[host] = (self._probes.get(host, (0, 0.0))[0] + 1, self._clock())
+        error = await check_host(argv, environ, PROBE_SECONDS)
+        if error:
+            failures, _ = self._probes.get(host, NEVER_PROBED)
+            self._probes[host] = failures + 1, self._clock()
         else:
             self._probes.pop(host, None)
             self._record(Kind.HOST_RETURNED, host=host)
 
 
-def _lacks_host(r: Replica, state: RunState) -> bool:
-    if r.state is State.PARKED:
-        return not state.removed.issuperset(r.suspects)
-    launch_failed = r.state in (State.PENDING, State.LAUNCHING) and r.failure and r.failure.launch
-    return bool(launch_failed or (r.state in RANKS_RUN and r.unreachable))
+def _lacks_host(replica: Replica, state: RunState) -> bool:
+    """Returns whether the replica misses a node of which it is not known yet that Slurm has removed it."""
+    if replica.state is State.PARKED:
+        return not state.removed.issuperset(replica.suspects)
+    if replica.state in (State.PENDING, State.LAUNCHING):
+        return replica.launch_failed
+    return replica.state in RANKS_RUN and bool(replica.unreachable)
 
 
 def due(
@@ -156,8 +168,6 @@ def _next_probe_time(since: float, probes: tuple[int, float] | None, max_backoff
 def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
     """Returns a command that succeeds if the node's slurmd responds and the node can import slurm-ft."""
     argv = [sys.executable, "-c", "import slurm_ft.agent.main"]
-    return (
-        argv
-        if allocation is None
-        else helper_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)
-    )
+    if allocation is None:
+        return argv
+    return helper_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)

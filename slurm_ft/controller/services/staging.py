@@ -114,9 +114,7 @@ class Staging:
         except (LaunchError, OSError) as error:
             self._note(f"{NO_COPY} any node: {error}")
         else:
-            for why in dict.fromkeys(missing.values()):
-                without = [host for host, reason in missing.items() if reason == why]
-                self._note(f"{NO_COPY} {', '.join(without) if len(without) < len(hosts) else 'any node'}: {why}")
+            self._note_missing(missing, len(hosts))
             seconds = time.monotonic() - began
             size = archive.size / 1e9
             if len(missing) < len(hosts):
@@ -124,6 +122,13 @@ class Staging:
         finally:
             self.busy = False
             self._changed()
+
+    def _note_missing(self, errors: Mapping[str, str], host_count: int) -> None:
+        """Records one note for each distinct error, with the nodes that had it."""
+        for why in dict.fromkeys(errors.values()):
+            hosts = [host for host, error in errors.items() if error == why]
+            where = ", ".join(hosts) if len(hosts) < host_count else "any node"
+            self._note(f"{NO_COPY} {where}: {why}")
 
     async def _pack(self) -> Archive:
         """Packs the environment in a subprocess. Raises LaunchError."""
@@ -163,14 +168,15 @@ class Staging:
         deadline = float("inf")
         self._exit = asyncio.ensure_future(holders.wait())
         while True:
-            ended = self._exit.done()
+            ended = self._exit.done()  # before the read, so that the holders' last lines count
             text = await asyncio.to_thread(_read_from, log, offset)
             results = dict(RESULT_LINE.findall(text))
             if len(results) >= len(hosts) or ended or time.monotonic() > deadline:
                 silence = f"staging ended early; see {log}" if ended else "the node did not finish unpacking in time"
                 return {host: why for host, why in (dict.fromkeys(hosts, silence) | results).items() if why}
             if results and deadline == float("inf"):
-                deadline = time.monotonic() + SLOW_NODE_GRACE + time.monotonic() - began
+                fastest = time.monotonic() - began
+                deadline = began + 2 * fastest + SLOW_NODE_GRACE
             await asyncio.sleep(POLL_INTERVAL)
 
     async def end(self) -> None:

@@ -9,6 +9,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.decide import is_steady
@@ -30,6 +31,11 @@ MAX_STANDBY_HOSTS = 256
 """Larger runs get standby agents on all nodes only with `--standby all`: each costs an srun process on the head
 node."""
 Send = Callable[[bytes, Command], None]
+
+
+class _Standby(NamedTuple):
+    request: StandbyRequest
+    handle: StepHandle
 
 
 def _standby_hosts(spec: RunSpec) -> str:
@@ -56,8 +62,8 @@ class Standbys:
         self._send = send
         self._spawn = spawn
         self._mode = _standby_hosts(spec)
-        self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
-        self._ready: dict[str, bytes] = {}
+        self._steps: dict[str, _Standby] = {}  # by node; a standby leaves when it exits or is taken
+        self._ready: dict[str, bytes] = {}  # the connection of each one that has finished its imports
         self._starts = Counter[str]()
 
     async def run(self, state: Callable[[], RunState], hold: Callable[[], str]) -> None:
@@ -66,29 +72,35 @@ class Standbys:
         while self._mode != "off":
             await asyncio.sleep(LAUNCH_INTERVAL)
             current = state()
-            busy = [host for replica in current.replicas for host in replica.hosts] if self._mode == "all" else []
-            lacking = (h for h in (*current.spares, *busy) if h not in self._steps and self._starts[h] < MAX_LAUNCHES)
-            if (host := next(lacking, None)) and is_steady(current) and not hold():
+            host = self._next_host(current)
+            if host and is_steady(current) and not hold():
                 self._launch(host)
+
+    def _next_host(self, state: RunState) -> str:
+        """Returns a node that lacks its standby agent, spares first; or ''."""
+        hosts = list(state.spares)
+        if self._mode == "all":
+            hosts += [host for replica in state.replicas for host in replica.hosts]
+        return next((host for host in hosts if host not in self._steps and self._starts[host] < MAX_LAUNCHES), "")
 
     def _launch(self, host: str) -> None:
         self._starts[host] += 1
         request = StandbyRequest(self._paths, host, f"{host}-{secrets.token_hex(3)}")
         with contextlib.suppress(LaunchError):
             handle = self._launcher.launch(request)
-            self._steps[host] = request, handle
+            self._steps[host] = _Standby(request, handle)
             self._spawn(self._wait_for_exit(host, handle))
 
     async def _wait_for_exit(self, host: str, handle: StepHandle) -> None:
         await handle.wait()
-        if host in self._steps and self._steps[host][1] is handle:
+        if host in self._steps and self._steps[host].handle is handle:
             del self._steps[host]
             self._ready.pop(host, None)
 
     def ready(self, name: bytes, host: str, number: str) -> None:
         """Handles a standby agent's heartbeat. Shuts down one from an earlier controller, whose job step is not
         tracked."""
-        if host in self._steps and self._steps[host][0].number == number:
+        if host in self._steps and self._steps[host].request.number == number:
             self._ready[host] = name
             self._send(name, {"type": "alive"})
         else:
@@ -98,13 +110,16 @@ class Standbys:
         """Marks a disconnected standby agent as not ready."""
         self._ready = {host: connection for host, connection in self._ready.items() if connection != name}
 
+    def _is_ready(self, host: str) -> bool:
+        return host in self._ready and self._launcher.is_usable(self._steps[host].request)
+
     def take(self, replica: Replica, step: int) -> tuple[str, StepHandle] | None:
         """Turns standby agents into the replica's new job step. Returns its name and handle, or None unless all are
         ready."""
-        if not all(host in self._ready and self._launcher.is_usable(self._steps[host][0]) for host in replica.hosts):
+        if not all(map(self._is_ready, replica.hosts)):
             return None
         command: Assign = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
-        log = self._steps[replica.hosts[0]][0].log
+        log = self._steps[replica.hosts[0]].request.log
         self._spawn(asyncio.to_thread(_link, log, self._paths.step_log(replica.id, step)))
         steps = {}
         for host in replica.hosts:

@@ -76,26 +76,29 @@ class KeeperClient:
     def close(self) -> None:
         self._socket.close()
 
-    def make(self, size: int) -> int:
+    def allocate(self, size: int) -> int:
         """Allocates `size` bytes in the keeper and returns a descriptor, which the caller must close."""
-        _, descriptors = self._request({"op": "make", "bytes": size})
+        _, descriptors = self._request({"op": "allocate", "bytes": size})
         return descriptors[0]
 
     def put(self, name: str, meta: Packet, descriptors: list[int]) -> None:
         """Stores `descriptors` in the keeper under `name`. The caller's descriptors stay open."""
         self._request({"op": "put", "name": name, "meta": meta}, descriptors)
 
-    def get(self, name: str, claim: bool = False, wait: float = 0.0, both: bool = False) -> KeeperEntry | None:
+    def get(
+        self, name: str, claim: bool = False, wait: float = 0.0, include_previous: bool = False
+    ) -> KeeperEntry | None:
         """Returns the entry `name`, or None if it does not exist.
 
         With `claim` the caller becomes the owner. Raises KeeperRefused if the previous owner is still alive after
-        `wait` seconds. With `both`, a fetch from a neighbor includes the previous snapshot.
+        `wait` seconds. With `include_previous`, a fetch from a neighbor includes the previous snapshot.
         """
+        request = {"op": "get", "name": name, "claim": claim, "wait": wait, "include_previous": include_previous}
         try:
-            reply, descriptors = self._request({"op": "get", "name": name, "claim": claim, "wait": wait, "both": both})
+            reply, descriptors = self._request(request)
         except EntryNotFound:
             return None
-        return KeeperEntry(reply["meta"], descriptors, int(reply["owner"]), str(reply.get("neighbour", "")))
+        return KeeperEntry(reply["meta"], descriptors, int(reply["owner"]), str(reply["neighbor"]))
 
     def names(self) -> dict[str, Packet]:
         reply, _ = self._request({"op": "list"})

@@ -78,11 +78,14 @@ def latest_common_snapshots(snapshots: Mapping[str, Sequence[SnapshotInfo]]) -> 
     """
     groups: dict[str, list[str]] = {}
     for name in snapshots:
-        groups.setdefault(re.sub(r"-\d+", "", name, count=1), []).append(name)
+        without_rank = re.sub(r"-\d+", "", name, count=1)
+        groups.setdefault(without_rank, []).append(name)
     chosen = {}
     for names in groups.values():
         steps = set.intersection(*({snapshot.step for snapshot in snapshots[name]} for name in names))
-        for name in names if steps else ():
+        if not steps:
+            continue
+        for name in names:
             chosen[name] = next(snapshot for snapshot in snapshots[name] if snapshot.step == max(steps))
     return chosen
 
@@ -139,20 +142,26 @@ class Replicator:
         self._multi_node = multi_node
         self._listener = _Listener(self)
         self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
-        self.unauthenticated = 0
+        self._last_message = ""
+
+        # Shared by the threads that serve other keepers, and changed only under the lock.
         self._lock = threading.Lock()
+        self.unauthenticated = 0
         self._writers: dict[str, Connection] = {}
         self._write_locks: dict[str, threading.Lock] = {}
+
+        # Only the sending thread uses these. The keys are entry names.
         self._copied: dict[str, SnapshotInfo] = {}
         self._remote_copies: dict[str, RemoteCopy] = {}
-        self._unthrottled: set[str] = set()
+        self._unthrottled: set[str] = set()  # their last snapshot was overwritten while it was being sent
         self._snapshot_cache: dict[str, tuple[tuple[int, int], list[SnapshotInfo]]] = {}
+
+        # The sending thread's choice of a neighbor.
         self._neighbor = ""
         self._candidates: list[Neighbor] = []
         self._candidates_expire = 0.0
-        self._retry_at: dict[str, float] = {}
-        self._registered_holders: dict[str, str] = {}
-        self._last_message = ""
+        self._retry_at: dict[str, float] = {}  # by node
+        self._registered_holders: dict[str, str] = {}  # by entry name; a rank's claim also removes its entry
 
     def listen(self) -> None:
         """Starts accepting copies from other keepers, and publishes this keeper's address."""
@@ -199,10 +208,10 @@ class Replicator:
             self._copy(name, entries[name], snapshot)
         # The replica's other nodes hold two snapshots, so a copy that is two behind is useless. Have the ranks leave
         # time for all copies of this node.
-        for name in new if self._multi_node else ():
-            SnapshotFile(entries[name].descriptors[0]).set_copy_seconds(
-                2 * (time.monotonic() - started + POLL_INTERVAL)
-            )
+        if self._multi_node:
+            for name in new:
+                seconds = 2 * (time.monotonic() - started + POLL_INTERVAL)
+                SnapshotFile(entries[name].descriptors[0]).set_copy_seconds(seconds)
         for name, snapshot in latest.items():
             source = SnapshotFile(entries[name].descriptors[0])
             if source.copy_wanted and source.commit_word == snapshot.number:
@@ -265,7 +274,10 @@ class Replicator:
             memory = str(reply["memory"])
             number = int(reply["number"])
             last = self._remote_copies.pop(name, None)
-            digests = last.digests if last is not None and (last.memory, last.number) == (memory, number) else {}
+            # Chunks may be skipped only if the neighbor's buffer is still as this keeper has left it.
+            digests = {}
+            if last is not None and (last.memory, last.number) == (memory, number):
+                digests = last.digests
             duty_cycle = 1.0 if name in self._unthrottled or source.copy_wanted else DUTY_CYCLE
             send_snapshot(connection, source, snapshot, number + 1, digests, duty_cycle, self._store.stopped)
             self._remote_copies[name] = RemoteCopy(memory, number + 1, digests)
@@ -295,20 +307,22 @@ class Replicator:
 
     # --- Fetching a copy ----------------------------------------------------------------------------------------------
 
-    def fetch_if_newer(self, name: str, pid: int, both: bool) -> str:
+    def fetch_if_newer(self, name: str, pid: int, include_previous: bool) -> str:
         """Fetches a neighbor's copy of `name` for process `pid`, if it is newer than the local entry.
 
-        With `both`, also fetches the previous snapshot. Returns the neighbor's name, or '' if nothing was fetched.
+        With `include_previous`, also fetches the previous snapshot. Returns the neighbor's name, or '' if nothing was
+        fetched.
         """
         self._registered_holders.pop(name, None)  # another node may have changed the registry
         origin, holder = self._registry.locate_copy(name)
         local_step = self._latest_step(name)
         peer = self._registry.find(holder) if holder else None
-        if peer is None or (origin == self._host and local_step >= 0):
+        has_the_original = origin == self._host and local_step >= 0
+        if peer is None or has_the_original:
             return ""
         try:
             with self._connected(peer) as connection:
-                self._fetch(connection, name, pid, both, local_step)
+                self._fetch(connection, name, pid, include_previous, local_step)
         except FAILURES as error:
             self._log(f"cannot fetch the copy of {name} from {holder}: {error}")
             return ""
@@ -322,10 +336,12 @@ class Replicator:
             return max((snapshot.step for snapshot in SnapshotFile(entry.descriptors[0]).snapshots()), default=-1)
         return -1
 
-    def _fetch(self, connection: Connection, name: str, pid: int, both: bool, newer_than: int) -> None:
-        reply = _request(connection, {"op": "give", "name": name, "both": both, "newer_than": newer_than})
+    def _fetch(self, connection: Connection, name: str, pid: int, include_previous: bool, newer_than: int) -> None:
+        reply = _request(
+            connection, {"op": "give", "name": name, "include_previous": include_previous, "newer_than": newer_than}
+        )
         size = int(reply["bytes"])
-        descriptor = self._store.make(size)
+        descriptor = self._store.allocate(size)
         try:
             send_ready(connection)
             for _ in range(int(reply["snapshots"])):
@@ -383,7 +399,7 @@ class Replicator:
                 send_ready(connection)
                 return
             copy_meta = {"head": digest, "meta": meta, "memory": secrets.token_hex(8)}
-            descriptor = self._store.make(size)
+            descriptor = self._store.allocate(size)
             try:
                 connection.send_message({"ok": True, "memory": copy_meta["memory"], "number": 0})
                 receive_snapshot(connection, descriptor, size)
@@ -395,9 +411,12 @@ class Replicator:
 
     def _return_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
         entry = self._find_entry(name)
-        source = SnapshotFile(entry.descriptors[0]) if entry is not None else None
-        snapshots = source.snapshots()[: 2 if request["both"] else 1] if source is not None else []
-        if entry is None or source is None or not snapshots:
+        if entry is None:
+            raise KeeperRefused("this keeper has no copy of the entry")
+        source = SnapshotFile(entry.descriptors[0])
+        count = 2 if request["include_previous"] else 1
+        snapshots = source.snapshots()[:count]
+        if not snapshots:
             raise KeeperRefused("this keeper has no copy of the entry")
         if snapshots[0].step <= int(request["newer_than"]):
             raise KeeperRefused(f"the copy is from training step {snapshots[0].step}, which is not newer")

@@ -1,4 +1,4 @@
-"""The binary layout of a state buffer. Ranks map it (slurm_ft/train/kept), and keepers copy it to each other.
+"""The binary layout of a state buffer. Ranks map it (train/recovery/memory), and keepers copy it to each other.
 
 offset  content
 0       header: the kind of buffer and the offsets of its sections; written once
@@ -7,7 +7,7 @@ offset  content
 80      copy status: a rank sets COPY_WANTED for its newest snapshot, and the keeper answers
 4096    ring of records, each with a state's number, checksum and non-tensor values
         tensor layout, as JSON
-        tensor data; a snapshot buffer is a ring with room for two snapshots
+        tensor data; a snapshot buffer has two banks, which its snapshots use in turn
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class SnapshotFile:
         magic, version, kind, *rest = HEADER.unpack(header)
         self.parts = Parts(*rest)
         self.snapshot_bytes = (self.size - self.parts.data) // RING_SIZE
-        if (magic, version, kind, self.parts.ring) != (MAGIC, FORMAT, COPIES, RING_SIZE) or self.snapshot_bytes <= 0:
+        is_snapshot_buffer = magic == MAGIC and version == FORMAT and kind == COPIES and self.parts.ring == RING_SIZE
+        if not is_snapshot_buffer or self.snapshot_bytes <= 0:
             raise ValueError("the buffer holds no snapshots of this version of slurm-ft")
         if self.parts.layout_at + self.parts.layout_bytes > self.parts.data or self.parts.capacity < RECORD.size:
             raise ValueError("the header is damaged")

@@ -3,12 +3,12 @@
 Each packet on the SOCK_SEQPACKET Unix socket is one JSON object, with file descriptors attached as SCM_RIGHTS. A
 request has the version `v`, the operation `op` and its arguments. A reply has `ok` and, on failure, the message `why`.
 
-    make  bytes             Allocates memory with all pages populated, and returns its descriptor.
-    put   name meta         Stores the attached descriptors under `name`, replacing any earlier entry.
-    get   name claim wait   Returns an entry. `claim` makes the caller its owner, and first fetches a neighbor's
-          both              copy if that is newer. `both` fetches the previous snapshot too.
-    list                    Returns the names, sizes and owners of all entries.
-    drop  name              Releases an entry.
+    allocate  bytes             Allocates memory with all pages populated, and returns its descriptor.
+    put       name meta         Stores the attached descriptors under `name`, replacing any earlier entry.
+    get       name claim wait   Returns an entry. `claim` makes the caller its owner, and first fetches a neighbor's
+              include_previous  copy if that is newer. `include_previous` fetches the previous snapshot too.
+    list                        Returns the names, sizes and owners of all entries.
+    drop      name              Releases an entry.
 
 An entry's owner is the process that last put or claimed it. While the owner is alive, no other process can put, claim
 or drop the entry, so memory never has two writers. A claim waits up to `wait` seconds for the owner to exit.

@@ -77,8 +77,10 @@ def send_snapshot(
         if not digest or digests.get(at) != digest:
             _send(connection, at, chunk)
         digests[at] = digest
-        if stopped.wait((time.monotonic() - started) * (1 / duty_cycle - 1)):
+        pause = (time.monotonic() - started) * (1 / duty_cycle - 1)
+        if stopped.wait(pause):
             raise SnapshotOverwritten
+    # A rank invalidates the record before it reuses the bank. So if the record is still valid, no chunk was torn.
     if not source.holds(snapshot.number):
         raise SnapshotOverwritten
     _send(connection, record_at + WORD.size, record)
@@ -108,8 +110,8 @@ def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None
             chunk = buffer[:length]
             connection.receive_into([chunk])
             os.pwrite(descriptor, chunk, at)
-            at = at + len(chunk)
-            length = length - len(chunk)
+            at += len(chunk)
+            length -= len(chunk)
 
 
 def send_ready(connection: Connection) -> None:
@@ -127,7 +129,8 @@ def await_ready(connection: Connection) -> None:
 @contextlib.contextmanager
 def allocation_timeout(connection: Connection) -> Iterator[None]:
     """Temporarily raises the stall timeout to ALLOCATION_TIMEOUT. TCP keepalive still detects a dead node."""
-    connection.stall, stall = ALLOCATION_TIMEOUT, connection.stall
+    stall = connection.stall
+    connection.stall = ALLOCATION_TIMEOUT
     try:
         yield
     finally:

@@ -75,8 +75,8 @@ def handle_request(
     if packet.get("v") != VERSION:
         raise KeeperRefused(f"unsupported protocol version {packet.get('v')!r}; this keeper uses {VERSION}")
     operation = packet.get("op")
-    if operation == "make":
-        descriptor = store.make(_read_number(packet, "bytes", 1, 1 << 50))
+    if operation == "allocate":
+        descriptor = store.allocate(_read_number(packet, "bytes", 1, 1 << 50))
         return {"ok": True}, [descriptor], _OwnedDescriptor(descriptor)
     if operation == "list":
         return {"ok": True, "held": store.names()}, [], None
@@ -95,12 +95,11 @@ def handle_request(
     if operation == "get":
         wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
         claim = packet.get("claim") is True
-        neighbor = (
-            replicator.fetch_if_newer(name, pid, packet.get("both") is True) if replicator is not None and claim else ""
-        )
+        neighbor = ""
+        if claim and replicator is not None:
+            neighbor = replicator.fetch_if_newer(name, pid, include_previous=packet.get("include_previous") is True)
         entry, owner = store.get(name, pid, claim, wait)
-        # The wire format spells the key "neighbour".
-        details = {"meta": entry.meta, "owner": owner, "bytes": entry.bytes, "neighbour": neighbor}
+        details = {"meta": entry.meta, "owner": owner, "bytes": entry.bytes, "neighbor": neighbor}
         return {"ok": True, **details}, entry.descriptors, entry
     if operation == "drop":
         store.drop(name, pid)
@@ -136,7 +135,7 @@ class KeeperServer:
         self._store = store
         self._state = state
         self._orphan_timeout = orphan_timeout
-        self._connections = 0
+        self._connections = 0  # changed only under the lock
         self._lock = threading.Lock()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
         with contextlib.suppress(FileNotFoundError):
@@ -222,7 +221,8 @@ class KeeperServer:
             return False
         packet, descriptors = received
         try:
-            reply, attached, _alive = handle_request(self._store, packet, descriptors, pid, self.replicator)
+            # Another thread may replace the entry meanwhile. `_keeps_open` stops that from closing the descriptors.
+            reply, attached, _keeps_open = handle_request(self._store, packet, descriptors, pid, self.replicator)
             send(connection, reply, attached)
         except KeeperRefused as error:
             send(connection, {"ok": False, "why": str(error), "absent": isinstance(error, EntryNotFound)})
@@ -280,9 +280,8 @@ def main() -> int:
         "--copies", type=int, default=1, metavar="N", help="Use 2 to also copy snapshots to another node."
     )
     options = parser.parse_args()
-    signal.pthread_sigmask(
-        signal.SIG_BLOCK, STOP_SIGNALS
-    )  # defer signals during startup, so that the directory is still cleaned up
+    # Defer signals during startup, so that the directory is still cleaned up.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     ignore_stdio_errors()
     host = options.host or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
     path = socket_path(options.run_dir, host)

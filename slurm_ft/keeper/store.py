@@ -88,11 +88,11 @@ class MemoryStore:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._entries: dict[str, Entry] = {}
-        self._allocating = 0
+        self._allocating = 0  # bytes; allocations take long, so they run outside the lock but count towards the limit
         self._lock = threading.Lock()
         self.stopped = threading.Event()
 
-    def make(self, size: int) -> int:
+    def allocate(self, size: int) -> int:
         """Allocates memory and returns its descriptor, which belongs to the caller until it is passed to `put`."""
         with self._lock:
             used = sum(entry.bytes for entry in self._entries.values()) + self._allocating
@@ -118,7 +118,7 @@ class MemoryStore:
             new = Entry(meta, list(descriptors), Owner(pid))
             used = sum(entry.bytes for key, entry in self._entries.items() if key != name)
             if used + new.bytes > self._limit:
-                new.descriptors = []
+                new.descriptors = []  # they remain the caller's, so `new` must not close them
                 raise KeeperRefused(f"cannot store {new.bytes} bytes: {used} are in use and the limit is {self._limit}")
             self._entries[name] = new
 
@@ -139,7 +139,9 @@ class MemoryStore:
                 if owner.pid == pid or owner.has_exited():
                     entry.owner = Owner(pid)
                     return entry, owner.pid
-            if not owner.has_exited(deadline - time.monotonic()) and time.monotonic() >= deadline:
+            # Wait without the lock, then look again: another process may claim the entry first.
+            has_exited = owner.has_exited(deadline - time.monotonic())
+            if not has_exited and time.monotonic() >= deadline:
                 raise KeeperRefused(f"process {owner.pid} owns {name} and is still running after {wait:g} s")
 
     def drop(self, name: str, pid: int) -> None:
@@ -162,6 +164,7 @@ class MemoryStore:
             return {name: entry for name, entry in self._entries.items() if not entry.owner.has_exited()}
 
     def _check_owner(self, name: str, pid: int) -> None:
+        """Raises KeeperRefused if another living process owns the entry. The caller holds the lock."""
         entry = self._entries.get(name)
         if entry is not None and entry.owner.pid != pid and not entry.owner.has_exited():
             raise KeeperRefused(f"process {entry.owner.pid} owns {name} and is still running")

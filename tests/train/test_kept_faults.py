@@ -34,7 +34,7 @@ class Keeper:
         self.held: dict[str, KeeperEntry] = {}
         self.room = 100
 
-    def make(self, size: int) -> int:
+    def allocate(self, size: int) -> int:
         self.room -= 1
         if self.room < 0:
             raise KeeperRefused("there is no memory left")
@@ -47,7 +47,7 @@ class Keeper:
         self.drop(name)
         self.held[name] = KeeperEntry(meta, [os.dup(each) for each in descriptors], 0)
 
-    def get(self, name: str, claim: bool, wait: float, both: bool = False) -> KeeperEntry | None:
+    def get(self, name: str, claim: bool, wait: float, include_previous: bool = False) -> KeeperEntry | None:
         found = self.held.get(name)
         return found and found._replace(descriptors=[os.dup(each) for each in found.descriptors])
 
@@ -211,7 +211,7 @@ def test_snapshot_parts_belong_to_one_step(keeper: Keeper, monkeypatch: pytest.M
     train(model, optimizer, kept)
     checked = snapshots.checksum
     proceed = threading.Event()
-    monkeypatch.setattr(snapshots, "checksum", lambda slot, *kind: proceed.wait(30) and checked(slot, *kind))
+    monkeypatch.setattr(snapshots, "checksum", lambda bank, *kind: proceed.wait(30) and checked(bank, *kind))
     counter.count = 2
     train(model, optimizer, kept)
     counter.count = 3  # the next step has begun, and the snapshot of step 2 is not written yet
@@ -250,7 +250,7 @@ def test_snapshot_error_does_not_stop_training(keeper: Keeper, monkeypatch: pyte
     model, optimizer, kept = started("snapshot")
     kept.restore()
     train(model, optimizer, kept)
-    monkeypatch.setattr(snapshots, "checksum", lambda slot, *kind: 1 / 0)
+    monkeypatch.setattr(snapshots, "checksum", lambda bank, *kind: 1 / 0)
     train(model, optimizer, kept, 3)
     assert not kept.active
 

@@ -30,7 +30,7 @@ from slurm_ft.util.syscalls import memfd_create, seal_size
 class Allocator:
     """Makes memory as the keeper does, in this process."""
 
-    def make(self, size: int) -> int:
+    def allocate(self, size: int) -> int:
         descriptor = memfd_create("test")
         os.ftruncate(descriptor, size)
         seal_size(descriptor)
@@ -250,26 +250,26 @@ def test_a_kill_at_any_byte_of_a_snapshot_leaves_the_one_before(budget: int, com
 
 
 def stores_between(before: bytes, after: bytes, memory: KeptMemory, number: int) -> list[tuple[int, bytes]]:
-    """Returns a snapshot's stores in order: invalidation, slot, record, record number, commit word."""
-    slot = memory.parts.data + (number % 2) * memory.slot_bytes
+    """Returns a snapshot's stores in order: invalidation, bank, record, record number, commit word."""
+    bank = memory.parts.data + (number % 2) * memory.bank_bytes
     record = memory.parts.records + (number % 2) * memory.parts.capacity
-    slot_bytes = [(at, after[at : at + 1]) for at in range(slot, slot + memory.slot_bytes)]
+    bank_bytes = [(at, after[at : at + 1]) for at in range(bank, bank + memory.bank_bytes)]
     record_bytes = [
         (at, after[at : at + 1]) for at in range(record + 8, record + memory.parts.capacity) if before[at] != after[at]
     ]
     return [
-        (record, bytes(8)), *slot_bytes, *record_bytes, (record, after[record : record + 8]), (64, after[64:72])
+        (record, bytes(8)), *bank_bytes, *record_bytes, (record, after[record : record + 8]), (64, after[64:72])
     ]  # fmt: skip
 
 
-def test_corrupt_slot_is_skipped() -> None:
+def test_corrupt_bank_is_skipped() -> None:
     writer = Snapshots.create(Allocator(), plan(tensors(0)), 500)
     assert readable(writer.memory) == []
     for number in (1, 2, 3):
         writer.take(tensors(number), {"step": number}, wait=True)
     assert [restored.record["step"] for restored in readable(writer.memory)] == [3, 2]
     assert [restored.record["step"] for restored in readable(writer.memory, newest_only=True)] == [3]
-    writer.memory.slot(1)[5] ^= 1
+    writer.memory.bank(1)[5] ^= 1
     assert [restored.record["step"] for restored in readable(writer.memory, newest_only=True)] == [2]
     assert [restored.record["step"] for restored in readable(writer.memory)] == [2]
 

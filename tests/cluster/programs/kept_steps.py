@@ -14,7 +14,7 @@ from slurm_ft.train.progress import report
 name = f"{os.environ['SLURM_FT_REPLICA']}-{os.environ['RANK']}"
 keeper = KeeperClient.connect(os.environ["SLURM_FT_KEEPER"], timeout=10)
 entry = keeper.get(name, claim=True, wait=10)
-descriptor = entry.descriptors[0] if entry else keeper.make(4096)
+descriptor = entry.descriptors[0] if entry else keeper.allocate(4096)
 memory = mmap.mmap(descriptor, 4096)
 step = int.from_bytes(memory[:8], "little")
 pid, _, _ = struct.unpack("3i", keeper._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

@@ -18,13 +18,13 @@ if not path:
     sys.exit()
 keeper = KeeperClient.connect(path)
 name = f"0-{rank}.snapshot"
-if entry := keeper.get(name, claim=True, wait=10, both=True):
+if entry := keeper.get(name, claim=True, wait=10, include_previous=True):
     file = layout.SnapshotFile(entry.descriptors[0])
     print(os.pread(file.descriptor, 7, file.offset_of(file.commit_word)).decode(), "from", entry.neighbor or "here")
 else:
     parts = layout.Parts.of(b"[]", layout.PAGE, layout.RING_SIZE)
     record = b'{"step": 8}'
-    memory = keeper.make(parts.data + layout.RING_SIZE * layout.PAGE)
+    memory = keeper.allocate(parts.data + layout.RING_SIZE * layout.PAGE)
     os.pwrite(memory, layout.HEADER.pack(layout.MAGIC, layout.FORMAT, layout.COPIES, *parts), 0)
     os.pwrite(memory, b"shard %d" % rank, layout.SnapshotFile(memory).offset_of(1))
     os.pwrite(memory, layout.RECORD.pack(1, len(record), zlib.crc32(record), 0) + record, parts.record_at(1))

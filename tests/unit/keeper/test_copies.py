@@ -42,7 +42,7 @@ from slurm_ft.run_folder.paths import RunPaths
 
 KEY = bytes(32)
 NAME = "0-0.snapshot"
-SLOT = 3 * PAGE
+BANK = 3 * PAGE
 
 
 class Host:
@@ -59,7 +59,7 @@ class Host:
         """Writes a snapshot in a rank's order: invalidation, tensors, record, number, commit word."""
         parts = Parts.of(b"[]", PAGE, RING_SIZE)
         if name not in self.store.names():
-            memory = self.store.make(parts.data + RING_SIZE * SLOT)
+            memory = self.store.allocate(parts.data + RING_SIZE * BANK)
             os.pwrite(memory, HEADER.pack(MAGIC, FORMAT, COPIES, *parts), 0)
             os.pwrite(memory, b"[]", parts.layout_at)
             self.store.put(name, {"digest": "x"}, [memory], os.getpid())
@@ -68,7 +68,7 @@ class Host:
         record = json.dumps({"step": step}).encode()
         at = parts.record_at(number)
         os.pwrite(file.descriptor, WORD.pack(0), at)
-        os.pwrite(file.descriptor, bytes([fill]) * SLOT, file.offset_of(number))
+        os.pwrite(file.descriptor, bytes([fill]) * BANK, file.offset_of(number))
         os.pwrite(file.descriptor, RECORD.pack(0, len(record), zlib.crc32(record), 0) + record, at)
         os.pwrite(file.descriptor, WORD.pack(number), at)
         os.pwrite(file.descriptor, WORD.pack(number), COMMIT_AT)
@@ -80,7 +80,7 @@ class Host:
         """Maps the training step of each complete snapshot to the byte that fills its tensors."""
         file = self.file(name)
         data = {
-            snapshot.step: os.pread(file.descriptor, SLOT, file.offset_of(snapshot.number))
+            snapshot.step: os.pread(file.descriptor, BANK, file.offset_of(snapshot.number))
             for snapshot in file.snapshots()
         }
         assert all(set(tensors) == {tensors[0]} for tensors in data.values())
@@ -116,11 +116,11 @@ def test_spare_fetches_the_last_snapshot_of_a_failed_node(hosts: dict[str, Host]
     assert hosts["h2"].contents(f"copy.{NAME}") == {24: 3, 16: 2}
     hosts["h0"].die()
     spare = hosts["spare"]
-    assert spare.copies.fetch_if_newer(NAME, os.getpid(), both=False) == "h2"
+    assert spare.copies.fetch_if_newer(NAME, os.getpid(), include_previous=False) == "h2"
     assert spare.contents() == {24: 3}
     # From now on the local snapshot is the newest, even before it has been copied.
     spare.write_snapshot(32, 4)
-    assert spare.copies.fetch_if_newer(NAME, os.getpid(), both=True) == ""
+    assert spare.copies.fetch_if_newer(NAME, os.getpid(), include_previous=True) == ""
     assert spare.contents() == {32: 4, 24: 3}
 
 
@@ -150,9 +150,9 @@ def test_remote_copy_is_fetched_only_if_newer(hosts: dict[str, Host]) -> None:
     hosts["h0"].write_snapshot(8, 1)
     hosts["h0"].copies.send_new()
     hosts["spare"].write_snapshot(9, 7)
-    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), both=False) == ""
+    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), include_previous=False) == ""
     hosts["h1"].write_snapshot(7, 7)
-    assert hosts["h1"].copies.fetch_if_newer(NAME, os.getpid(), both=False) == "h2"
+    assert hosts["h1"].copies.fetch_if_newer(NAME, os.getpid(), include_previous=False) == "h2"
     assert hosts["h1"].contents() == {8: 1}
 
 
@@ -177,7 +177,7 @@ def test_interrupted_transfer_preserves_the_previous_snapshot(
     hosts["h0"].write_snapshot(24, 3)
     hosts["h0"].copies._retry_at = dict.fromkeys(("h1", "h3", "spare"), float("inf"))
     hosts["h0"].copies.send_new()
-    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), both=True) == "h2"
+    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), include_previous=True) == "h2"
     assert hosts["spare"].contents() == {16: 2}
 
 
@@ -190,7 +190,7 @@ def test_another_neighbor_replaces_a_failed_one(hosts: dict[str, Host]) -> None:
     assert hosts["h3"].contents(f"copy.{NAME}") == {16: 2}
     assert hosts["h0"].registry.locate_copy(NAME) == ("h0", "h3")
     hosts["h3"].die()  # origin and holder are both dead, so the rank must heal from a peer
-    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), both=False) == ""
+    assert hosts["spare"].copies.fetch_if_newer(NAME, os.getpid(), include_previous=False) == ""
 
 
 def test_previous_holder_releases_its_copy(hosts: dict[str, Host]) -> None:
@@ -242,7 +242,7 @@ def test_keeper_with_the_wrong_key_cannot_fetch_or_store(
     hosts["h0"].write_snapshot(8, 1)
     hosts["h0"].copies.send_new()
     stranger = Host(run, "h1", key=b"x" * 32)
-    assert stranger.copies.fetch_if_newer(NAME, os.getpid(), both=False) == ""
+    assert stranger.copies.fetch_if_newer(NAME, os.getpid(), include_previous=False) == ""
     stranger.write_snapshot(8, 1, "1-0.snapshot")
     stranger.copies.send_new()
     assert not any("copy.1-0.snapshot" in host.store.names() for host in hosts.values())
@@ -254,7 +254,7 @@ def test_keeper_with_the_wrong_key_cannot_fetch_or_store(
     [{}, {"op": "hold"}, {"op": "hold", "name": "../x"}, {"op": "run", "name": "x"},
      {"op": "hold", "name": "x", "bytes": "many", "meta": {}, "head": ""},
      {"op": "hold", "name": "x", "bytes": 1 << 40, "meta": {}, "head": ""},
-     {"op": "give", "name": "x", "both": False, "newer_than": 0}],
+     {"op": "give", "name": "x", "include_previous": False, "newer_than": 0}],
 )  # fmt: skip
 def test_malformed_request_is_rejected_with_a_reason(hosts: dict[str, Host], message: dict[str, object]) -> None:
     address = hosts["h0"].registry.find("h1")

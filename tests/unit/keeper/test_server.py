@@ -89,13 +89,13 @@ def in_another_process(path: Path, code: str) -> subprocess.Popen[str]:
 
 
 def test_memory_survives_its_killed_writer(keeper: Keeper, client: KeeperClient) -> None:
-    code = "import mmap\nfd = k.make(4096)\nmmap.mmap(fd, 4096)[:5] = b'state'\nk.put('live', {'step': 7}, [fd])\n"
+    code = "import mmap\nfd = k.allocate(4096)\nmmap.mmap(fd, 4096)[:5] = b'state'\nk.put('live', {'step': 7}, [fd])\n"
     writer = in_another_process(keeper.path, code + "print('put', flush=True)\ninput()")
     assert writer.stdout is not None and writer.stdout.readline() == "put\n"
     with pytest.raises(KeeperRefused, match=f"process {writer.pid} owns live and is still running after 0 s"):
         client.get("live", claim=True)
     with pytest.raises(KeeperRefused, match="owns live and is still running"):
-        client.put("live", {}, [client.make(1)])
+        client.put("live", {}, [client.allocate(1)])
     with pytest.raises(KeeperRefused, match="owns live and is still running"):
         client.drop("live")
     os.kill(writer.pid, signal.SIGKILL)
@@ -108,7 +108,7 @@ def test_memory_survives_its_killed_writer(keeper: Keeper, client: KeeperClient)
 
 
 def test_claim_waits_for_the_owner_to_exit(keeper: Keeper, client: KeeperClient) -> None:
-    owner = in_another_process(keeper.path, "k.put('mine', {}, [k.make(1)])\nprint('put', flush=True)\ninput()")
+    owner = in_another_process(keeper.path, "k.put('mine', {}, [k.allocate(1)])\nprint('put', flush=True)\ninput()")
     assert owner.stdout is not None and owner.stdin is not None and owner.stdout.readline() == "put\n"
     with pytest.raises(KeeperRefused):
         client.get("mine", True, 0)
@@ -122,18 +122,18 @@ def test_claim_waits_for_the_owner_to_exit(keeper: Keeper, client: KeeperClient)
 
 def test_put_replaces_and_frees_the_previous_entry(client: KeeperClient) -> None:
     for _ in range(3):  # 48 MiB each under a limit of 64
-        descriptor = client.make(16 * MIB)
+        descriptor = client.allocate(16 * MIB)
         client.put("big", {}, [descriptor, descriptor, descriptor])
         os.close(descriptor)
     assert client.names()["big"]["bytes"] == 48 * MIB
     with pytest.raises(KeeperRefused, match="limit"):
-        client.make(17 * MIB)
+        client.allocate(17 * MIB)
     client.drop("big")
-    os.close(client.make(17 * MIB))
+    os.close(client.allocate(17 * MIB))
 
 
 def test_allocated_memory_is_populated_and_sealed(client: KeeperClient) -> None:
-    descriptor = client.make(2 * MIB)
+    descriptor = client.allocate(2 * MIB)
     try:
         assert os.fstat(descriptor).st_blocks * 512 == 2 * MIB
         with pytest.raises(PermissionError):
@@ -157,7 +157,7 @@ packets = st.recursive(
 requests = st.dictionaries(st.sampled_from(["v", "op", "name", "meta", "bytes", "claim", "wait"]), packets) | st.builds(
     lambda rest, op: {**rest, "v": 1, "op": op},
     st.dictionaries(st.sampled_from(["name", "meta", "claim", "wait"]), packets),
-    st.sampled_from(["get", "put", "drop", "list", "make"]),
+    st.sampled_from(["get", "put", "drop", "list", "allocate"]),
 )
 
 
@@ -190,7 +190,7 @@ def test_descriptors_of_refused_requests_are_closed(keeper: Keeper, client: Keep
 
     client.names()  # a reply proves that the keeper has accepted this connection
     before = count()
-    descriptor = client.make(1)
+    descriptor = client.allocate(1)
     for _ in range(20):
         with pytest.raises(KeeperRefused):
             client.put("a name", {}, [descriptor] * 5)

@@ -42,7 +42,7 @@ from slurm_ft.train.state.layout import Entry, MemoryLayout
 class Allocator(Protocol):
     """Allocates shared memory. The keeper's client implements this."""
 
-    def make(self, size: int) -> int:
+    def allocate(self, size: int) -> int:
         """Returns the file descriptor of `size` new bytes."""
         ...
 
@@ -65,13 +65,13 @@ class KeptMemory:
 
     @classmethod
     def create(
-        cls, allocator: Allocator, kind: int, layout: MemoryLayout, capacity: int = 0, ring: int = 0, slots: int = 1
+        cls, allocator: Allocator, kind: int, layout: MemoryLayout, capacity: int = 0, ring: int = 0, banks: int = 1
     ) -> KeptMemory:
         """Allocates a segment and writes its header. The allocator's errors propagate."""
         text = layout.to_bytes()
         parts = Parts.of(text, capacity, ring)
-        size = parts.data + slots * max(layout.size, PAGE)
-        descriptor = allocator.make(size)
+        size = parts.data + banks * max(layout.size, PAGE)
+        descriptor = allocator.allocate(size)
         mapped = mmap.mmap(descriptor, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         mapped[parts.layout_at : parts.layout_at + len(text)] = text
         HEADER.pack_into(mapped, 0, MAGIC, FORMAT, kind, *parts)
@@ -106,7 +106,7 @@ class KeptMemory:
         return len(self._map)
 
     @functools.cached_property  # every view needs it, and the size of a layout takes a pass over all its tensors
-    def slot_bytes(self) -> int:
+    def bank_bytes(self) -> int:
         return max(self.layout.size, PAGE)
 
     @property
@@ -137,7 +137,7 @@ class KeptMemory:
         return RECORD.size + size <= self.parts.capacity
 
     def write_record(self, number: int, data: bytes) -> None:
-        """Writes a record to its slot in the ring. The number is written last and marks the record as complete."""
+        """Writes a record to its place in the ring. The number is written last and marks the record as complete."""
         offset = self.parts.record_at(number)
         self.invalidate_record(number)
         begin = offset + RECORD.size
@@ -146,7 +146,7 @@ class KeptMemory:
         ctypes.c_uint64.from_buffer(self._map, offset).value = number
 
     def invalidate_record(self, number: int) -> None:
-        """Invalidates the ring slot that record `number` uses."""
+        """Invalidates the place in the ring that record `number` uses."""
         ctypes.c_uint64.from_buffer(self._map, self.parts.record_at(number)).value = 0
 
     def read_record(self, number: int) -> Any:
@@ -163,7 +163,7 @@ class KeptMemory:
         except ValueError as error:
             raise InvalidState(f"record {number} is corrupt: {error}") from None
 
-    def view(self, entry: Entry, slot: int = 0) -> torch.Tensor:
+    def view(self, entry: Entry, bank: int = 0) -> torch.Tensor:
         """Returns a tensor backed by this segment, which keeps the mapping alive.
 
         It has its own storage object, so saving or sending it does not include the rest of the segment.
@@ -171,7 +171,7 @@ class KeptMemory:
         dtype = dtype_of(entry.dtype)
         if not entry.numel:
             return torch.empty(entry.shape, dtype=dtype)
-        begin = self.parts.data + slot * self.slot_bytes + entry.offset
+        begin = self.parts.data + bank * self.bank_bytes + entry.offset
         flat = torch.frombuffer(self._map, dtype=dtype, count=entry.numel, offset=begin)
         return flat.as_strided(entry.shape, entry.stride)
 
@@ -181,9 +181,9 @@ class KeptMemory:
             self._pinned = True
             pin(self._map, self)
 
-    def slot(self, slot: int) -> memoryview:
-        begin = self.parts.data + slot * self.slot_bytes
-        return memoryview(self._map)[begin : begin + self.slot_bytes]
+    def bank(self, bank: int) -> memoryview:
+        begin = self.parts.data + bank * self.bank_bytes
+        return memoryview(self._map)[begin : begin + self.bank_bytes]
 
     def close(self) -> None:
         """Closes the descriptor. The mapping stays valid while tensors refer to it."""

@@ -110,7 +110,7 @@ class SnapshotStore(StateStore):
 
     def find(self) -> list[Candidate]:
         """Returns the valid snapshots of the previous process."""
-        descriptors = self.claim(both=not self.schedule.single_rank)
+        descriptors = self.claim(include_previous=not self.schedule.single_rank)
         if not descriptors:
             return []
         try:
@@ -139,7 +139,7 @@ class SnapshotStore(StateStore):
             else:
                 self.sources.add_optimizer_tensor(entry, saved[entry.name].clone(), to_device=True)
         # A newer snapshot would not match those that other ranks take when they repeat its steps. This store
-        # invalidates it, and the next snapshot reuses its slot.
+        # invalidates it, and the next snapshot reuses its bank.
         chosen.memory.word = chosen.number
         return chosen.record
 

@@ -1,7 +1,7 @@
 """Snapshots: periodic copies of a training state in the keeper's memory.
 
-One segment has two slots. A thread fills the uncommitted slot during the forward and backward passes, which do not
-write the copied tensors. An optimizer step must call `wait_copied` first. A partly written slot is never read: its
+One segment has two banks. A thread fills the uncommitted bank during the forward and backward passes, which do not
+write the copied tensors. An optimizer step must call `wait_copied` first. A partly written bank is never read: its
 record is invalidated before the copy and rewritten after it, and the commit word is set last.
 
 The checksum is xxh3 if xxhash is installed, and otherwise CRC-32 (about 9 and 1 GB/s on one core). It is stored with
@@ -56,7 +56,7 @@ logger = logging.getLogger(__name__)
 
 
 class Snapshots:
-    """Writes snapshots to the two slots of a segment in turn."""
+    """Writes snapshots to the two banks of a segment in turn."""
 
     def __init__(self, memory: KeptMemory) -> None:
         self.memory = memory
@@ -116,13 +116,13 @@ class Snapshots:
 
     def _write(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
         number = self.memory.word + 1
-        slot = number % RING_SIZE
+        bank = number % RING_SIZE
         self.memory.invalidate_record(number)
         with _side_stream(ready):
             for entry in self.memory.layout.entries:
-                copy(self.memory.view(entry, slot), tensors[entry.name])
+                copy(self.memory.view(entry, bank), tensors[entry.name])
         self._copied.set()
-        data = encode(record | {"checksum": checksum(self.memory.slot(slot))})
+        data = encode(record | {"checksum": checksum(self.memory.bank(bank))})
         if not self.memory.fits(len(data)):
             raise InvalidState(f"a record of {len(data)} bytes does not fit in the snapshot")
         self.memory.write_record(number, data)
@@ -179,7 +179,7 @@ class Snapshot:
 
     def check(self) -> None:
         """Raises InvalidState if the tensors do not match their checksum."""
-        if not verify_checksum(self.memory.slot(self.number % RING_SIZE), str(self.record.get("checksum"))):
+        if not verify_checksum(self.memory.bank(self.number % RING_SIZE), str(self.record.get("checksum"))):
             raise InvalidState(f"the tensors of snapshot {self.number} are corrupt")
 
     def tensors(self) -> dict[str, torch.Tensor]:

@@ -31,15 +31,15 @@ class StateStore:
         self.neighbor = ""
         """The node from which the claimed state came, or "" for this node."""
 
-    def claim(self, both: bool = False) -> list[int]:
+    def claim(self, include_previous: bool = False) -> list[int]:
         """Takes over the entry and returns its file descriptors. Returns none if it is missing, or incompatible and
         dropped.
 
-        With `both`, a neighbor sends both snapshots instead of only the newest. Raises KeeperRefused if the previous
-        owner is still running, and OSError if the keeper is unreachable.
+        With `include_previous`, a neighbor sends both snapshots instead of only the newest. Raises KeeperRefused if
+        the previous owner is still running, and OSError if the keeper is unreachable.
         """
         mode = self.name.rpartition(".")[2]
-        entry = self.client.get(self.name, claim=True, wait=CLAIM_TIMEOUT, both=both)
+        entry = self.client.get(self.name, claim=True, wait=CLAIM_TIMEOUT, include_previous=include_previous)
         if entry is None:
             self.reasons.append(f"the keeper has no {mode} state")
             return []

@@ -25,6 +25,7 @@ from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.submit import srun_options
+from slurm_ft.submit.layout import ScriptSize, nodes_for_script
 from slurm_ft.submit.script_submission import Submission, missing_options
 from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
@@ -47,8 +48,8 @@ EQUIVALENT_OPTIONS = {
 SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
 
 
-def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int]:
-    """Returns the sbatch call, the run folder (`%j` is the job ID) and the node count for a user's script.
+def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int | None]:
+    """Returns the sbatch call, the run folder (`%j` is the job ID) and the node count, if known, for a script.
 
     Raises UsageError if the script has invalid `slurm-ft run` options or requests too few nodes.
     """
@@ -102,7 +103,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
         argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
     argv.append(f"--run-dir={run_dir}")
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
-    return request, run_dir, nodes or 2
+    return request, run_dir, nodes
 
 
 def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:
@@ -193,26 +194,32 @@ def _spans_job(script: Script) -> bool:
     return detect_launcher(argv) == "srun" or (bool(launcher) and requested_nodes(launcher) != 1)
 
 
-def _nodes(script: Script, effective: dict[str, Any], typed: bool, script_spares: int) -> int:
-    """Returns the number of nodes that the run needs, or the script's --nodes if that is unknown.
+def _nodes(script: Script, effective: dict[str, Any], typed: bool, script_spares: int) -> int | None:
+    """Returns the number of nodes that the run needs, or None. Raises UsageError if the script requests fewer.
 
     `script_spares` are the spare nodes that the script's --nodes includes.
     """
     requested = script.options.get("nodes", "")
     minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
-    number = int(minimum[0]) if minimum else 0
-    known = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
+    script_nodes = (int(minimum[0]) if minimum else 0) or None
     if backend_of(effective.get("cluster") or "").is_one_machine:
-        return number
-    if not known or not effective.get("replicas") or ("nodes_per_replica" not in effective and _spans_job(script)):
-        spares = effective.get("spares") or 0
-        if known and effective.get("replicas") and effective["replicas"] > number - script_spares:
-            number = number if number and not typed else effective["replicas"] + script_spares
-        return max(1, number - script_spares) + spares if spares != script_spares else number
-    needed: int = effective["replicas"] * effective.get("nodes_per_replica", 1) + effective.get("spares", 0)
-    if number and needed > number and not typed:
+        return script_nodes
+    is_literal = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
+    replicas = effective.get("replicas") if is_literal else None
+    spans_job = bool(replicas) and "nodes_per_replica" not in effective and _spans_job(script)
+    needed = nodes_for_script(
+        ScriptSize(
+            script_nodes,
+            script_spares,
+            replicas=replicas,
+            nodes_per_replica=None if spans_job else effective.get("nodes_per_replica", 1),
+            spares=effective.get("spares") or 0,
+            is_overridden=typed,
+        )
+    )
+    if script_nodes and needed and needed > script_nodes and not typed:
         raise UsageError(
             f"{script.path} asks Slurm for {requested} nodes, and its replicas need {needed}",
             f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
         )
-    return needed if typed else max(number, needed)
+    return needed

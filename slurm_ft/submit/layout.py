@@ -79,6 +79,41 @@ def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.envir
     return Layout(1, nodes, Origin.DEFAULT) if origin is None else Layout(nodes, 1, origin)
 
 
+@dataclass(frozen=True)
+class ScriptSize:
+    """What is known about the size of a script's run before its job starts.
+
+    Attributes:
+        script_nodes: The script's `#SBATCH --nodes`, or None.
+        script_spares: The spare nodes that `script_nodes` includes.
+        replicas: `--replicas`, or None if it is not set or the shell computes a part of the size.
+        nodes_per_replica: `--nodes-per-replica`, or None if a launch line spreads the replicas over the job.
+        spares: `--spares`.
+        is_overridden: Whether `slurm-ft submit` was given one of these options, which replaces the script's size.
+    """
+
+    script_nodes: int | None
+    script_spares: int = 0
+    replicas: int | None = None
+    nodes_per_replica: int | None = 1
+    spares: int = 0
+    is_overridden: bool = False
+
+
+def nodes_for_script(size: ScriptSize) -> int | None:
+    """Returns how many nodes a script's job needs, or None if that is unknown. `resolve_layout` later divides them."""
+    nodes = size.script_nodes or 0
+    if size.replicas and size.nodes_per_replica is not None:
+        needed = size.replicas * size.nodes_per_replica + size.spares
+        return (needed if size.is_overridden else max(nodes, needed)) or None
+    may_grow = size.is_overridden or not nodes
+    if size.replicas and may_grow:
+        nodes = max(nodes, size.replicas + size.script_spares)
+    if size.spares != size.script_spares:
+        nodes = max(1, nodes - size.script_spares) + size.spares
+    return nodes or None
+
+
 def with_recorded_layout(spec: RunSpec, paths: RunPaths) -> RunSpec:
     """Replaces a guess by the layout of the run's last job, to which its checkpoints belong.
 

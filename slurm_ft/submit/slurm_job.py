@@ -190,11 +190,15 @@ def _extract_sbatch_error(text: str) -> str:
     return strip_error_prefixes(" ".join(lines) or text)
 
 
-def check_shared(run_dir: Path, hosts: int) -> None:
-    """Raises UsageError if the run folder of a multi-node run appears to be on a node-local disk."""
+def check_shared(run_dir: Path, hosts: int | None) -> None:
+    """Raises UsageError if the run folder of a multi-node run appears to be on a node-local disk.
+
+    `hosts` is None if the number of nodes is unknown.
+    """
     local = ("/tmp", "/var/tmp", "/dev/shm", "/run")
     resolved = str(run_dir.resolve())
-    if hosts > 1 and any(resolved == prefix or resolved.startswith(f"{prefix}/") for prefix in local):
+    may_span_nodes = hosts is None or hosts > 1
+    if may_span_nodes and any(resolved == prefix or resolved.startswith(f"{prefix}/") for prefix in local):
         raise UsageError(
             f"the run folder `{run_dir}` is on a node-local disk, which the job's other nodes cannot access",
             "choose one on a shared file system with --run-dir or --runs (or pass --local-run-dir if it is shared)",

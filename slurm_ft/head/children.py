@@ -72,13 +72,17 @@ class Child:
     def may_restart(self) -> bool:
         """Counts a crash, and returns False after more than MAX_CRASHES within CRASH_WINDOW seconds."""
         now = time.monotonic()
-        self._crashes = [*(t for t in self._crashes if now - t < CRASH_WINDOW), now]
+        self._crashes = [crashed_at for crashed_at in self._crashes if now - crashed_at < CRASH_WINDOW]
+        self._crashes.append(now)
         return len(self._crashes) <= MAX_CRASHES
 
     @property
     def backoff(self) -> float:
         """Seconds to wait before the restart. The first restart is immediate, because ranks are waiting."""
-        return min(MAX_BACKOFF, 2.0 ** (len(self._crashes) - 2)) if len(self._crashes) > 1 else 0.0
+        crashes = len(self._crashes)
+        if crashes <= 1:
+            return 0.0
+        return min(MAX_BACKOFF, 2.0 ** (crashes - 2))
 
 
 class ControllerChild(Child):

@@ -19,19 +19,23 @@ def bad_hosts(paths: RunPaths) -> frozenset[str]:
     from slurm_ft.controller.history import History
 
     with contextlib.suppress(OSError, KeyError):
-        return fold_cached(History(), paths.events, paths.history)[0].state.bad_hosts
+        history, _ = fold_cached(History(), paths.events, paths.history)
+        return history.state.bad_hosts
     return frozenset()
 
 
 def exclude(hosts: Collection[str], jobs: Iterable[str], client: SlurmClient) -> None:
     """Adds `hosts` to the excluded nodes of pending jobs. A job that gets one anyway uses it as its last spare node."""
+    if not hosts:
+        return
     names = compress(sorted(hosts))
-    for job in jobs if hosts else ():
+    for job in jobs:
         try:
             response = client.exclude(job, hosts)
         except SlurmFTError as error:
             response = Unreachable(error.message)
-        result = (
-            f"cannot exclude {names}: {response.reason}" if isinstance(response, Unreachable) else f"excludes {names}"
-        )
+        if isinstance(response, Unreachable):
+            result = f"cannot exclude {names}: {response.reason}"
+        else:
+            result = f"excludes {names}"
         print(f"slurm-ft: job {job} {result}", file=sys.stderr, flush=True)

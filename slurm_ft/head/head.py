@@ -12,9 +12,8 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from enum import Enum, auto
 from urllib.parse import urlsplit
 
 from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
@@ -22,14 +21,13 @@ from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import LaunchError, RunFailed, TryAgain
+from slurm_ft.errors import LaunchError, RunFailed
+from slurm_ft.head.alarm import TimeLimitAlarm, WarnIn
 from slurm_ft.head.children import Child, ControllerChild
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.aio import wait_for
-from slurm_ft.util.files import read_number, write_atomic
-from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.files import write_atomic
 from slurm_ft.util.storage import retry
 
 LIGHTHOUSE_BACKOFF = 30.0
@@ -38,14 +36,19 @@ DEPOSED_GRACE = 5.0
 """Seconds that a deposed head waits for its controller to exit before killing it."""
 CONTROLLER_START_TIMEOUT = 30.0
 """Seconds for which the head renews the lease on behalf of a controller that is starting."""
-SLURM_RETRY_INTERVAL = 30.0
-"""Seconds between attempts to get the job's remaining time from Slurm."""
-ALARM_POLL_INTERVAL = 5.0
-WARNING_TOLERANCE = 90.0
-"""Seconds by which Slurm's time limit warning may be early: up to 60, plus its 30 s polling interval."""
-WarnIn = Callable[[], float | None]
-"""Returns the seconds until the time limit warning is due, or None for never. Raises TryAgain if Slurm is
-unreachable."""
+ADDRESS_POLL_INTERVAL = 0.02
+WARNING_SIGNAL = signal.SIGUSR2
+"""The signal with which the head warns the controller of the time limit."""
+
+
+class Renewer(Enum):
+    """Who renews the lease. It passes from the head to the controller once, and never back.
+
+    From then on, a head whose controller cannot run lets the lease expire, so that another node takes over.
+    """
+
+    HEAD = auto()
+    CONTROLLER = auto()
 
 
 @dataclass(frozen=True)
@@ -61,8 +64,8 @@ class HeadLocation:
 class Head:
     """Runs and restarts the Lighthouse and the controller.
 
-    `warning_signal` is the signal that Slurm sends before the time limit. It may not reach this process, so the head
-    also sets its own timer from `warn_in`. After that warning, the run can save for `save_within` plus `slack` seconds.
+    `warning_signal` is the signal that Slurm sends before the time limit. See `TimeLimitAlarm` for `warn_in` and
+    `slack`. Methods run on the event loop, unless they say otherwise.
     """
 
     def __init__(
@@ -76,24 +79,21 @@ class Head:
         slack: float = 0.0,
     ) -> None:
         self._policy = spec.policy
-        self._save_window = spec.policy.save_within + slack
         self._paths = paths
         self._lease = lease
-        self._warn_in = warn_in
+        self._alarm = TimeLimitAlarm(paths, spec.policy, warn_in, slack)
         self._warning_signal = warning_signal
-        self._warned_at = float("inf")
         self._controller = ControllerChild(
             lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log
         )
-        self._handed_over = False
-        """Whether the controller has taken over renewing the lease."""
+        self._renewer = Renewer.HEAD
         self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log)
         self._with_lighthouse = lighthouse.extension_path() is not None
         self._lighthouse_address = ""
         self._last_port = 0
-        self._files = IOThread("time limit")
         self._tasks: list[asyncio.Task[None]] = []
         self._stop_signal = 0
+        """The last signal passed on to the controller, or 0. A restarted controller gets it again."""
 
     async def run(self) -> int:
         """Returns the run's exit code when it ends. Raises Deposed if another head takes over."""
@@ -101,9 +101,10 @@ class Head:
         for signum in SIGNALS:
             loop.add_signal_handler(signum, self._on_signal, signum)
         if self._warning_signal and self._warning_signal not in SIGNALS:
-            loop.add_signal_handler(self._warning_signal, self._forward, signal.SIGUSR2)
+            loop.add_signal_handler(self._warning_signal, self._forward, WARNING_SIGNAL)
         try:
-            self._tasks += [asyncio.ensure_future(coroutine) for coroutine in (self._watch_lease(), self._set_alarm())]
+            self._tasks.append(asyncio.ensure_future(self._watch_lease()))
+            self._tasks.append(asyncio.ensure_future(self._warn_before_time_limit()))
             if self._with_lighthouse:
                 retry(self._start_lighthouse)
                 await self._require_address()
@@ -118,52 +119,15 @@ class Head:
             if self._lighthouse.watched is not None:
                 await self._lighthouse.wait()
 
-    async def _set_alarm(self) -> None:
-        """Warns the controller before the time limit. Queries Slurm again first, as the limit may have been
-        extended."""
-        started = time.monotonic()
-        await self._publish_deadline("")  # that of an earlier job
-        while True:
-            try:
-                seconds = await asyncio.to_thread(self._warn_in)
-            except TryAgain:
-                await asyncio.sleep(SLURM_RETRY_INTERVAL)
-                continue
-            if seconds is None:
-                return
-            self._warned_at = time.monotonic() + seconds
-            await self._publish_deadline(str(time.time() + seconds + self._save_window))
-            if await self._until_warning(started) <= 1.0:
-                break
-            while (left := await self._until_warning(started)) > 0:
-                await asyncio.sleep(min(left, ALARM_POLL_INTERVAL))
-        if not self._stop_signal:
-            self._forward(signal.SIGUSR2)
-
-    async def _until_warning(self, started: float) -> float:
-        """Returns the seconds until the warning. Slow steps and checkpoints advance it (save_deadline.py), but at least
-        half of the time since `started` remains for training."""
-        needed = 0.0
-        if self._policy.extends_saves:
-            needed = await self._access(partial(read_number, self._paths.save_seconds)) or 0.0
-        advance = min(max(0.0, needed - self._save_window), (self._warned_at - started) / 2)
-        return self._warned_at - advance - time.monotonic()
-
-    async def _publish_deadline(self, text: str) -> None:
-        await self._access(partial(write_atomic, self._paths.save_deadline, text))
-
-    async def _access(self, operation: Callable[[], float | None]) -> float | None:
-        """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""
-        with contextlib.suppress(OSError):  # including TimeoutError
-            if self._files.busy_for < ALARM_POLL_INTERVAL:
-                return await wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
-        return None
+    async def _warn_before_time_limit(self) -> None:
+        is_due = await self._alarm.wait()
+        if is_due and not self._stop_signal:  # the warning must not replace an earlier reason to stop
+            self._forward(WARNING_SIGNAL)
 
     def _on_signal(self, signum: int) -> None:
-        """Forwards a signal. If the warning signal also means "stop", it counts as a warning only near the time
-        limit."""
-        near = time.monotonic() > self._warned_at - WARNING_TOLERANCE
-        self._forward(signal.SIGUSR2 if signum == self._warning_signal and near else signum)
+        """A warning signal that also means "stop", such as SIGTERM, counts as a warning only near the time limit."""
+        is_warning = signum == self._warning_signal and self._alarm.is_near
+        self._forward(WARNING_SIGNAL if is_warning else signum)
 
     def _forward(self, signum: int) -> None:
         self._stop_signal = signum
@@ -195,18 +159,27 @@ class Head:
         self._controller.signal(signal.SIGKILL)
 
     def _poll_lease(self) -> bool:
-        """Returns True if deposed. Otherwise renews the lease until the controller does, and restores the Lighthouse
-        address if a deposed head has overwritten it."""
+        """Returns True if deposed, and otherwise keeps the lease alive until the controller does.
+
+        Runs in a worker thread, because the run folder may stall.
+        """
         if self._lease.deposed_by():
             return True
-        self._handed_over = self._handed_over or self._controller_renews()
-        if not self._handed_over and not self._controller_is_late():
+        if self._renewer is Renewer.HEAD and self._controller_renews():
+            self._renewer = Renewer.CONTROLLER
+        if self._renewer is Renewer.HEAD and not self._controller_is_late():
             self._lease.renew()
-        address = self._lighthouse_address
-        file = self._paths.lighthouse
-        if address and (not file.exists() or file.read_text() not in ("", address)):
-            write_atomic(file, address, 0o600)
+        self._restore_lighthouse_address()
         return False
+
+    def _restore_lighthouse_address(self) -> None:
+        """Undoes what a deposed head did to the address file. An empty file means that a Lighthouse is starting."""
+        address = self._lighthouse_address
+        if not address:
+            return
+        file = self._paths.lighthouse
+        if not file.exists() or file.read_text() not in ("", address):
+            write_atomic(file, address, 0o600)
 
     def _controller_renews(self) -> bool:
         """Returns whether the controller has renewed the lease. Raises OSError."""
@@ -229,7 +202,7 @@ class Head:
         while not self._lighthouse.ended and not self._lighthouse_address:
             with contextlib.suppress(OSError):
                 self._lighthouse_address = self._paths.lighthouse.read_text()
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(ADDRESS_POLL_INTERVAL)
 
     async def _supervise_lighthouse(self) -> None:
         """Restarts the Lighthouse whenever it exits, with a backoff if it keeps failing during startup."""
@@ -255,9 +228,10 @@ class Head:
         A controller that exits with an error before the run has started ends it, because no training is at stake yet.
         Later, every exit before the end of the run counts as a crash.
         """
-        begun = self._lease.claim.silence > 0  # this is a failover
+        is_failover = self._lease.claim.silence > 0
+        has_begun = is_failover
         while True:
-            await self._start_controller(begun)
+            await self._start_controller(is_restart=has_begun)
             if self._stop_signal:  # received before this controller started
                 self._controller.signal(self._stop_signal)
             code = await self._controller.wait()
@@ -266,10 +240,11 @@ class Head:
                 return ended
             if code == EXIT_DEPOSED:
                 raise Deposed
-            begun = begun or code < 0 or code == EXIT_CRASHED or await asyncio.to_thread(self._controller_held_lease)
-            if not begun:
+            has_crashed = code < 0 or code == EXIT_CRASHED
+            has_begun = has_begun or has_crashed or await asyncio.to_thread(self._controller_held_lease)
+            if not has_begun:
                 return code
-            self._handed_over = True  # stop renewing, so that the run fails over if no controller starts here
+            self._renewer = Renewer.CONTROLLER
             if not self._controller.may_restart():
                 raise RunFailed("the controller is in a crash loop", f"see {self._paths.controller_log}")
             await asyncio.sleep(self._controller.backoff)
@@ -282,15 +257,19 @@ class Head:
                 self._controller.start()
                 return
             except OSError as error:
-                if not is_restart or self._stop_signal not in (0, signal.SIGUSR2):
+                is_cancelled = self._stop_signal not in (0, WARNING_SIGNAL)
+                if is_cancelled or not is_restart:
                     raise LaunchError(f"the controller could not be started: {error}", "see `slurm-ft check`") from None
                 print_status(f"the controller cannot be started yet: {error}")
             await asyncio.sleep(RENEW)
 
     def _controller_held_lease(self) -> bool:
-        """Returns whether the exited controller ever renewed the lease. Assumes so if the lease is unreadable."""
+        """Returns whether the exited controller ever renewed the lease. Assumes so if the lease is unreadable.
+
+        Runs in a worker thread.
+        """
         try:
-            return self._handed_over or self._controller_renews()
+            return self._renewer is Renewer.CONTROLLER or self._controller_renews()
         except OSError:
             return True
 
@@ -310,9 +289,17 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, las
     max_timeout_ms = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
     address = f"[{location.address}]" if ":" in location.address else location.address
     return [
-        sys.executable, "-m", "slurm_ft.controller.lighthouse.server", f"--host={address}", f"--port={last_port}",
-        f"--address-file={paths.lighthouse}", f"--events={paths.events}", f"--min-replicas={spec.policy.min_replicas}",
-        f"--join-timeout-ms={options.join_timeout_ms}", f"--most-join-timeout-ms={max_timeout_ms}",
-        f"--quorum-tick-ms={options.quorum_tick_ms}", f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
+        sys.executable,
+        "-m",
+        "slurm_ft.controller.lighthouse.server",
+        f"--host={address}",
+        f"--port={last_port}",
+        f"--address-file={paths.lighthouse}",
+        f"--events={paths.events}",
+        f"--min-replicas={spec.policy.min_replicas}",
+        f"--join-timeout-ms={options.join_timeout_ms}",
+        f"--most-join-timeout-ms={max_timeout_ms}",
+        f"--quorum-tick-ms={options.quorum_tick_ms}",
+        f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
         *(["--between"] if uses_sync_intervals(spec.replica.command) else []),
-    ]  # fmt: skip
+    ]

@@ -16,6 +16,7 @@ import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -76,68 +77,92 @@ class SessionEnding:
 
 
 @dataclass
-class _Session:
+class _SessionProgress:
     """The progress of one session.
 
-    `moved` means that a replica reported progress, or ran for long in a program that reports none. `steps` has the
-    first and the highest training step.
+    Attributes:
+        progressed: Whether a replica reported progress, or ran for long in a program that reports none.
+        saved: Whether a checkpoint was completed.
+        first_step: The first training step reported, or None.
+        highest_step: The highest training step reported.
     """
 
-    moved: bool = False
+    progressed: bool = False
     saved: bool = False
-    steps: tuple[int, int] | None = None
+    first_step: int | None = None
+    highest_step: int = 0
 
     def observe(self, event: Event, ran_long: bool) -> None:
-        self.moved = self.moved or ran_long or event.kind is Kind.PROGRESSED
-        self.saved = self.saved or (event.kind in SAVE_EVENTS and event.data.get("complete") is True)
-        steps = [event.data.get("step")] if event.kind is Kind.PROGRESS else []
-        for _, commits in from_record(event) if event.kind is Kind.COMMITS else ():
-            steps += commits.train or ()
-        for step in steps:
-            if isinstance(step, int):
-                first, highest = self.steps or (step, step)
-                self.steps = first, max(highest, step)
+        if ran_long or event.kind is Kind.PROGRESSED:
+            self.progressed = True
+        if event.kind in SAVE_EVENTS and event.data.get("complete") is True:
+            self.saved = True
+        for step in _training_steps(event):
+            if self.first_step is None:
+                self.first_step = step
+            self.highest_step = max(self.highest_step, step)
 
     def made_progress(self, before: int) -> bool:
         """Returns whether the session advanced the run, which had reached training step `before`.
 
         A session that starts from scratch and saves no checkpoint does not count, however far it gets.
         """
-        if not self.moved or self.saved or not before or self.steps is None:
-            return self.moved
-        first, highest = self.steps
-        return highest > before and first >= MIN_RESUME_FRACTION * before
+        if not self.progressed:
+            return False
+        if self.saved:
+            return True
+        if not before or self.first_step is None:  # there are no steps to compare
+            return True
+        has_resumed = self.first_step >= MIN_RESUME_FRACTION * before
+        return has_resumed and self.highest_step > before
 
 
-def ending(events: Iterable[Event], code: int) -> SessionEnding:
+def _training_steps(event: Event) -> list[int]:
+    steps = []
+    if event.kind is Kind.PROGRESS:
+        steps.append(event.data.get("step"))
+    elif event.kind is Kind.COMMITS:
+        for _, commits in from_record(event):
+            steps += commits.train or ()
+    return [step for step in steps if isinstance(step, int)]
+
+
+def summarize_last_session(events: Iterable[Event], code: int) -> SessionEnding:
     """Returns how the last session in `events` ended."""
-    sessions: list[_Session] = []
+    sessions: list[_SessionProgress] = []
     reason = Reason.OTHER
-    silent = True
+    reports_progress = False
     ran_since: dict[int | None, float] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:
             if sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
                 sessions.pop()
-            sessions.append(_Session())
+            sessions.append(_SessionProgress())
             reason = Reason.OTHER
-            silent = True
+            reports_progress = False
             ran_since.clear()
             continue
         if not sessions:
             continue
-        silent = silent and event.kind not in PROGRESS_EVENTS
-        if event.kind is Kind.RANKS_STARTED:
+        if event.kind in PROGRESS_EVENTS:
+            reports_progress = True
+        elif event.kind is Kind.RANKS_STARTED:
             ran_since[event.replica] = event.t
         elif event.kind is Kind.STOP_REQUESTED and reason is not Reason.USER_STOP:
             reason = get_reason(event.data)
-        ran_long = silent and event.t - ran_since.get(event.replica, event.t) > ASSUME_PROGRESS_AFTER
-        sessions[-1].observe(event, ran_long)
-    idle = reached = 0
+        running_for = event.t - ran_since.get(event.replica, event.t)
+        sessions[-1].observe(event, ran_long=not reports_progress and running_for > ASSUME_PROGRESS_AFTER)
+    return SessionEnding(code, reason, _count_idle(sessions))
+
+
+def _count_idle(sessions: Iterable[_SessionProgress]) -> int:
+    """Returns how many of the last sessions in a row made no progress."""
+    idle = 0
+    reached = 0
     for session in sessions:
         idle = 0 if session.made_progress(reached) else idle + 1
-        reached = max(reached, session.steps[1] if session.steps else 0)
-    return SessionEnding(code, reason, idle)
+        reached = max(reached, session.highest_step)
+    return idle
 
 
 def plan(
@@ -160,7 +185,9 @@ def plan(
         if job is not None and not job.requeue:
             return RequeuePlan("not requeued: Slurm does not allow it for this job (submit with --requeue)")
         return RequeuePlan(describe_continuation(job_id, job_id), requeue=True, next=job_id)
-    if links and (end.code in FINISHED or end.code == EXIT_USAGE or cancelled or end.stopped):
+    is_final = end.code in FINISHED or end.code == EXIT_USAGE
+    is_users_choice = cancelled or end.stopped
+    if links and (is_final or is_users_choice):
         return RequeuePlan(_describe_cancellation(links, links), cancel=links)
     return RequeuePlan()
 
@@ -168,11 +195,10 @@ def plan(
 def _describe_cancellation(links: Collection[str], cancelled: Collection[str]) -> str:
     """Returns a message that lists which of the chain's remaining jobs were cancelled, and which were not."""
     left = [link for link in links if link not in cancelled]
-    parts = (
-        [f"the rest of the chain is cancelled: {', '.join(link for link in links if link in cancelled)}"]
-        if cancelled
-        else []
-    )
+    done = [link for link in links if link in cancelled]
+    parts = []
+    if done:
+        parts.append(f"the rest of the chain is cancelled: {', '.join(done)}")
     if left:
         parts.append(f"could not be cancelled: {', '.join(left)} (run `scancel {' '.join(left)}`)")
     return "; ".join(parts)
@@ -217,7 +243,7 @@ def requeue_or_end(
     left = links_after(paths, job_id)
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()
-    end = retry(lambda: ending(read(paths.events), code))
+    end = retry(lambda: summarize_last_session(read(paths.events), code))
     if idle:
         end = replace(end, idle=0)
     response = client.job(name)
@@ -228,21 +254,25 @@ def requeue_or_end(
         return replace(chosen, message=_describe_cancellation(chosen.cancel, cancelled), cancel=cancelled)
     bad = exclusion.bad_hosts(paths)
     exclusion.exclude(bad, left, client)
-    if chosen.next:
+    if chosen.next:  # before the requeue, which ends this process
         with contextlib.suppress(OSError):
             write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.message})
-    if chosen.requeue:
-        # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
-        with _ignoring_sigterm() if bad else contextlib.nullcontext():
-            result = _retry_unreachable(partial(client.requeue, name), iter(range(REQUEUE_TRIES - 1)))
-            if isinstance(result, Done):
-                exclusion.exclude(bad, [name], client)
-        if not isinstance(result, Done):
-            with contextlib.suppress(OSError):
-                paths.again.unlink()
-            why = getattr(result, "reason", "Slurm does not know the job")
-            return RequeuePlan(f"the job could not be requeued: {why}")
+    if chosen.requeue and (error := _requeue(client, name, bad)):
+        with contextlib.suppress(OSError):
+            paths.again.unlink()
+        return RequeuePlan(f"the job could not be requeued: {error}")
     return chosen
+
+
+def _requeue(client: SlurmClient, job: str, bad_hosts: Collection[str]) -> str:
+    """Requeues this process's job and keeps it off `bad_hosts`. Returns '', or why that failed."""
+    # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
+    with _ignoring_sigterm() if bad_hosts else contextlib.nullcontext():
+        result = _retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
+        if isinstance(result, Done):
+            exclusion.exclude(bad_hosts, [job], client)
+            return ""
+    return getattr(result, "reason", "") or "Slurm does not know the job"
 
 
 @contextlib.contextmanager
@@ -325,7 +355,9 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> str:
             code = event.data.get("code")  # None after a new start
     if code in FINISHED:
         return f"the run has ended already, with exit code {code}: nothing is left to do"
-    if later and isinstance(code, int) and ending(read(paths.events), code).stopped:  # scancel had failed
+    if (
+        later and isinstance(code, int) and summarize_last_session(read(paths.events), code).stopped
+    ):  # scancel had failed
         return f"the run was stopped by the user, with exit code {code}: the rest of its chain has nothing to do"
     return ""
 
@@ -357,25 +389,43 @@ def wait_for_next_job(
     return None
 
 
+class _Stage(Enum):
+    NOT_RESUMED = auto()  # the latest session does not follow one that exited with code 75
+    AWAITED = auto()  # the latest session exited with code 75
+    RESUMED = auto()  # the next session has started
+    FINISHED = auto()  # that session has ended with another code
+
+
+_STAGE_AFTER_START = {
+    _Stage.NOT_RESUMED: _Stage.NOT_RESUMED,
+    _Stage.AWAITED: _Stage.RESUMED,
+    _Stage.RESUMED: _Stage.RESUMED,
+    _Stage.FINISHED: _Stage.NOT_RESUMED,
+}
+
+
 class _ResumeWatch:
     """Call it to check whether a session has started after one that exited with code 75. `job_id` is the latest job."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._events = Follower(paths.events)
-        self._resumable = False
-        self._resumed = False
+        self._stage = _Stage.NOT_RESUMED
         self.job_id = ""
 
     def __call__(self) -> bool:
         for event in self._events.poll():
             if event.kind is Kind.RUN_STARTED:
-                self._resumed = self._resumable
                 self.job_id = str(event.data.get("job_id", ""))
+                self._stage = _STAGE_AFTER_START[self._stage]
+            elif event.kind is Kind.RUN_ENDED and event.data["code"] == EXIT_TRY_AGAIN:
+                self._stage = _Stage.AWAITED
             elif event.kind is Kind.RUN_ENDED:
-                continues = event.data["code"] == EXIT_TRY_AGAIN
-                self._resumable = continues
-                self._resumed = self._resumed and not continues
-        return self._resumed
+                self._stage = _Stage.FINISHED if self._has_resumed else _Stage.NOT_RESUMED
+        return self._has_resumed
+
+    @property
+    def _has_resumed(self) -> bool:
+        return self._stage in (_Stage.RESUMED, _Stage.FINISHED)
 
 
 def wait_for_resume(paths: RunPaths, gone: Callable[[], bool], wait: Callable[[float], None] = time.sleep) -> bool:

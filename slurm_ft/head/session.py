@@ -14,7 +14,8 @@ from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
-from slurm_ft.head.head import Head, HeadLocation, WarnIn, print_status
+from slurm_ft.head.alarm import WarnIn
+from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.requeue import continued_jobs, requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
@@ -80,7 +81,7 @@ def supervise_run(
     backend = backend_of(spec.cluster)
     session = backend.with_resources(Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy))
     retry(session.write, paths)
-    paths.again.unlink(missing_ok=True)
+    paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
     code = EXIT_FAILED
     try:
         create_jit_directory(paths, spec)
@@ -89,8 +90,10 @@ def supervise_run(
 
             check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
-        if backend.can_requeue and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
-            print_status(message)
+        if backend.can_requeue:
+            outcome = requeue_or_end(paths, session, code, spec.policy.requeue)
+            if outcome.message:
+                print_status(outcome.message)
         return code
     except Deposed:
         return _wait_while_deposed(paths, spec, lease)
@@ -109,7 +112,9 @@ def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
             return leases.acquire(paths.lease, location.host, location.job_id)
         except leases.Held:
             claim = leases.newest(paths.lease)
-            if claim is None or time.monotonic() > deadline or not backend_of(spec.cluster).is_job_ending(claim.job_id):
+            if claim is None or time.monotonic() > deadline:
+                raise
+            if not backend_of(spec.cluster).is_job_ending(claim.job_id):
                 raise
             print_status(f"waiting for job {claim.job_id} to release the run folder")
             time.sleep(PREVIOUS_JOB_POLL)
@@ -161,7 +166,8 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
     """
     print_status("another node has taken over this run; waiting for it to end")
     for signum, (_, code) in SIGNALS.items():
-        signal.signal(signum, signal.SIG_IGN if code == EXIT_TRY_AGAIN else partial(_request_stop, paths))
+        is_warning = code == EXIT_TRY_AGAIN
+        signal.signal(signum, signal.SIG_IGN if is_warning else partial(_request_stop, paths))
     watch = LeaseWatch()
     while True:
         claim = None  # an unreadable lease restarts the timeout

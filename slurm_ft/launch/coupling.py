@@ -43,8 +43,9 @@ class CoupledStep:
 
         async def couple() -> None:
             match = await _first_match(request.log, failure)
-            if match[1] in request.hosts:
-                await self._agent_failed(request.hosts.index(match[1]), Ended(None, match.string))
+            host = match[1]
+            if host in request.hosts:
+                await self._agent_failed(request.hosts.index(host), Ended(None, match.string))
             launcher.signal(kill)
 
         if len(request.hosts) == 1:
@@ -56,6 +57,11 @@ class CoupledStep:
             task.cancel()
 
 
+def _poll_interval() -> float:
+    """Each followed log has a thread, so the thread count bounds the number of logs that share MAX_POLL_RATE."""
+    return max(POLL_INTERVAL, threading.active_count() / MAX_POLL_RATE)
+
+
 async def _first_match(log: Path, pattern: re.Pattern[str]) -> re.Match[str]:
     """Waits for a matching line. If the log is unavailable, the missing heartbeats reveal the failure later."""
     loop = asyncio.get_running_loop()
@@ -65,7 +71,7 @@ async def _first_match(log: Path, pattern: re.Pattern[str]) -> re.Match[str]:
     def follow() -> None:  # in a thread, because the run folder's file system may hang
         rest = b""
         with contextlib.suppress(OSError, RuntimeError), open(log, "rb", buffering=0) as file:
-            while not stop.wait(max(POLL_INTERVAL, threading.active_count() / MAX_POLL_RATE)):
+            while not stop.wait(_poll_interval()):
                 *lines, rest = (rest + file.read()).split(b"\n")
                 for line in lines:
                     if match := pattern.match(line.decode(errors="replace")):

@@ -33,7 +33,8 @@ class StepGroup(CoupledStep):
         try:
             for finished in asyncio.as_completed(waits):
                 ended = await finished
-                if ended.code or NODE_FAILURE.search(ended.what):
+                has_failed = ended.code or NODE_FAILURE.search(ended.what)
+                if has_failed:
                     index = next(n for n, wait in enumerate(waits) if wait.done() and wait.result() is ended)
                     await self._agent_failed(index, ended)
                     await self.kill()

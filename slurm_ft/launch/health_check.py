@@ -48,8 +48,10 @@ async def check_host(
         started = loop.time()
         result = await _run_check(argv, environ, deadline + grace - started)
         elapsed = loop.time() - started
-        reason = reason if result is None else result
-        if not reason or not retry or loop.time() + RETRY_INTERVAL + elapsed >= deadline:
+        if result is not None:
+            reason = result
+        has_time_to_retry = loop.time() + RETRY_INTERVAL + elapsed < deadline
+        if not (reason and retry and has_time_to_retry):
             return reason
         await asyncio.sleep(RETRY_INTERVAL)
 

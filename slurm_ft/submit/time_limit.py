@@ -21,7 +21,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import TryAgain
-from slurm_ft.head.head import WarnIn
+from slurm_ft.head.alarm import WarnIn
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
 from slurm_ft.slurm.job_signals import EARLY_SECONDS, STOP_SIGNALS, JobSignal

@@ -61,11 +61,13 @@ def tee_output(source: int, path: str) -> None:
 
 def main() -> int:
     signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))  # PID 1 ignores it by default
-    path, first, *others = sys.argv[1], *split_commands(sys.argv[2:])
+    path = sys.argv[1]
+    is_head_pod = not path
+    first, *others = split_commands(sys.argv[2:])
     copy_keys()
     out = None
     copier = None
-    if path:
+    if not is_head_pod:
         source, out = os.pipe()
         copier = threading.Thread(target=tee_output, args=(source, path), daemon=True)
         copier.start()
@@ -86,8 +88,9 @@ def main() -> int:
         pid, status = os.wait()
         if pid == process.pid:
             break
-        if hooks and pid == hooks[0].pid and os.waitstatus_to_exitcode(status) != KEEP_RUNNING:
-            if not path:
+        hook_has_exited = bool(hooks) and pid == hooks[0].pid
+        if hook_has_exited and os.waitstatus_to_exitcode(status) != KEEP_RUNNING:
+            if is_head_pod:
                 return 128 + signal.SIGTERM
             os.kill(process.pid, signal.SIGTERM)
     if copier is not None:

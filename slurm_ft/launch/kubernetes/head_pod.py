@@ -61,7 +61,7 @@ def finish_job(api: Api, run: str, wait: bool) -> None:
 def job_result(heads: Iterable[Manifest]) -> tuple[int, str] | None:
     """Returns the exit status of the head pod that ends the Job, or None if there is none yet."""
     exits = (exit_status(pod) for pod in heads if EPOCH not in pod["metadata"]["labels"] and has_exit_code(pod))
-    return next((ended for ended in exits if ended and ended[0] not in KILLED_EXIT_CODES), None)
+    return next((ended for ended in exits if ended and ended.code not in KILLED_EXIT_CODES), None)
 
 
 def replacement_pod(template: Manifest, claim: leases.Claim, environ: Mapping[str, str]) -> Manifest:

@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from importlib import metadata
 from importlib.resources import files as files_of
 from pathlib import Path, PurePosixPath
@@ -230,12 +231,14 @@ def _create_rbac(api: Api) -> None:
         try:
             api.create(manifest)
         except Refused as error:
-            if error.status == 409 and manifest["kind"] == "Role":
-                _extend_role(api, manifest)
-            if error.status == 409 or (error.status == 403 and _exists(api, manifest)):
+            if error.status == HTTPStatus.CONFLICT:  # it exists
+                if manifest["kind"] == "Role":
+                    _extend_role(api, manifest)
                 continue
-            if error.status != 403:
+            if error.status != HTTPStatus.FORBIDDEN:
                 raise
+            if _exists(api, manifest):
+                continue
             hint = "ask the namespace's administrator to apply the output of `--dry-run`, or pass --service-account"
             raise Refused(error.status, error.message, hint) from None
 
@@ -297,8 +300,10 @@ def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
         return result
     for condition in job["status"].get("conditions") or ():
         if condition["type"] in FINAL_CONDITIONS and condition["status"] == "True":
-            causes = [ended[1] for pod in heads if (ended := exit_status(pod)) and ended[0]]
-            return int(condition["type"] != "Complete"), causes[-1] if causes else condition.get("message", "")
+            causes = [ended.what for pod in heads if (ended := exit_status(pod)) and ended.code]
+            code = 0 if condition["type"] == "Complete" else 1
+            cause = causes[-1] if causes else condition.get("message", "")
+            return code, cause
     return None
 
 

@@ -60,11 +60,14 @@ class KubernetesLauncher(Launcher):
         """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
         manifests = self._manifests(request)
         nodes = self._watch.avoided_nodes() if self._watch else frozenset()
-        strict = request.hosts not in self._without_room
-        self._without_room.discard(request.hosts)
+        found_no_room = request.hosts in self._without_room
+        self._without_room.discard(request.hosts)  # only the next launch may use an avoided node
         for manifest in manifests:
-            (exclude_nodes if strict else avoid_nodes)(manifest, nodes)
-        may_relax = nodes and strict and isinstance(request, StepRequest)
+            if found_no_room:
+                avoid_nodes(manifest, nodes)
+            else:
+                exclude_nodes(manifest, nodes)
+        may_relax = bool(nodes) and not found_no_room and isinstance(request, StepRequest)
         on_no_room = partial(self._without_room.add, request.hosts) if may_relax else None
         return KubernetesStep(self.api, self.pods, manifests, self.note, new=True, on_no_room=on_no_room)
 

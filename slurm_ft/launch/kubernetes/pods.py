@@ -71,6 +71,7 @@ class PodCache:
         self._deleted.discard(name)
 
     def _follow(self) -> None:
+        """Runs in its own thread. Only the event loop changes the cache, so it needs no lock."""
         delay = RETRY_DELAY
         while not self._loop.is_closed():
             try:
@@ -117,5 +118,6 @@ class PodCache:
         else:
             self._pods[name] = pod
         if name in self._watchers:
-            self._deleted |= {name} if gone else set()
+            if gone:
+                self._deleted.add(name)
             self._watchers[name]()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft.launch.kubernetes.manifests import APP_NAME
 
@@ -78,7 +78,12 @@ def _condition(pod: Pod, kind: str) -> Mapping[str, Any]:
     return next((item for item in pod.get("status", {}).get("conditions") or () if item["type"] == kind), {})
 
 
-def exit_status(pod: Pod) -> tuple[int, str] | None:
+class PodExit(NamedTuple):
+    code: int
+    what: str
+
+
+def exit_status(pod: Pod) -> PodExit | None:
     """Returns the slurm-ft container's exit code and a description, or None if it has not exited.
 
     The pod's phase is only the fallback, because it stays Running for as long as a sidecar runs.
@@ -90,10 +95,11 @@ def exit_status(pod: Pod) -> tuple[int, str] | None:
         code = int(ended.get("exitCode", 1))
         reason = ended.get("reason", "")
         why = "" if reason in ("", "Error", "Completed") else f" ({reason})"
-        return code, f"{name} exited with code {code}{why}{_status_suffix(status)}"
+        return PodExit(code, f"{name} exited with code {code}{why}{_status_suffix(status)}")
     if status.get("phase") not in ("Succeeded", "Failed"):
         return None
-    return (0 if status["phase"] == "Succeeded" else 1), f"{name} has ended{_status_suffix(status)}"
+    code = 0 if status["phase"] == "Succeeded" else 1
+    return PodExit(code, f"{name} has ended{_status_suffix(status)}")
 
 
 def has_exit_code(pod: Pod) -> bool:

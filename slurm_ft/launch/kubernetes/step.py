@@ -23,6 +23,10 @@ DELETE_TIMEOUT = 5.0
 """Seconds to wait for deleted pods to exit before assuming that their node is lost."""
 EXCLUSION_TIMEOUT = 60.0
 """Seconds that a pod may be unschedulable before the run's excluded nodes get another try."""
+KILL_GRACE = 1
+"""The shortest grace period with which a pod stays listed until its node has confirmed the exit."""
+FORCE = 0
+"""The grace period that removes a pod from the API at once, although its processes may still run."""
 
 
 class KubernetesStep(CoupledStep):
@@ -63,15 +67,18 @@ class KubernetesStep(CoupledStep):
             self._eviction = self._eviction or _eviction(pods)  # remembered, because the pod is about to disappear
             ended = step_result(pods, self._cancelled) or self._check_room(pods)
             if ended is None:
-                self._report(next(filter(None, (pending_reason(pod) for pod in pods.values() if pod)), ""))
-                await self._pause(RETRY_DELAY if self._unschedulable_since < math.inf else None)
+                self._report(_first_pending_reason(pods))
+                # No pod changes while one stays unschedulable, so EXCLUSION_TIMEOUT needs polling.
+                is_waiting_for_room = self._unschedulable_since < math.inf
+                await self._pause(RETRY_DELAY if is_waiting_for_room else None)
             elif not self._cancelled and (index := _first_failed(pods)) is not None:
                 await self._agent_failed(index, self._eviction or ended)
         await self._clean_up()
         return self._eviction or ended
 
     def _check_room(self, pods: Mapping[str, Manifest | None]) -> Ended | None:
-        if self._on_no_room is None or not any(pod and is_unschedulable(pod) for pod in pods.values()):
+        lacks_room = any(pod and is_unschedulable(pod) for pod in pods.values())
+        if self._on_no_room is None or not lacks_room:
             self._unschedulable_since = math.inf
             return None
         self._unschedulable_since = min(self._unschedulable_since, time.monotonic())
@@ -87,7 +94,7 @@ class KubernetesStep(CoupledStep):
     async def kill(self, unreachable: bool = False) -> None:
         self._cancelled = True
         self._changed.set()
-        await self._delete(0 if unreachable else 1)
+        await self._delete(FORCE if unreachable else KILL_GRACE)
         if self._force_delete_task is None:
             self._force_delete_task = asyncio.ensure_future(self._force_delete_later())
 
@@ -101,7 +108,7 @@ class KubernetesStep(CoupledStep):
         """Force-deletes pods that remain after DELETE_TIMEOUT, because a lost node never confirms their exit."""
         await asyncio.sleep(DELETE_TIMEOUT)
         if await self._has_live_pods():
-            await self._delete(0)
+            await self._delete(FORCE)
 
     async def _has_live_pods(self) -> bool:
         """Returns whether any pod of the job step is still pending or running."""
@@ -150,14 +157,14 @@ class KubernetesStep(CoupledStep):
 
     async def _clean_up(self) -> None:
         """Deletes the pods and waits for their exit. Their output is already in the run folder."""
-        await self._delete(1)
+        await self._delete(KILL_GRACE)
         try:
             async with asyncio.timeout(DELETE_TIMEOUT):
                 while await self._has_live_pods():
                     await self._changed.wait()
                     self._changed.clear()
         except TimeoutError:
-            await self._delete(0)
+            await self._delete(FORCE)
         for name in self._manifests:
             self._pods.forget(name)
 
@@ -170,7 +177,18 @@ class KubernetesStep(CoupledStep):
 
 def _first_failed(pods: Mapping[str, Manifest | None]) -> int | None:
     """Returns the index of the first pod that has failed or vanished."""
-    return next((n for n, pod in enumerate(pods.values()) if pod is None or (exit_status(pod) or (0,))[0]), None)
+    for index, pod in enumerate(pods.values()):
+        if pod is None:
+            return index
+        ended = exit_status(pod)
+        if ended and ended.code:
+            return index
+    return None
+
+
+def _first_pending_reason(pods: Mapping[str, Manifest | None]) -> str:
+    reasons = (pending_reason(pod) for pod in pods.values() if pod)
+    return next(filter(None, reasons), "")
 
 
 def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:
@@ -184,7 +202,7 @@ def step_result(pods: Mapping[str, Manifest | None], cancelled: bool) -> Ended |
     """Returns the job step's result once a pod has failed or vanished, or all pods have succeeded; else None."""
     gone = next((name for name, pod in pods.items() if pod is None), None)
     exits = [ended for pod in pods.values() if pod is not None and (ended := exit_status(pod))]
-    failed = next((ended for ended in exits if ended[0]), None)
+    failed = next((ended for ended in exits if ended.code), None)
     if failed:
         return Ended(*failed)
     if gone is not None:

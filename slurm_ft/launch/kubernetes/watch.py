@@ -100,8 +100,10 @@ class KubernetesWatch:
             host = pod["metadata"]["labels"].get(HOST)
             node = node_of(pod)
             state = self._supervisor.state
-            is_spare = _is_standby(pod) and host in state.spares and not _is_terminating(pod) and name not in obsolete
-            if node and (name in owners or is_spare) and state.nodes.get(host) != node:
+            is_leaving = _is_terminating(pod) or name in obsolete
+            is_spare = _is_standby(pod) and host in state.spares and not is_leaving
+            has_new_node = bool(node) and state.nodes.get(host) != node
+            if has_new_node and (name in owners or is_spare):
                 self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
         evicted = {name: pod for name, pod in pods.items() if is_evicted(pod)}
         released = self._prepare_evictions(evicted, owners) if evicted else []
@@ -112,14 +114,12 @@ class KubernetesWatch:
 
     def _owners(self) -> dict[str, Replica]:
         """Maps the pods of the current job steps to their replicas."""
-        return {
-            name: r
-            for r in self._supervisor.state.replicas
-            if r.state in STEP_EXISTS
-            for name in pod_names(
-                self._launcher.run, StepRequest(self._paths, r.id, r.step, r.hosts, r.step_name)
-            ).values()
-        }
+        owners: dict[str, Replica] = {}
+        for replica in self._supervisor.state.replicas:
+            if replica.state in STEP_EXISTS:
+                request = StepRequest(self._paths, replica.id, replica.step, replica.hosts, replica.step_name)
+                owners |= dict.fromkeys(pod_names(self._launcher.run, request).values(), replica)
+        return owners
 
     def _is_obsolete(self, pod: Manifest, avoided: frozenset[str]) -> bool:
         """Returns True for a head that has lost the lease, and for a standby that no replica will use."""
@@ -146,7 +146,8 @@ class KubernetesWatch:
         # A program that exits after its save signal would appear to have finished.
         can_save = not program.save_signal or program.periodic_signal
         training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
-        if can_save and not has_donor and (new := training - self._saved_for.keys()):
+        new = training - self._saved_for.keys()
+        if new and can_save and not has_donor:
             self._saved_for |= dict.fromkeys(new, time.monotonic())
             grace = evicted[min(new)]["spec"].get("terminationGracePeriodSeconds", 0)
             timeout = max(self._spec.policy.save_within, grace - self._spec.policy.stop_grace)

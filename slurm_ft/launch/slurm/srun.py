@@ -15,6 +15,7 @@ import os
 import signal
 import time
 from collections.abc import Sequence
+from enum import Enum, auto
 
 from slurm_ft import env
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
@@ -49,6 +50,9 @@ SLURM_TIMEOUT = 20.0
 """Timeout in seconds for one Slurm command about a job step."""
 POLL_INTERVAL = 60.0
 """Seconds between polls of Slurm for detached job steps."""
+CANCEL_POLL_INTERVAL = 0.5
+FRESH_LISTING = 0.2
+"""The greatest age in seconds of a listing that is used to cancel a job step."""
 
 
 class SrunLauncher(Launcher):
@@ -123,8 +127,10 @@ class StepListing:
         steps = self._slurm.steps(self._job_id)
         if isinstance(steps, Unreachable):
             return None
+        if isinstance(steps, Unknown):  # the job is gone
+            return {}
         ids: dict[str, list[str]] = {}
-        for step in () if isinstance(steps, Unknown) else steps:
+        for step in steps:
             ids.setdefault(step.name, []).append(step.step_id)
         return ids
 
@@ -133,6 +139,14 @@ class StepListing:
         job, _, step = step_id.rpartition(".")
         with contextlib.suppress(SlurmFTError, ValueError):
             await asyncio.to_thread(self._slurm.signal_step, job, int(step), number)
+
+
+class _Kill(Enum):
+    """Whether a job step was killed, and whether its replacement has to wait until Slurm has removed it."""
+
+    NOT_KILLED = auto()
+    AWAIT_REMOVAL = auto()
+    UNREACHABLE = auto()  # Slurm cannot remove it before it has given up on the nodes
 
 
 class SrunStep(CoupledStep):
@@ -145,7 +159,8 @@ class SrunStep(CoupledStep):
         self.request = request
         self._listing = listing
         self._client = client
-        self._agents_exited = self._killed = False
+        self._agents_exited = False
+        self._kill = _Kill.NOT_KILLED
         self._ending = asyncio.Event()  # set when the agents exit or the job step is killed
         self._cancel_task: asyncio.Task[None] | None = None
 
@@ -155,22 +170,31 @@ class SrunStep(CoupledStep):
         else:
             code = await self._client.wait()
         if code is not None and code >= 0:
-            errors: list[str] = []
-            # Read the log in a thread, because the run folder's file system may hang.
-            with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
-                errors = await wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
-            unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
-            return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
+            return await self._result_of_client(code)
+        # The client was killed or belongs to an earlier head, so its exit says nothing about the tasks.
+        return await self._wait_detached(describe_exit(code))
+
+    async def _result_of_client(self, code: int) -> Ended:
+        errors: list[str] = []
+        # Read the log in a thread, because the run folder's file system may hang.
+        with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
+            errors = await wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
+        unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
+        what = ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)])
+        return Ended(code, what, unanswered)
+
+    async def _wait_detached(self, client_exit: str) -> Ended:
         if not self._ending.is_set():
-            log.info("%s keeps running without its srun client, which %s", self.request.name, describe_exit(code))
+            log.info("%s keeps running without its srun client, which %s", self.request.name, client_exit)
         delays = iter(FIRST_POLL_DELAYS)
         while not self._ending.is_set():
             delay = next(delays, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
                 await wait_for(self._ending.wait(), delay)
-            if await self._listing.ids(self.request.name, max(0.5, delay - 1.0)) == []:
-                return Ended(None, f"Slurm no longer lists the job step, whose srun {describe_exit(code)}")
-        if self._killed:
+            ids = await self._listing.ids(self.request.name, max_age=max(0.5, delay - 1.0))
+            if ids == []:  # None means that Slurm is unreachable
+                return Ended(None, f"Slurm no longer lists the job step, whose srun {client_exit}")
+        if self._kill is _Kill.AWAIT_REMOVAL:
             await self._cancel_until_gone()
         return Ended(None, "the job step's agents exited" if self._agents_exited else "the job step was cancelled")
 
@@ -178,7 +202,7 @@ class SrunStep(CoupledStep):
         await self._cancel(signal.SIGTERM)
 
     async def kill(self, unreachable: bool = False) -> None:
-        self._killed = not unreachable
+        self._kill = _Kill.UNREACHABLE if unreachable else _Kill.AWAIT_REMOVAL
         self._ending.set()
         self._start_cancel()
         self._client.signal(signal.SIGKILL)
@@ -204,15 +228,16 @@ class SrunStep(CoupledStep):
         remaining = CANCEL_TIMEOUT
         while remaining > 0:
             started = time.monotonic()
-            ids = await self._listing.ids(self.request.name, 0.2)
+            ids = await self._listing.ids(self.request.name, FRESH_LISTING)
             if ids == []:
                 return
             self._start_cancel()
-            await asyncio.sleep(0.5)
-            remaining -= 0.0 if ids is None else time.monotonic() - started
+            await asyncio.sleep(CANCEL_POLL_INTERVAL)
+            if ids is not None:
+                remaining -= time.monotonic() - started
 
     async def _cancel(self, number: signal.Signals) -> None:
-        for step_id in await self._listing.ids(self.request.name, 0.2) or ():
+        for step_id in await self._listing.ids(self.request.name, FRESH_LISTING) or ():
             await self._listing.signal(step_id, number)
 
     def _errors(self) -> list[str]:

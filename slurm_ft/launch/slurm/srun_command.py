@@ -83,10 +83,11 @@ def helper_argv(
 
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
-    options = (*allocation.gpus, *COUPLED_TASKS)
-    argv = start_argv(staging_dir, request.agent_argv())
-    if len(request.hosts) > 1:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
+    if len(request.hosts) == 1:
+        options = (*allocation.gpus, *COUPLED_TASKS)
+    else:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
         options = (*allocation.gpus, "--exact", *INDEPENDENT_TASKS, "--unbuffered", "--no-kill")
+    argv = start_argv(staging_dir, request.agent_argv())
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
@@ -117,17 +118,15 @@ def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]
 
 
 def step_environment(environ: Mapping[str, str], run: str) -> dict[str, str]:
-    inherited = {
-        name: value
-        for name, value in environ.items()
-        if name in INHERITED_VARIABLES
-        or JOB_INFO_VARIABLES.fullmatch(name)
-        or name.startswith("SLURM_FT_")
-        or not name.startswith(("SLURM_", "SRUN_", "SBATCH_"))
-    }
+    inherited = {name: value for name, value in environ.items() if _is_inherited(name)}
     if "SLURM_JOB_NAME" in environ:
         inherited.setdefault(env.JOB_NAME, environ["SLURM_JOB_NAME"])
     return {**inherited, env.RUN: run, "SLURM_EXIT_ERROR": str(EXIT_LAUNCH)}
+
+
+def _is_inherited(name: str) -> bool:
+    may_be_an_option = name.startswith(("SLURM_", "SRUN_", "SBATCH_")) and not name.startswith("SLURM_FT_")
+    return not may_be_an_option or name in INHERITED_VARIABLES or bool(JOB_INFO_VARIABLES.fullmatch(name))
 
 
 def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> Allocation:

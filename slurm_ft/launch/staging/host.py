@@ -145,8 +145,9 @@ def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
                 continue
             text = file.read_bytes()
             changed = python.sub(os.fsencode(copy), text)
-            script = text.startswith(b"#!") and len(changed.partition(b"\n")[0]) <= MAX_SHEBANG_BYTES
-            if script or file.name == "pyvenv.cfg":
+            first_line = changed.partition(b"\n")[0]
+            is_valid_script = text.startswith(b"#!") and len(first_line) <= MAX_SHEBANG_BYTES
+            if is_valid_script or file.name == "pyvenv.cfg":
                 file.write_bytes(changed)
 
 

@@ -7,7 +7,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
-from slurm_ft.head.requeue import ending
+from slurm_ft.head.requeue import summarize_last_session
 from slurm_ft.observe.event_text import EventFormatter
 
 POLICY = Policy(min_replicas=2)
@@ -46,7 +46,7 @@ def test_stop_overrides_the_relaunch():
 
 def test_relaunch_is_not_a_job_without_progress():
     relaunched = Event(5.0, Kind.RUN_STARTED, data={**STARTED.data, "relaunched": True})
-    assert ending([*ORDERED, relaunched], 75).idle == 1
+    assert summarize_last_session([*ORDERED, relaunched], 75).idle == 1
 
 
 def test_clock_of_the_job_log_runs_through_a_relaunch():

@@ -12,7 +12,7 @@ import pytest
 
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFailed, TryAgain
-from slurm_ft.head import children, head
+from slurm_ft.head import alarm, children, head
 from slurm_ft.head.head import Head, HeadLocation
 from slurm_ft.run_folder.lease import Claim, Deposed, Lease, read, take
 from slurm_ft.run_folder.paths import RunPaths
@@ -28,7 +28,7 @@ def paths(tmp_path: Path) -> RunPaths:
     return paths
 
 
-def new_head(paths: RunPaths, warn_in: head.WarnIn = lambda: None, silence: float = 0.0) -> Head:
+def new_head(paths: RunPaths, warn_in: alarm.WarnIn = lambda: None, silence: float = 0.0) -> Head:
     claim = Claim(1, "node1", pid=os.getpid(), silence=silence)
     assert take(paths.lease, claim)
     location = HeadLocation("12", ("node1",), "node1", "127.0.0.1")
@@ -98,9 +98,9 @@ def test_time_limit_query_is_retried(paths: RunPaths, monkeypatch: pytest.Monkey
             raise answer
         return answer
 
-    monkeypatch.setattr(head, "SLURM_RETRY_INTERVAL", 0.0)
+    monkeypatch.setattr(alarm, "SLURM_RETRY_INTERVAL", 0.0)
     subject = new_head(paths, warn_in)
-    asyncio.run(subject._set_alarm())
+    asyncio.run(subject._warn_before_time_limit())
     assert (answers, subject._stop_signal) == ([], signal.SIGUSR2)
 
 
@@ -247,7 +247,7 @@ def test_head_distinguishes_controller_renewals_from_its_own(paths: RunPaths) ->
     for _ in range(2):
         assert not subject._poll_lease()
         controller_lease.renew()
-    assert subject._handed_over
+    assert subject._renewer is head.Renewer.CONTROLLER
 
 
 def test_head_stops_renewing_if_the_controller_starts_too_slowly(
@@ -264,6 +264,6 @@ def test_head_stops_renewing_if_the_controller_starts_too_slowly(
 def test_measured_save_time_advances_the_warning(paths: RunPaths, needed: str, seconds: float) -> None:
     subject = new_head(paths)
     started = time.monotonic()
-    subject._warned_at = started + 10_000
+    subject._alarm._due_at = started + 10_000
     paths.save_seconds.write_text(needed)
-    assert asyncio.run(subject._until_warning(started)) == pytest.approx(seconds, abs=100)
+    assert asyncio.run(subject._alarm._until_warning(started)) == pytest.approx(seconds, abs=100)

@@ -71,10 +71,11 @@ def event(kind: Kind, **data: Any) -> Event:
 def test_sessions_without_progress_are_counted_from_the_last() -> None:
     start = event(Kind.RUN_STARTED)
     moved = event(Kind.PROGRESSED)
-    assert requeue.ending([start, moved, start, start], 75).idle == 2
-    assert requeue.ending([start, start, moved], 75).idle == 0
+    assert requeue.summarize_last_session([start, moved, start, start], 75).idle == 2
+    assert requeue.summarize_last_session([start, start, moved], 75).idle == 0
     assert (
-        requeue.ending([start, event(Kind.STOP_REQUESTED, reason_code="user_stop"), start], 75).reason is Reason.OTHER
+        requeue.summarize_last_session([start, event(Kind.STOP_REQUESTED, reason_code="user_stop"), start], 75).reason
+        is Reason.OTHER
     )
 
 
@@ -99,7 +100,7 @@ def test_session_without_a_higher_step_or_checkpoint_is_idle(
         log += [event(Kind.RUN_STARTED), event(Kind.PROGRESSED)]
         log += [event(Kind.PROGRESS, step=first), event(Kind.PROGRESS, step=last)]
         log += [event(Kind.SAVE_ENDED, complete=saves)]
-    end = requeue.ending(log, 75)
+    end = requeue.summarize_last_session(log, 75)
     assert end.idle == idle
     assert requeue.plan(end, (), job(), True, "12").requeue is (idle < 2)
 
@@ -111,15 +112,15 @@ def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
     start = at(0.0, Kind.RUN_STARTED)
     ranks = at(1.0, Kind.RANKS_STARTED)
     end = at(5000.0, Kind.STEP_EXITED)
-    assert requeue.ending([start, ranks, end], 75).idle == 0
-    assert requeue.ending([start, ranks, at(60.0, Kind.STEP_EXITED)], 75).idle == 1
+    assert requeue.summarize_last_session([start, ranks, end], 75).idle == 0
+    assert requeue.summarize_last_session([start, ranks, at(60.0, Kind.STEP_EXITED)], 75).idle == 1
     waited = [start, ranks, at(2.0, Kind.MEMBER), end]  # with torchft, for peers that never came
-    assert requeue.ending(waited, 75).idle == 1
+    assert requeue.summarize_last_session(waited, 75).idle == 1
 
 
 def test_user_stop_overrides_the_time_limit_warning() -> None:
     near = event(Kind.STOP_REQUESTED, why="the time limit or a preemption is near")
-    assert requeue.ending(
+    assert requeue.summarize_last_session(
         [event(Kind.RUN_STARTED), near, event(Kind.STOP_REQUESTED, reason_code="user_stop")], 143
     ) == SessionEnding(143, Reason.USER_STOP, 1)
 

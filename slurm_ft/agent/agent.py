@@ -50,8 +50,10 @@ from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
+from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
@@ -472,6 +474,8 @@ class Agent:
         unlocked = await self._cleaner.release_for_other_nodes(attempt, self._hosts) if attempt > 1 else ""
         for text in filter(None, (summary, unlocked)):
             print(f"slurm-ft agent: before attempt {attempt}: {text}", file=sys.stderr)
+        if attempt > 1:
+            await self._preserve_checkpoints()
         self._oom.reset()
         still_wanted = (
             attempt == self._attempt.number and self._to_clear < attempt
@@ -480,6 +484,14 @@ class Agent:
             self._ranks.start(plans)
             self._watch_startup(self._attempt)
         self._start_done.set()
+
+    async def _preserve_checkpoints(self) -> None:
+        """Links the program's checkpoints before it can delete them, which even its wrapper script may do."""
+        try:
+            link = self._files.do(lambda: current_series(self._paths.root, str(self._replica)).link())
+            await wait_for(link, self._spec.policy.launch_timeout * RESTORE_FRACTION)
+        except OSError as error:  # including a timeout
+            print(f"slurm-ft agent: cannot preserve the program's checkpoints: {error!r}", file=sys.stderr)
 
     def _watch_startup(self, attempt: Attempt) -> None:
         def attached_ranks() -> list[int]:

@@ -15,6 +15,7 @@ from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
 from slurm_ft.core.state import Replica, State
 from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.run_folder.preserved import STARTED_OVER
 from slurm_ft.wire import protocol
 
 MIN_COMMIT_INTERVAL = 0.25
@@ -96,7 +97,8 @@ class TrainingTracker:
         self._supervisor.record(Kind.MEMBER, replica, **protocol.payload(report))
 
     def on_warning(self, report: protocol.PatchWarning) -> None:
-        if report["key"] not in self.progress.warnings:  # every rank and attempt repeats it
+        is_repetition = report["key"] in self.progress.warnings  # by another rank or attempt
+        if not is_repetition or report["key"].startswith(STARTED_OVER):  # that one names new files each time
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(report["key"], report["text"]))
 
     def on_quorum(self, replica: int, report: protocol.Quorum) -> None:

@@ -21,6 +21,7 @@ from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.layout import staging_dir
 from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
@@ -135,6 +136,7 @@ def run_head(
     code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
     if code == EXIT_DONE:
         delete_jit_checkpoints(paths, spec)
+        preserved.finish(paths.root)
     return code
 
 

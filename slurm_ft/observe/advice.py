@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.clusters import backend_of
@@ -11,20 +11,26 @@ from slurm_ft.observe.goodput import Goodput
 from slurm_ft.observe.incidents import REFUSED, VOTES, Incident
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.transfers import Transfer
+from slurm_ft.run_folder.preserved import STARTED_OVER
 
 TARGET_GOODPUT = 95.0
 
 
 def advise(
-    incidents: tuple[Incident, ...], goodput: Goodput, status: RunStatus, transfers: Sequence[Transfer]
+    incidents: tuple[Incident, ...],
+    goodput: Goodput,
+    status: RunStatus,
+    transfers: Sequence[Transfer],
+    warnings: Mapping[str, str],
 ) -> list[str]:
-    """Returns suggestions for the report, the most useful first."""
+    """Returns suggestions for the report, the most useful first. `warnings` are those of the ranks, by key."""
+    started_over = [text for key, text in warnings.items() if key.startswith(STARTED_OVER)][:1]
     resume = "the run can be resumed: requeue it, or submit it again with the same --run-dir"
-    suggestions = [_same_host(incidents, status), _given_up(incidents), _slow_imports(incidents)]
+    suggestions = [*started_over, _same_host(incidents, status), _given_up(incidents), _slow_imports(incidents)]
     suggestions += [resume] if status.ended == EXIT_TRY_AGAIN else []
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
     explained = _given_up(incidents) or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
-    if any(not incident.injected for incident in incidents) and not explained:
+    if any(not incident.injected for incident in incidents) and not explained and not started_over:
         hosts = max((len(row.hosts) for row in status.replicas), default=1)
         paused = sum(transfer.paused for transfer in transfers) * (len(status.replicas) - 1)
         suggestions.append(_low_goodput(goodput, hosts, paused))

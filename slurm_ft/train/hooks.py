@@ -22,7 +22,16 @@ from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying, forward_warnings
 from slurm_ft.train.replicas import nccl, survivors
-from slurm_ft.train.runtime import attachment, holdings, progress, protection, replica_use, utilization, weights
+from slurm_ft.train.runtime import (
+    attachment,
+    checkpoint_guard,
+    holdings,
+    progress,
+    protection,
+    replica_use,
+    utilization,
+    weights,
+)
 from slurm_ft.train.runtime.address import state_address, url_host
 from slurm_ft.train.runtime.load_tracker import LoadTracker
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -43,6 +52,7 @@ def install(channel: progress.Channel) -> None:
     replica_use.watch(channel)
     protection.watch()
     holdings.watch()
+    checkpoint_guard.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     _substitute_torchft_classes()
     adapters.install()

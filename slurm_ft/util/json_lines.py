@@ -5,13 +5,18 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.util import private
 
 
-def append_line(path: Path, **fields: Any) -> None:
+def encode_lines(lines: Iterable[Mapping[str, Any]]) -> bytes:
+    return "".join(f"{json.dumps(line)}\n" for line in lines).encode()
+
+
+def append_line(path: Path, /, **fields: Any) -> None:
     """Appends a line with a single write, so processes of one node can share the file. Creates missing folders."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
     try:
@@ -20,7 +25,7 @@ def append_line(path: Path, **fields: Any) -> None:
         private.make_folder(path.parent)
         descriptor = os.open(path, flags, private.FILE_MODE)
     try:
-        os.write(descriptor, f"{json.dumps(fields)}\n".encode())
+        os.write(descriptor, encode_lines([fields]))
     finally:
         os.close(descriptor)
 

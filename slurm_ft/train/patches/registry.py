@@ -59,6 +59,12 @@ PATCHES = {
         reason="Checks a guessed layout before the first checkpoint, if a torchft Manager could still follow.",
         without="unconnected replicas may write a checkpoint before the run is relaunched as one",
     ),
+    "checkpoint_guard": Patch(
+        package="torch",
+        target="torch.save, torch.load, UntypedStorage.from_file, and their counterparts in safetensors.torch",
+        reason="Records which checkpoints the program writes, and whether a restart loads them.",
+        without="a restart that starts over may overwrite the program's checkpoints",
+    ),
     "env_rendezvous": Patch(
         package="torch",
         target="the env:// rendezvous handler",

@@ -18,7 +18,7 @@ _audit_handlers: dict[str, list[Callable[..., None]]] = {}
 
 
 def before_audit_event(event: str, handler: Callable[..., None]) -> None:
-    """Passes the arguments of each such event of `sys.audit` to `handler`. Its OSErrors do not reach the program.
+    """Passes the arguments of each such event of `sys.audit` to `handler`. Its errors do not reach the program.
 
     An audit hook cannot be removed, and slows down calls such as id(). So subscribe as late as possible.
     """
@@ -30,7 +30,7 @@ def before_audit_event(event: str, handler: Callable[..., None]) -> None:
 def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
     if event in _audit_handlers:
         for handler in _audit_handlers[event]:
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(Exception):
                 handler(*arguments)
 
 

@@ -66,6 +66,59 @@ def before_safetensors_save(module: Any, callback: Callable[[], None]) -> None:
     call_before(module, "serialize_file", callback)  # preloaded modules have their own references to save_file()
 
 
+@applying("checkpoint_guard")
+def before_file_save(torch: Any, callback: Callable[[Any], None]) -> None:
+    """Passes the path or file object of each torch.save() to `callback`, before anything is written."""
+
+    @wrap(torch, "save")
+    def save(original: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(f)
+        return original(obj, f, *args, **kwargs)
+
+
+@applying("checkpoint_guard")
+def before_safetensors_file(module: Any, callback: Callable[[Any], None]) -> None:
+    """Passes the path of each file that `module`, which is safetensors.torch, is about to write to `callback`."""
+
+    @wrap(module, "serialize_file")
+    def serialize_file(original: Any, tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(filename)
+        return original(tensors, filename, *args, **kwargs)
+
+
+@applying("checkpoint_guard")
+def on_file_load(torch: Any, callback: Callable[[Any], None]) -> None:
+    """Like `on_load`, but also reports files that are mapped as a storage, which is how safetensors reads them."""
+
+    @wrap(torch, "load")
+    def load(original: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        value = original(f, *args, **kwargs)
+        callback(f)
+        return value
+
+    map_file = torch.UntypedStorage.from_file
+
+    def from_file(filename: Any, *args: Any, **kwargs: Any) -> Any:
+        storage = map_file(filename, *args, **kwargs)
+        is_part_of_load = sys._getframe(1).f_globals.get("__name__") == "torch.serialization"  # which may still fail
+        if not is_part_of_load:
+            callback(filename)
+        return storage
+
+    replace(torch.UntypedStorage, "from_file", staticmethod(from_file))
+
+
+@applying("checkpoint_guard")
+def on_safetensors_load(module: Any, callback: Callable[[Any], None]) -> None:
+    """Passes the path of each file that safetensors.torch has opened to `callback`, even if it is not mapped."""
+
+    @wrap(module, "safe_open")
+    def safe_open(original: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
+        file = original(filename, *args, **kwargs)
+        callback(filename)
+        return file
+
+
 @applying("env_rendezvous")
 def before_env_rendezvous(module: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before init_process_group() uses MASTER_PORT. `module` is torch.distributed.rendezvous."""

@@ -66,6 +66,8 @@ class Reporter:
         self._states: dict[Hashable, dict[str, Any]] = {}
         self._sent: dict[str, Any] | None = None
         self._is_current = False
+        self.restores_state = False
+        """Whether slurm-ft restores any training of this process, which may have ended by now."""
         self._restart_count()
 
     def _restart_count(self) -> None:
@@ -84,6 +86,8 @@ class Reporter:
             self._restart_count()
         known = self._common if owner is None else self._states.setdefault(owner, {})
         known.update(fields)
+        is_adapter = owner is not None and bool(fields.get("resumes"))
+        self.restores_state |= is_adapter or any(map(fields.get, ("jit", "live", "snapshots", "peers")))
         self._is_current = False
 
     def withdraw(self, owner: Hashable) -> None:
@@ -153,6 +157,11 @@ def update(owner: Hashable = None, **fields: Any) -> None:
 def withdraw(owner: Hashable) -> None:
     """See `Reporter.withdraw`."""
     _reporter.withdraw(owner)
+
+
+def restores_state() -> bool:
+    """See `Reporter.restores_state`."""
+    return _reporter.restores_state
 
 
 def watch() -> None:

@@ -1,0 +1,236 @@
+"""Keeps the checkpoints of a program that starts over instead of resuming.
+
+A *series* is the checkpoints of successive attempts, each of which has resumed from the one before:
+
+    preserved/<replica>/<series>/
+        written/<rank>    the files that the rank has written (train/runtime/checkpoint_guard.py)
+        files/            hard links to them, made by the agents before each further attempt
+        links.json        the list of those links
+        abandoned         exists once an attempt has started over; that attempt begins the next series
+
+If the attempt resumes, the links are dropped. They take no space until the program deletes or replaces its files.
+Checkpoints on another file system are linked into the user's topmost folder there. Ranks import this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from slurm_ft.util import private
+from slurm_ft.util.json_lines import append_line, encode_lines, read_lines
+
+FOLDER = "preserved"
+OUTSIDE_FOLDER = ".slurm-ft-preserved"
+STARTED_OVER = "started_over:"
+"""Precedes the replica in the key of the warning that says where the checkpoints are."""
+MAX_FILES = 20_000
+"""Limits the delay of a restart if a program writes a file for each sample. The newest files are kept."""
+
+
+class Link(NamedTuple):
+    """One preserved file.
+
+    Attributes:
+        path: Where the program has written it.
+        kept: Where it is preserved.
+        root: The folder with the series' files on that file system.
+        identity: Its inode and its mtime in nanoseconds, which a rename does not change.
+        size: Its size in bytes.
+        steps: The optimizer steps before it was written, or None for a file that only lies beside a checkpoint.
+        is_linked: False on a file system without hard links. A rank then moves the file before it destroys it.
+    """
+
+    path: str
+    kept: str
+    root: str
+    identity: tuple[int, int]
+    size: int
+    steps: int | None
+    is_linked: bool
+
+
+class Series:
+    """One series of checkpoints. Several agents or ranks may call the same method at once."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._list = folder / "links.json"
+        self._marker = folder / "abandoned"
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._marker.exists()
+
+    @property
+    def has_links(self) -> bool:
+        return self._list.exists()
+
+    def links(self) -> list[Link]:
+        try:
+            return [Link(**{**line, "identity": tuple(line["identity"])}) for line in read_lines(self._list)]
+        except FileNotFoundError:
+            return []
+
+    def record(self, rank: str, **fields: Any) -> None:
+        """Adds a line with `trained`, and for a written file also `path`, `steps` and `since`.
+
+        `trained` says whether the optimizer has stepped, and `since` is the Unix time of its first step.
+        """
+        append_line(self.folder / "written" / rank, **fields)
+
+    def link(self) -> None:
+        """Links the recorded files, and the others that were written in their folders, such as configurations."""
+        if self.has_links:  # no attempt has written a checkpoint since
+            return
+        records = self._records()
+        if not records:
+            return
+        steps = {record["path"]: record["steps"] for record in records}
+        folders = {os.path.dirname(path) for path in steps}
+        base = Path(os.path.commonpath(list(folders))).parent
+        since = min(record["since"] for record in records)
+        files = [
+            (path, status)
+            for folder in folders
+            for path, status in _files_in(folder)
+            if path in steps or status.st_mtime >= since
+        ]
+        files.sort(key=lambda file: file[1].st_mtime_ns)
+        roots: dict[str, tuple[Path, bool]] = {}
+        links = []
+        for path, status in files[-MAX_FILES:]:
+            with contextlib.suppress(FileNotFoundError):
+                name = Path(path).relative_to(base)
+                folder = os.path.dirname(path)
+                if folder not in roots:
+                    roots[folder] = self._choose_root(Path(path), name)
+                root, can_link = roots[folder]
+                is_linked = can_link and _link(Path(path), root / name)
+                identity = status.st_ino, status.st_mtime_ns
+                kept = str(root / name)
+                links.append(Link(path, kept, str(root), identity, status.st_size, steps.get(path), is_linked))
+        # If another node has finished first, its ranks may have deleted files that this one did not see.
+        if any(link.steps is not None for link in links) and not self.has_links:
+            private.write(self._list, encode_lines(link._asdict() for link in links))
+
+    def _records(self) -> list[dict[str, Any]]:
+        """What a program with an optimizer writes before its first step is a cache, not a checkpoint."""
+        lines = [line for journal in self.folder.glob("written/*") for line in read_lines(journal)]
+        has_trained = any(line["trained"] for line in lines)
+        records = [line for line in lines if "path" in line and line["trained"] == has_trained]
+        return sorted(records, key=lambda record: record["steps"])
+
+    def _choose_root(self, file: Path, name: Path) -> tuple[Path, bool]:
+        """Returns the first root into which `file` can be linked and True, or one to which it may be moved and False.
+
+        Even one file system refuses links between quota projects or bind mounts, so each root is tried.
+        """
+        device = file.stat().st_dev
+        roots = [self.folder / "files"] if self.folder.stat().st_dev == device else []
+        key = hashlib.sha256(os.fsencode(self.folder)).hexdigest()[:12]
+        for folder in reversed(file.parents[:-1]):
+            status = folder.stat()
+            is_shared = status.st_mode & 0o002
+            if status.st_dev == device and status.st_uid == os.geteuid() and not is_shared:
+                roots.append(folder / OUTSIDE_FOLDER / key)
+        for root in roots:
+            if _link(file, root / name):
+                return root, True
+            _remove_empty((root / name).parent, root)
+        return (roots[0] if roots else self.folder / "files"), False
+
+    def drop_links(self) -> None:
+        roots = {Path(link.root) for link in self.links()}
+        try:
+            self._list.unlink()
+        except FileNotFoundError:  # another rank was faster
+            return
+        for root in roots:
+            shutil.rmtree(root, ignore_errors=True)
+            _remove_empty(root, root)
+
+    def abandon(self) -> bool:
+        """Ends the series and keeps its links. Returns True in only one of the ranks that call it."""
+        try:
+            self._marker.touch(private.FILE_MODE, exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
+
+    def delete(self) -> None:
+        self.drop_links()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def all_series(run: str | Path, replica: str) -> list[Series]:
+    """Returns a replica's series, oldest first."""
+    folders = [folder for folder in Path(run, FOLDER, replica).glob("*") if folder.name.isdecimal()]
+    return [Series(folder) for folder in sorted(folders, key=lambda folder: int(folder.name))]
+
+
+def current_series(run: str | Path, replica: str) -> Series:
+    """Returns the series that new checkpoints belong to. Its folder may not exist yet."""
+    known = all_series(run, replica)
+    if known and not known[-1].is_abandoned:
+        return known[-1]
+    number = int(known[-1].folder.name) + 1 if known else 1
+    return Series(Path(run, FOLDER, replica, str(number)))
+
+
+def steps_of(links: list[Link]) -> int:
+    return max((link.steps or 0 for link in links), default=0)
+
+
+def delete_superseded(run: str | Path, replica: str) -> None:
+    """Keeps two abandoned series, so that restarts cannot fill the disk: the newest, and the one that got furthest."""
+    abandoned = [series for series in all_series(run, replica) if series.is_abandoned]
+    furthest = max(abandoned, key=lambda series: steps_of(series.links()), default=None)
+    for series in abandoned[:-1]:
+        if series is not furthest:
+            series.delete()
+
+
+def finish(run: Path) -> None:
+    """Forgets the current series of a run that has succeeded, unless its links are all that is left of a file."""
+    with contextlib.suppress(OSError):
+        for replica in Path(run, FOLDER).glob("*"):
+            series = current_series(run, replica.name)
+            if all(os.path.exists(link.path) for link in series.links()):
+                series.delete()
+            _remove_empty(replica, run / FOLDER)
+
+
+def _files_in(folder: str) -> Iterator[tuple[str, os.stat_result]]:
+    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                if entry.is_file(follow_symlinks=False):
+                    yield entry.path, entry.stat()
+
+
+def _link(file: Path, target: Path) -> bool:
+    """Returns whether `target` is a hard link to `file` now. Raises FileNotFoundError if the file is gone."""
+    try:
+        private.make_folder(target.parent)
+        with contextlib.suppress(FileExistsError):  # by another node, or by an agent that was killed
+            os.link(file, target)
+        return os.path.samefile(file, target)
+    except OSError as error:
+        if error.errno == errno.ENOENT:
+            raise
+        return False
+
+
+def _remove_empty(folder: Path, root: Path) -> None:
+    """Removes the empty folders from `folder` up to `root`, and an OUTSIDE_FOLDER above that."""
+    for each in (folder, *folder.parents):
+        if each.is_relative_to(root) or each.name == OUTSIDE_FOLDER:
+            with contextlib.suppress(OSError):
+                each.rmdir()

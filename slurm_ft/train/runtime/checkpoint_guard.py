@@ -1,0 +1,294 @@
+"""Observes which checkpoints a program writes and loads, and protects them from an attempt that starts over.
+
+The agents have hard-linked them before this attempt (run_folder/preserved.py). That survives deleting and renaming, but
+not writing in place, so the guard first gives such a path a new file. It also decides whether the attempt has resumed.
+In doubt it has not: that only costs a warning and some space.
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.run_folder import preserved
+from slurm_ft.run_folder.preserved import STARTED_OVER, Link
+from slurm_ft.train.patches import resources
+from slurm_ft.train.patches import torch as torch_patches
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.runtime import attachment, protection
+from slurm_ft.train.runtime.weights import STEPS
+from slurm_ft.util import private
+
+TORCH_SUFFIXES = frozenset({".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp"})
+OTHER_SUFFIXES = frozenset({".pkl", ".pickle", ".npz", ".msgpack"})
+"""No hook sees these being loaded, so reading one counts as loading it."""
+MIN_STEP_SHARE = 0.5
+MIN_SIZE_SHARE = 0.1
+"""A program has resumed only if it loads a file that is this recent and this large, compared with the others. An early
+file may be a cache, and a small one a history of losses."""
+
+
+class CheckpointGuard:
+    """The guard of one process. Its hooks suppress OSError, and may run in a thread that saves in the background."""
+
+    def __init__(self, run: str, replica: str, rank: str, report: Callable[[str, str], None] = warn) -> None:
+        self._run = run
+        self._replica = replica
+        self._rank = rank
+        self._report = report
+        self._since = time.time()
+        self._optimizer_steps: Counter[int] = Counter()
+        self._steps = 0
+        self._earlier_steps = 0  # of the attempts that this one continues
+        self._written: dict[str, int] = {}  # the steps at which each path was last recorded
+        self._watches_files = False
+        self._opened: Link | None = None
+        self._has_resumed = False
+        self._guarded: dict[tuple[int, int], Link] = {}
+        self._resume_points: set[Link] = set()
+        self._undecided: preserved.Series | None = None
+        self._undecided_steps = 0
+        for series in preserved.all_series(run, replica):
+            links = series.links()
+            self._guarded.update((link.identity, link) for link in links)
+            self._resume_points.update(resume_points(links))
+            if links and not series.is_abandoned:
+                self._undecided = series
+                self._undecided_steps = preserved.steps_of(links)
+        if self._guarded:
+            self._watch_files()
+
+    @property
+    def is_undecided(self) -> bool:
+        return self._undecided is not None
+
+    # Hooks
+
+    def before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+        if sys.modules["torch"].compiler.is_compiling():  # stay out of torch.compile's trace
+            return
+        is_first = not self._steps
+        self._optimizer_steps[id(optimizer)] += 1
+        self._steps = max(self._steps, self._optimizer_steps[id(optimizer)])
+        if self._steps > STEPS:
+            return
+        with contextlib.suppress(OSError):
+            self._decide(is_final=self._steps == STEPS)
+            if is_first:
+                self._since = time.time()
+            if is_first and self._written:
+                preserved.current_series(self._run, self._replica).record(self._rank, trained=True)
+        if not protection.restores_state():
+            self._watch_files()
+
+    def before_save(self, file: Any) -> None:
+        """Precedes torch.save() or a write of safetensors."""
+        path = _path_of(file)
+        if path is None or not _may_write_checkpoints():
+            return
+        self._watch_files()
+        with contextlib.suppress(OSError):
+            if not self._undecided_steps:  # a program without an optimizer shows no other sign of training
+                self._decide(is_final=True)
+            self._record(path)
+        if isinstance(file, (str, bytes, os.PathLike)):
+            with contextlib.suppress(OSError):
+                self._protect(path, in_place=True)
+
+    def after_load(self, file: Any) -> None:
+        """Follows a successful load. One from a buffer is attributed to the checkpoint that was opened last."""
+        if self._undecided is None or _is_loader_worker():
+            return
+        path = _path_of(file)
+        with contextlib.suppress(OSError):
+            link = self._opened if path is None else self._source_of(path)
+            if link is not None and link in self._resume_points:
+                self._has_resumed = True
+                self._earlier_steps = max(self._earlier_steps, link.steps or 0)
+                if not attachment.wrapped:  # a wrapper's helper may only inspect the checkpoint
+                    self._undecided.drop_links()
+
+    def _watch_files(self) -> None:
+        if not self._watches_files:
+            self._watches_files = True
+            resources.before_audit_event("open", self._before_open)
+            resources.before_audit_event("os.rename", self._before_rename)
+            resources.before_audit_event("os.remove", self._before_remove)
+
+    def _before_open(self, file: Any, mode: Any, flags: int) -> None:
+        is_write = flags & (os.O_TRUNC | os.O_EXCL)
+        path = _path_of(file) if is_write or self._undecided else None
+        if path is None:
+            return
+        if is_write:
+            with contextlib.suppress(OSError):
+                if _is_checkpoint_name(path):
+                    self._record(path)
+            if flags & os.O_TRUNC:
+                self._protect(path, in_place=True)
+        elif _is_checkpoint_name(path) and flags & os.O_ACCMODE == os.O_RDONLY:
+            self._opened = self._source_of(path) or self._opened
+            if os.path.splitext(path)[1] in OTHER_SUFFIXES:
+                self.after_load(path)
+
+    def _before_rename(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
+        old = os.path.realpath(_path_in(source, source_fd))
+        new = _path_in(target, target_fd)
+        if any(new == link.kept for link in self._guarded.values() if not link.is_linked):  # by `_protect`
+            return
+        with contextlib.suppress(OSError):
+            if os.path.isdir(old):
+                for path in [path for path in list(self._written) if path.startswith(f"{old}/")]:
+                    self._record(new + path.removeprefix(old))
+            elif old in self._written or _is_checkpoint_name(new):
+                self._record(new)
+        self._protect(new, in_place=False)
+
+    def _before_remove(self, file: Any, dir_fd: int) -> None:
+        if self._guarded:
+            self._protect(_path_in(file, dir_fd), in_place=False)
+
+    # What the hooks do
+
+    def _link_of(self, status: os.stat_result) -> Link | None:
+        return self._guarded.get((status.st_ino, status.st_mtime_ns))
+
+    def _source_of(self, path: str) -> Link | None:
+        """Like `_link_of`, but also recognizes a preserved checkpoint that the user has copied back."""
+        status = os.stat(path)
+        link = self._link_of(status)
+        if link is not None and link.steps is not None:
+            return link
+        place = os.path.realpath(path), status.st_size
+        return next((point for point in self._resume_points if (point.path, point.size) == place), None)
+
+    def _record(self, path: str) -> None:
+        path = os.path.realpath(path)
+        if self._written.get(path) == self._steps or not _may_write_checkpoints():
+            return
+        self._written[path] = self._steps
+        if self._steps:
+            self._decide(is_final=True)
+        steps = self._earlier_steps + self._steps
+        series = preserved.current_series(self._run, self._replica)
+        series.record(self._rank, path=path, steps=steps, trained=self._steps > 0, since=self._since)
+
+    def _protect(self, path: str, in_place: bool) -> None:
+        """Makes sure that destroying `path` destroys no preserved file. An empty file may take its place."""
+        if not self._guarded:
+            return
+        status = os.stat(path, follow_symlinks=in_place)
+        link = self._link_of(status)
+        path = os.path.realpath(path)
+        if link is None or path == os.path.realpath(link.kept):
+            return
+        if link.is_linked:
+            if not in_place or status.st_nlink == 1:
+                return
+            os.unlink(path)
+        elif not self._move(link, path):
+            return
+        Path(path).touch(stat.S_IMODE(status.st_mode))
+
+    def _move(self, link: Link, path: str) -> bool:
+        if not any(link in series.links() for series in preserved.all_series(self._run, self._replica)):
+            return False  # some rank has resumed
+        try:
+            private.make_folder(Path(link.kept).parent)
+            os.rename(path, link.kept)
+        except OSError as error:
+            self._report("not_preserved", f"cannot keep {path} from being overwritten or deleted: {error.strerror}")
+            return False
+        return True
+
+    def _decide(self, is_final: bool) -> None:
+        """Drops the links if some rank has resumed. Otherwise, if `is_final`, the attempt has started over."""
+        series = self._undecided
+        if series is None:
+            return
+        if self._has_resumed or protection.restores_state() or not series.has_links:
+            self._undecided = None
+            self._earlier_steps = self._earlier_steps or self._undecided_steps
+            series.drop_links()
+        elif is_final:
+            self._undecided = None
+            if series.abandon():
+                preserved.delete_superseded(self._run, self._replica)
+                warning = describe(preserved.all_series(self._run, self._replica))
+                self._report(f"{STARTED_OVER}{self._replica}", warning)
+
+
+def resume_points(links: list[Link]) -> list[Link]:
+    """Returns the files that hold the training's state, the most advanced last."""
+    min_steps = MIN_STEP_SHARE * preserved.steps_of(links)
+    recent = [link for link in links if link.steps is not None and link.steps >= min_steps]
+    min_size = MIN_SIZE_SHARE * max((link.size for link in recent), default=0)
+    return sorted((link for link in recent if link.size >= min_size), key=lambda link: link.steps or 0)
+
+
+def describe(known: list[preserved.Series]) -> str:
+    """Returns the warning for a program that has started over."""
+    newest = [points[-1] for series in known if series.is_abandoned and (points := resume_points(series.links()))]
+    best = max(newest, key=lambda link: link.steps or 0)
+    steps = f", written after {best.steps} optimizer steps," if best.steps else ""
+    places = " and ".join(link.root for link in newest)
+    return (
+        f"the program has started over instead of loading its latest checkpoint. Its earlier checkpoints are kept in "
+        f"{places}. To resume, stop the run, copy {best.kept}{steps} and the files that belong to it back to "
+        f"{os.path.dirname(best.path)}, and submit again with the script's option for resuming"
+    )
+
+
+def _is_checkpoint_name(path: str) -> bool:
+    return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
+
+
+def _path_of(file: Any) -> str | None:
+    """Returns the path of a path or file object, or None for a buffer or a descriptor."""
+    name = file if isinstance(file, os.PathLike) else getattr(file, "name", file)
+    return os.fsdecode(name) if isinstance(name, (str, bytes, os.PathLike)) else None
+
+
+def _path_in(name: Any, dir_fd: int) -> str:
+    return os.path.join("" if dir_fd < 0 else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
+
+
+def _is_loader_worker() -> bool:
+    get_worker_info = getattr(sys.modules.get("torch.utils.data"), "get_worker_info", None)
+    return get_worker_info is not None and get_worker_info() is not None
+
+
+def _may_write_checkpoints() -> bool:
+    return not protection.restores_state() and not _is_loader_worker()
+
+
+def watch() -> None:
+    """Installs the guard in this rank."""
+    variables = [os.environ.get(name, "") for name in (env.RUN, env.REPLICA, "RANK")]
+    if not all(variables):
+        return
+    try:
+        guard = CheckpointGuard(variables[0], variables[1], variables[2])
+    except OSError as error:
+        warn("not_preserved", f"cannot keep the program's checkpoints from a restart that starts over: {error}")
+        return
+
+    def watch_optimizers(module: Any) -> None:
+        module.register_optimizer_step_pre_hook(guard.before_optimizer_step)
+
+    after_import("torch.optim.optimizer", watch_optimizers)
+    after_import("torch", lambda module: torch_patches.before_file_save(module, guard.before_save))
+    after_import("safetensors.torch", lambda module: torch_patches.before_safetensors_file(module, guard.before_save))
+    if guard.is_undecided:
+        after_import("torch", lambda module: torch_patches.on_file_load(module, guard.after_load))
+        after_import("safetensors.torch", lambda module: torch_patches.on_safetensors_load(module, guard.after_load))

@@ -1,0 +1,153 @@
+"""A program that starts over cannot destroy its checkpoints. Each attempt is a process, with a stand-in for torch."""
+
+import errno
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.run_folder import preserved
+
+PRELUDE = """
+import os, pickle, shutil, sys
+from pathlib import Path
+from types import SimpleNamespace
+from slurm_ft.train.runtime import checkpoint_guard, protection
+
+guard = checkpoint_guard.CheckpointGuard(sys.argv[1], "0", "0", lambda key, text: print(text))
+sys.modules["torch"] = SimpleNamespace(compiler=SimpleNamespace(is_compiling=lambda: False))
+
+def train(steps):
+    for _ in range(steps):
+        guard.before_optimizer_step(guard, (), {})
+
+def save(path, content):
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    guard.before_save(path)
+    Path(path).write_text(content)
+"""
+WAYS_TO_SAVE = {
+    "in place": "save('out/ckpt.pt', STATE)",
+    "rename": "save('out/tmp123', STATE); os.replace('out/tmp123', 'out/ckpt.pt')",
+    "rename a folder": "save('tmp/model', STATE); shutil.rmtree('out', True); os.rename('tmp', 'out')",
+    "plain file": "os.makedirs('out', exist_ok=True); Path('out/model.pth.tar').write_text(STATE)",
+    "rotate": "save(f'out/{STATE}.pt', STATE); [f.unlink() for f in Path('out').iterdir() if f.stem != STATE]",
+    "previous copy": "os.path.exists('out/a.pt') and os.rename('out/a.pt', 'out/b.pt'); save('out/b.pt', STATE); "
+    "os.rename('out/b.pt', 'out/a.pt')",
+}
+
+
+class Program:
+    def __init__(self, folder, run):
+        self.folder = folder
+        self.run = run
+
+    def attempt(self, code):
+        """Returns the attempt's warning."""
+        preserved.current_series(self.run, "0").link()
+        argv = [sys.executable, "-c", PRELUDE + code, self.run]
+        return subprocess.run(argv, cwd=self.folder, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+    def kept(self):
+        links = [link for series in preserved.all_series(self.run, "0") for link in series.links()]
+        return sorted(Path(link.kept).read_text() for link in links)
+
+
+@pytest.fixture
+def program(tmp_path):
+    return Program(tmp_path, tmp_path / "run")
+
+
+@pytest.mark.parametrize("has_hard_links", [True, False])
+@pytest.mark.parametrize("way", WAYS_TO_SAVE)
+def test_a_checkpoint_survives_an_attempt_that_starts_over(program, monkeypatch, way, has_hard_links):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "no hard links")
+
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse)
+    assert program.attempt(f"STATE = '30'; train(30); {WAYS_TO_SAVE[way]}") == ""
+    warning = program.attempt(f"STATE = '10'; train(10); {WAYS_TO_SAVE[way]}")
+    assert program.kept() == ["30"]
+    assert [file.read_text() for file in (program.folder / "out").iterdir()] == ["10"]
+    assert f"copy {program.run}/preserved/0/1/files/" in warning and "after 30 optimizer steps" in warning
+
+
+def test_files_beside_a_checkpoint_survive_the_deletion_of_their_folder(program):
+    program.attempt(
+        "train(30); save('out/model.pt', '30'); import time; time.sleep(0.02); open('out/info', 'w').write('i')"
+    )
+    program.attempt("os.system('rm -r out')")
+    assert program.attempt("train(3)") != ""
+    assert program.kept() == ["30", "i"]
+
+
+def test_a_program_that_resumes_leaves_no_links(program):
+    program.attempt("train(30); save('out/ckpt.pt', '30')")
+    inode = (program.folder / "out/ckpt.pt").stat().st_ino
+    assert program.attempt("guard.after_load('out/ckpt.pt'); train(10); save('out/ckpt.pt', '40')") == ""
+    status = (program.folder / "out/ckpt.pt").stat()
+    assert (status.st_ino, status.st_nlink, program.kept()) == (inode, 1, [])
+    assert "after 40 optimizer steps" in program.attempt("train(3)")
+
+
+@pytest.mark.parametrize("loaded", ["pretrained.pt", "cache.pt", "early.pt", "losses.pt"])
+def test_loading_another_file_is_not_resuming(program, loaded):
+    (program.folder / "out").mkdir()
+    (program.folder / "out/pretrained.pt").write_text("w" * 100)
+    program.attempt("""
+save('out/cache.pt', 'c' * 100); train(1); save('out/early.pt', 'e' * 100)
+train(29); save('out/ckpt.pt', 's' * 100); save('out/losses.pt', 'l')
+""")
+    assert "out/ckpt.pt" in program.attempt(f"guard.after_load('out/{loaded}'); train(3); save('out/ckpt.pt', '')")
+    assert "s" * 100 in program.kept()
+
+
+def test_following_the_advice_resumes_without_another_warning(program):
+    program.attempt("train(30); save('out/30.pt', '30')")
+    program.attempt("shutil.rmtree('out'); train(10); save('out/10.pt', '10')")
+    shutil.copy(program.run / "preserved/0/1/files/out/30.pt", program.folder / "out")
+    assert program.attempt("guard.after_load('out/30.pt'); train(5)") == ""
+
+
+def test_a_cache_is_not_a_checkpoint(program):
+    for _ in range(2):
+        assert program.attempt("save('out/cache.pt', 'c'); train(5)") == ""
+
+
+def test_a_program_without_an_optimizer_is_protected(program):
+    program.attempt("save('out/ckpt.pt', 'old')")
+    assert program.attempt("save('out/ckpt.pt', 'new')") != ""
+    assert program.kept() == ["old"]
+
+
+def test_many_restarts_keep_the_furthest_and_the_newest(program):
+    for steps in (20, 90, 30, 40, 10):
+        warning = program.attempt(f"train({steps}); save('out/ckpt.pt', '{steps}')")
+    assert program.kept() == ["40", "90"]
+    assert "after 90 optimizer steps" in warning
+
+
+def test_nothing_is_recorded_if_slurm_ft_restores_the_state(program):
+    program.attempt("protection.update('model', jit=True); train(30); save('out/ckpt.pt', '30')")
+    assert not program.run.exists()
+
+
+def test_a_finished_run_leaves_nothing(program):
+    program.attempt("train(30); save('out/ckpt.pt', '30')")
+    preserved.finish(program.run)
+    assert list(program.run.iterdir()) == []
+
+
+def test_checkpoints_on_another_file_system_are_kept_there(tmp_path):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
+        if os.stat(scratch).st_dev == tmp_path.stat().st_dev:
+            pytest.skip("needs two file systems")
+        program = Program(Path(scratch), tmp_path)
+        program.attempt("train(30); save('out/ckpt.pt', '30')")
+        assert f"{scratch}/.slurm-ft-preserved/" in program.attempt("shutil.rmtree('out'); train(3)")
+        assert program.kept() == ["30"]

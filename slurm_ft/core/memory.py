@@ -49,35 +49,48 @@ class Workload:
     copies: int = 1
 
     def __post_init__(self) -> None:
-        if self.copies > 1 and self.keeper not in ("snapshot", "both"):
+        if self.copies > 1 and not self._takes_snapshots:
             raise UsageError(f"--copies is {self.copies} with --keeper {self.keeper}", "use --keeper snapshot or both")
 
     @property
+    def _keeps_live(self) -> bool:
+        return self.keeper in ("live", "both")
+
+    @property
+    def _takes_snapshots(self) -> bool:
+        return self.keeper in ("snapshot", "both")
+
+    @property
     def device(self) -> MemoryEstimate:
-        """The peak on each GPU."""
-        diloco = self.mode == "diloco"
-        state = STATE_COPIES + diloco  # with the outer momentum
-        # A sync step of DiLoCo holds one fragment's pseudo-gradients and local weights. LocalSGD averages a copy.
-        sync = 2 / self.fragments if diloco else float(self.mode == "local-sgd")
-        if self.keeper in ("live", "both") and state > 1 + sync:
+        """The peak on each GPU. `state` and `sync` count copies of the model."""
+        state = STATE_COPIES
+        sync = 0.0
+        remedies = []
+        if self.mode == "diloco":
+            state += 1  # the outer momentum
+            sync = 2 / self.fragments  # one fragment's pseudo-gradients and local weights
+            remedies.append("more --fragments")
+        elif self.mode == "local-sgd":
+            sync = 1.0  # the copy that is averaged
+        if self._keeps_live and state > 1 + sync:
             # A rank builds its model and optimizer before it moves them to the keeper's memory.
             return self._estimate({"state": state, "live copy at startup": state}, self.gpus, "--keeper snapshot")
-        remedies = ["more --fragments"] if diloco else []
         return self._estimate({"state": state, "gradients": 1, "sync step": sync}, self.gpus, *remedies)
 
     @property
     def host(self) -> MemoryEstimate:
         """The peak on each node."""
-        diloco = self.mode == "diloco"
-        snapshots = self.keeper in ("snapshot", "both")
-        state = STATE_COPIES + 2 * diloco  # with the outer momentum and the shared weights
-        copies = {
-            "shared weights": diloco * (2 if self.keeper in ("live", "both") else 1),
-            "checkpoint or heal": state,
-            "snapshots": 2 * state * self.copies * snapshots,
-        }
-        remedies = ["--copies 1" if self.copies > 1 else "--keeper off"] if snapshots else []
-        return self._estimate(dict(copies), 1, *remedies)
+        state = STATE_COPIES
+        copies: dict[str, float] = {}
+        remedies = []
+        if self.mode == "diloco":
+            state += 2  # the outer momentum and the shared weights
+            copies["shared weights"] = 2 if self._keeps_live else 1
+        copies["checkpoint or heal"] = state
+        if self._takes_snapshots:
+            copies["snapshots"] = 2 * state * self.copies  # two buffers for each copy
+            remedies.append("--copies 1" if self.copies > 1 else "--keeper off")
+        return self._estimate(copies, 1, *remedies)
 
     def _estimate(self, copies: dict[str, float], shares: int, *remedies: str) -> MemoryEstimate:
         size = self.parameters * COPY_BYTES / self.nodes / shares

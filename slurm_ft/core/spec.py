@@ -90,9 +90,10 @@ def parse_cpus(text: str) -> list[frozenset[int]]:
 
 def _range(part: str, arg: str) -> range:
     match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part)
-    if match is None or int(match[2] or match[1]) < int(match[1]):
+    cpus = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+    if not cpus:
         raise ValueError(f"`{arg}` is not a list of CPUs")
-    return range(int(match[1]), int(match[2] or match[1]) + 1)
+    return cpus
 
 
 @dataclass(frozen=True)
@@ -544,7 +545,7 @@ def _convert(hint: Any, value: Any, path: str) -> Any:
     if dataclasses.is_dataclass(hint) and isinstance(hint, type):
         return _build(hint, value, path)
     fits, kind = _PLAIN[hint]
-    if isinstance(value, bool) != (hint is bool) or not fits(value):
+    if isinstance(value, bool) != (hint is bool) or not fits(value):  # a bool would pass as an int
         raise SpecError([(f"{path} is {value!r}", f"give {kind}")])
     if hint is float:
         return float(value)

@@ -45,7 +45,8 @@ def heartbeat_interval(hosts: int) -> float:
     The interval grows with the run to keep the controller at about HEARTBEATS_PER_SECOND, and heartbeat timeouts must
     allow for it. Failures are always reported immediately.
     """
-    return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_TICK) * HEARTBEAT_TICK))
+    ticks = ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_TICK)
+    return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ticks * HEARTBEAT_TICK))
 
 
 def until_heartbeat(now: float, every: float, index: int) -> float:

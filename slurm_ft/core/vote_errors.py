@@ -16,7 +16,12 @@ def specificity(error: str) -> int:
     """Ranks errors as causes. After one rank's timeout or refusal, others report an abort or a closed connection."""
     if error in ("", ABORTED):
         return 0
-    return 1 + bool(TIMEOUT.search(error) or REFUSED.search(error)) + 2 * bool(TRANSFER.search(error))
+    score = 1
+    if TIMEOUT.search(error) or REFUSED.search(error):
+        score += 1
+    if TRANSFER.search(error):
+        score += 2
+    return score
 
 
 def remedy(error: str) -> str:

@@ -247,6 +247,8 @@ def _ranks_started(data: Data) -> str:
 
 
 def _rank_failed(data: Data) -> str:
+    if data.get("refused"):  # its node is not at fault
+        return str(data.get("what", ""))
     where = f" on {data['host']}" if data.get("host") else ""
     where += f", GPU {data['gpu']}" if data.get("gpu") else ""
     injected = " (injected)" if data.get("injected") else ""

@@ -40,6 +40,15 @@ def write(path: Path, content: str | bytes, sync: bool = False) -> None:
     write_atomic(path, content, FILE_MODE, sync)
 
 
+def forbid_foreign_writes(folder: Path) -> None:
+    """Makes the files that a library has written to a folder pass `check`. Others may still read them."""
+    for file in folder.glob("*"):
+        with contextlib.suppress(OSError):  # some file systems have no modes
+            mode = stat.S_IMODE(file.stat().st_mode)
+            if mode & (stat.S_IWGRP | stat.S_IWOTH):
+                file.chmod(mode & ~(stat.S_IWGRP | stat.S_IWOTH))
+
+
 def open_checked(path: Path) -> io.BufferedReader:
     """Opens a file for reading. Raises NotPrivate if another user could have written it."""
     with contextlib.ExitStack() as on_error:

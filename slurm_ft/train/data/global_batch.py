@@ -92,6 +92,8 @@ class GlobalBatchLoader:
         self._seed = seed
         self._replicas = info.replicas
         self._member = info.replica, self._replicas
+        order = {"the loader's seed": str(seed), "the loader's shuffle": str(shuffle)}
+        self._sync.state.loaders.add({"the number of training examples": str(len(data))} | order)
         self._order = Order(len(data), seed, shuffle)
         self._batches = MicroBatches(data, self._order, batch_size, seed, options)
         self._held: set[int] = set()  # the slots that are in this replica's gradients

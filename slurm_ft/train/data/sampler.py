@@ -69,6 +69,8 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         self._sync = getattr(optimizer, "sync", None)
         if self._sync is not None:
             self._sync.state.samplers.add(self)
+            settings = {"length": self._examples, "batch size": batch_size, "seed": seed}
+            self._sync.state.loaders.add({f"the sampler's {name}": str(value) for name, value in settings.items()})
         route_loaders(StepSampler)
 
     def _resume_at(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import pickle
 import re
 from collections.abc import Collection
@@ -12,6 +13,8 @@ from typing import Any
 import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
 
 # ruff: isort: split
+from pathlib import Path
+
 from torchtitan.tools import filesystem
 
 from slurm_ft.errors import UsageError
@@ -19,8 +22,11 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
+from slurm_ft.train.recovery import stamp
+from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.verification import parameter_names
 
 logger = logging.getLogger(__name__)
 
@@ -44,28 +50,46 @@ class Checkpointer(CheckpointManagerBase):
         enable_ft_dataloader_checkpoints: bool = False
         """Has no effect: data positions are always saved."""
 
+    _stamp_to_save = ""
+    loaded_path = ""
+    loaded_stamp = ""
+    """The path of the last checkpoint that was loaded, and its stamp as JSON if it has one."""
+
     @property
     def _trainer(self) -> Replica:
         trainer: Replica = self.states["train_state"]
         return trainer
 
-    def newest_step(self) -> int:
+    def newest_step(self, before: float = math.inf) -> int:
         """Returns the step of the newest resumable checkpoint, or -1. Skips the exported model of a finished run."""
         names = filesystem.listdir(self.folder) if filesystem.isdir(self.folder) else []
-        for step in sorted((int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)), reverse=True):
-            keys = _keys(self.path_of(step))
-            if "train_state.step" in keys or (keys and step == 0):  # step 0 is a seed checkpoint
+        steps = [int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)]
+        for step in sorted((step for step in steps if step < before), reverse=True):
+            path = self.path_of(step)
+            if "://" not in path:
+                require_private(Path(path, ".metadata"))  # it is a pickle
+            keys = _keys(path)
+            is_seed = bool(keys) and step == 0
+            if "train_state.step" in keys or is_seed:
                 return step
         return -1
 
+    def save_stamped(self, step: int, stamp_text: str, last_step: bool = False) -> None:
+        """Saves like torchtitan. An exported model gets no stamp, because it is cast and cannot be resumed."""
+        self._stamp_to_save = stamp_text
+        try:
+            self.save(step, last_step=last_step)
+        finally:
+            self._stamp_to_save = ""
+
     def extend_state(self, state: State) -> State:
         trainer = self._trainer
+        if self._stamp_to_save:
+            state[stamp.KEY] = self._stamp_to_save
         if DATA in state:
             state[DATA] = {self._positions_key: pickle.dumps(trainer.dataloader.state_dict())}
         if "optimizer" in state:
-            names = {
-                p: upstream.canonical_fqn(name) for part in trainer.model_parts for name, p in part.named_parameters()
-            }
+            names = parameter_names(trainer)
             for fragment in fragments(trainer.sync):
                 for parameter, entry in fragment.outer_optimizer.state.items():
                     state[f"{MOMENTUM}.{names[parameter]}"] = entry["momentum_buffer"]
@@ -81,7 +105,11 @@ class Checkpointer(CheckpointManagerBase):
         state = {key: value for key, value in state_dict.items() if key in keys or not key.startswith(MOMENTUM)}
         if DATA in state:
             state[DATA] = {key.removeprefix(f"{DATA}."): b"" for key in keys if self._is_position(key)}
+        if stamp.KEY in keys:
+            state[stamp.KEY] = ""
         super().dcp_load(state, checkpoint_id, from_hf, from_quantized)
+        self.loaded_path = checkpoint_id
+        self.loaded_stamp = state.get(stamp.KEY, "")
         if DATA in state:
             self._restore_position(state[DATA], checkpoint_id)
         for fragment in fragments(self._trainer.sync):

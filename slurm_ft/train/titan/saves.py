@@ -20,8 +20,10 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard, parameters_of
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.util import private
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +49,11 @@ def stage(state: State) -> State:
     return staged
 
 
-def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -> None:
-    """Loads a state that `capture` returned. Raises UsageError if it belongs to another model."""
+def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -> bool:
+    """Loads a state that `capture` returned. Raises UsageError if it belongs to another model.
+
+    Returns whether DiLoCo's fragments were restored too. They start anew after a change of the mode or their number.
+    """
     user = state["user"]
     own = trainer.state.state_dict()
     saved = user["titan"]
@@ -66,12 +71,18 @@ def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -
             "restore the groups, or reset the optimizer with --checkpoint.exclude_from_loading optimizer",
         )
     trainer.state.load_state_dict(saved)
-    for index, fragment in enumerate(fragments(trainer.sync)):
+    restored = [
         _restore_fragment(fragment, user.get(FRAGMENT.format(index)))
+        for index, fragment in enumerate(fragments(trainer.sync))
+    ]
     if trainer.manager is not None:
         trainer.manager.load_state_dict(state["torchft"])
-    if "dataloader" in excluded:
-        return
+    if "dataloader" not in excluded:
+        _restore_position(trainer, user)
+    return all(restored)
+
+
+def _restore_position(trainer: Replica, user: State) -> None:
     if "data" in user:
         trainer.dataloader.load_state_dict(user["data"])
     else:
@@ -94,18 +105,19 @@ def _groups(state: State) -> list[list[Any]]:
     return [[group.get("param_names") for group in optimizer["groups"]] for optimizer in state["optimizers"]]
 
 
-def _restore_fragment(fragment: Any, saved: State | None) -> None:
+def _restore_fragment(fragment: Any, saved: State | None) -> bool:
     shared = fragment.original_parameters
     outer = fragment.outer_optimizer
     if saved is None or _shapes(saved["original_parameters"]) != _shapes(shared):
         logger.warning("the checkpoint has another --mode or --fragments; DiLoCo's outer momentum starts at zero")
         fragment.save_parameters()
-        return
+        return False
     for name, tensor in _renamed(saved["original_parameters"], shared).items():
         shared[name].copy_(tensor)
     parameters = parameters_of(outer)
     for index, entry in saved["outer_optimizer"]["state"].items():
         local_shard(outer.state[parameters[index]]["momentum_buffer"]).copy_(local_shard(entry["momentum_buffer"]))
+    return True
 
 
 def write(folder: Path, rank: int, ranks: int, state: State) -> None:
@@ -113,7 +125,7 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     temporary = folder / f"rank-{rank}.tmp"
     try:
-        with open(temporary, "wb") as file:
+        with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, private.FILE_MODE)) as file:
             torch.save({"ranks": ranks, **state}, file)
             file.flush()
             os.fsync(file.fileno())
@@ -128,10 +140,16 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
         raise
 
 
+def is_complete(folder: Path, ranks: int) -> bool:
+    """Returns whether a folder is a checkpoint with the files of all ranks."""
+    return folder.name.removeprefix("step-").isdigit() and all((folder / f"rank-{r}.pt").exists() for r in range(ranks))
+
+
 def read(folder: Path, rank: int, ranks: int) -> State:
     """Returns this rank's state. Raises UsageError if the file is damaged or the number of ranks differs."""
     try:
-        state: State = torch.load(folder / f"rank-{rank}.pt", map_location="cpu", weights_only=True)
+        with open_private(folder / f"rank-{rank}.pt") as file:  # the data positions in it are pickles
+            state: State = torch.load(file, map_location="cpu", weights_only=True)
     except (FileNotFoundError, EOFError, RuntimeError) as failure:
         hint = f"it needs the files of {ranks} ranks; move the directory away to resume from an older checkpoint"
         raise UsageError(f"cannot read the checkpoint in {folder}: {failure}", hint) from None

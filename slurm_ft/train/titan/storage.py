@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 import sys
@@ -21,20 +22,25 @@ from typing import Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import last_save
 from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.recovery.saver import saver as request_saver
+from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas import lighthouse, survivors
-from slurm_ft.train.runtime import pause, protection
+from slurm_ft.train.runtime import pause, protection, refusal
+from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, local_shard
-from slurm_ft.train.titan import export, saves
+from slurm_ft.train.titan import export, saves, verification
 from slurm_ft.train.titan.completion import is_finished, mark_finished
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.util import private
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +55,14 @@ class ResumePoint(NamedTuple):
 
     step: int
     path: str = ""
+
+
+class _Loaded(NamedTuple):
+    """A checkpoint that awaits verification. `skipped` has the name prefixes of the tensors that were not loaded."""
+
+    path: str
+    stamp: str
+    skipped: tuple[str, ...]
 
 
 class Storage:
@@ -68,6 +82,7 @@ class Storage:
             self._marker.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
                 self._marker.touch(exist_ok=False)
+        self._conditions = verification.conditions(trainer)
         self._writer: threading.Thread | None = None
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
@@ -121,33 +136,91 @@ class Storage:
         return names if applies else []
 
     def load(self, point: ResumePoint) -> bool:
-        """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
+        """Loads and verifies a checkpoint, or else an older one. Returns False if there was nothing to load."""
+        while (loaded := self._load_unverified(point)) is not None:
+            mismatch = self._verify(loaded)
+            if not mismatch:
+                return True
+            older = self._trainer.group.broadcast(functools.partial(self._fallback_for, point))
+            if older is None:
+                refusal.refuse(mismatch, "restore that checkpoint from a backup, or move it away to train without it")
+            # The checkpoint stays in place, because other replicas may be reading it. They fall back in the same way.
+            warn("checkpoint_skipped", f"{mismatch}; resuming from step {older.step} instead")
+            point = older
+        return False
+
+    def _fallback_for(self, point: ResumePoint) -> ResumePoint | None:
+        """Returns the next older checkpoint. There is none if the user has chosen what to load."""
+        if point.step == self._config.load_step or self._config.exclude_from_loading:
+            return None
+        folders = (self._info.titan_folder / "saves").glob("step-*")
+        complete = [folder for folder in folders if saves.is_complete(folder, self._info.ranks)]
+        points = [ResumePoint(int(folder.name[5:]), str(folder)) for folder in complete]
+        if self._config.enable:
+            points.append(ResumePoint(self._trainer.checkpointer.newest_step(before=point.step)))
+        return max((older for older in points if 0 < older.step < point.step), default=None)
+
+    def _load_unverified(self, point: ResumePoint) -> _Loaded | None:
+        """The optimizer's hyperparameters remain those of the config."""
         trainer = self._trainer
-        folder = Path(point.path)
         excluded = self._excluded(point)
         if not point.path and not self._config.enable:
-            return False
-        configured = [dict(group) for optimizer in trainer.optimizers for group in optimizer.param_groups]
+            return None
+        configured = trainer.state.hyperparameters()
         for fragment in fragments(trainer.sync):
             for entry in fragment.outer_optimizer.state.values():
                 local_shard(entry["momentum_buffer"]).zero_()
-        if point.path and folder.is_dir() and not (folder / ".metadata").exists():
-            state = saves.read(folder, self._info.rank, self._info.ranks)
-            saves.restore(trainer, state, folder, excluded)
-        else:
-            checkpointer = trainer.checkpointer if self._config.enable else self._checkpointer()
-            checkpointer.exclude_from_loading = excluded
-            if point.path:
-                checkpointer.load_from(point.path)
-            elif not checkpointer.load(step=point.step):
-                return False
-            if trainer.manager is not None and trainer.step:  # so that a replica without this state heals
-                syncs = max(trainer.step // trainer.interval, 1)
-                trainer.manager.load_state_dict({"step": syncs, "batches_committed": syncs * trainer.replicas})
-        groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
-        for group, settings in zip(groups, configured, strict=True):
-            group.update(settings)
-        return True
+        folder = Path(point.path)
+        is_own_format = bool(point.path) and folder.is_dir() and not (folder / ".metadata").exists()
+        loaded = self._load_own(folder, excluded) if is_own_format else self._load_dcp(point, excluded)
+        trainer.state.load_hyperparameters(configured)
+        return loaded
+
+    def _load_own(self, folder: Path, excluded: list[str]) -> _Loaded:
+        group = self._trainer.group
+        state = saves.read(folder, self._info.rank, self._info.ranks)
+        has_fragments = group.all(saves.restore(self._trainer, state, folder, excluded))
+        skipped = () if has_fragments else (verification.SHARED, verification.OUTER)
+        skipped_parts = ["optimizer."] if "optimizer" in excluded else []  # this format always loads the model
+        text = group.broadcast(lambda: str(state.get(stamp.KEY, "")))
+        return _Loaded(str(folder), text, (*skipped, *skipped_parts))
+
+    def _load_dcp(self, point: ResumePoint, excluded: list[str]) -> _Loaded | None:
+        trainer = self._trainer
+        checkpointer = trainer.checkpointer if self._config.enable else self._checkpointer()
+        checkpointer.exclude_from_loading = excluded
+        path = point.path or checkpointer.path_of(point.step)
+        if point.step >= 0 and "://" not in path:  # and not `initial_load_path`, which the user has named
+            trainer.group.broadcast(lambda: require_private(Path(path)))
+        if point.path:
+            checkpointer.load_from(point.path)
+        elif not checkpointer.load(step=point.step):
+            return None
+        if trainer.manager is not None and trainer.step:  # so that a replica without this state heals
+            syncs = max(trainer.step // trainer.interval, 1)
+            trainer.manager.load_state_dict({"step": syncs, "batches_committed": syncs * trainer.replicas})
+        return _Loaded(checkpointer.loaded_path, checkpointer.loaded_stamp, tuple(f"{name}." for name in excluded))
+
+    def _verify(self, loaded: _Loaded) -> str:
+        """Returns how the loaded tensors differ from the saved ones, or "". Stops a restart with another config."""
+        trainer = self._trainer
+        if not trainer.step:  # these are initial weights, which may be cast or converted
+            return ""
+        saved = Stamp.from_json(loaded.stamp, loaded.path)
+        if saved is None:
+            return ""
+        tensors = verification.tensors(
+            trainer, with_shared=any(n.startswith(verification.SHARED) for n in saved.tensors)
+        )
+        tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith(loaded.skipped)}
+        if names := saved.differences(tensors, trainer.group):
+            return stamp.describe_mismatch(names, loaded.path)
+        trainer.group.broadcast(lambda: saved.require_no(saved.changes(self._conditions), loaded.path))
+        return ""
+
+    def _stamp(self, own_format: bool) -> str:
+        tensors = verification.tensors(self._trainer, with_shared=own_format)
+        return Stamp.take(tensors, self._conditions, self._trainer.group, keeps_one_copy=not own_format).to_json()
 
     def _checkpointer(self, **changes: Any) -> Checkpointer:
         """Returns an enabled checkpointer, for a config that has its own turned off."""
@@ -232,6 +305,7 @@ class Storage:
     def _start_own(self, state: State) -> Callable[[], str]:
         info = self._info
         folder = self._own_folder()
+        state = state | {stamp.KEY: self._stamp(own_format=True)}
 
         def write() -> str:
             saves.write(folder, info.rank, info.ranks, state)
@@ -243,22 +317,32 @@ class Storage:
         """Starts torchtitan's checkpoint. The returned function waits for it, and returns its path or raises."""
         checkpointer = self._trainer.checkpointer
         step = self._trainer.step
+        path = _absolute(checkpointer.path_of(step))
+        stamp_text = self._stamp(own_format=False)
         error: BaseException | None = None
         try:
-            checkpointer.save(step)
+            checkpointer.save_stamped(step, stamp_text)
         except (OSError, CheckpointException) as failure:
             error = failure
         future = checkpointer.save_future
         checkpointer.save_future = None
+        if future is None:  # at once, because a restart may find the checkpoint from now on
+            self._protect(path)
 
         def result() -> str:
             if error is not None:
                 raise error
             if future is not None:
                 future.result()
-            return _absolute(checkpointer.path_of(step))
+                self._protect(path)
+            return path
 
         return result
+
+    def _protect(self, path: str) -> None:
+        """torchtitan writes with the user's umask, and a resume refuses pickles that others could have written."""
+        if self._info.rank == 0 and "://" not in path:
+            private.forbid_foreign_writes(Path(path))
 
     def wait(self) -> None:
         """Waits for the checkpoint that is being written."""
@@ -312,9 +396,10 @@ class Storage:
     def _export(self) -> str:
         trainer = self._trainer
         checkpointer = trainer.checkpointer if self._enabled else self._checkpointer(folder="final")
-        checkpointer.save(trainer.step, last_step=True)
+        checkpointer.save_stamped(trainer.step, self._stamp(own_format=False), last_step=True)
         path = _absolute(checkpointer.path_of(trainer.step))
         trainer.group.barrier()
+        self._protect(path)
         if self._config.last_save_in_hf and self._info.rank == 0:
             export.complete(Path(path), trainer.config, trainer.tokenizer)
         return path

@@ -9,27 +9,37 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import Future
+from pathlib import Path
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkpoint_metadata
+from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter, ReplacingWriter
+from slurm_ft.train.recovery.resume import last_save
 from slurm_ft.train.recovery.saver import NOT_FINITE
+from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.collectives import DistributedGroup
+from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, parameters_of
+from slurm_ft.util import private
 
 _write_numbers = itertools.count()
 
 
 class Checkpoints:
-    """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop`."""
+    """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop` and a
+    stamp. All ranks of the replica call each method together."""
 
     def __init__(self, manager: Manager, state: ReplicatedState) -> None:
         self._manager = manager
@@ -53,10 +63,28 @@ class Checkpoints:
         loop = self._state.loop_state()
         # Each rank has current stream positions only for its own index.
         merged: State = {}
-        for rank, data in enumerate(DistributedGroup(self._state.device()).gather(loop["data"])):
+        for rank, data in enumerate(self._ranks.gather(loop["data"])):
             merged |= {key: value for key, value in data.items() if key not in merged or key.endswith(f".{rank}")}
         stateless = len(unstepped) == len(self._state.optimizers)
-        return contents | {"loop": json.dumps(loop | {"data": merged, "stateless": stateless})}
+        contents["loop"] = json.dumps(loop | {"data": merged, "stateless": stateless})
+        if tensors := self._named_tensors():
+            conditions = self._state.loaders.conditions()
+            contents[stamp.KEY] = Stamp.take(tensors, conditions, self._ranks, keeps_one_copy=True).to_json()
+        return contents
+
+    def _named_tensors(self) -> dict[str, torch.Tensor]:
+        """Returns what the stamp covers. That is nothing with FSDP1, whose flat parameters depend on the wrapping."""
+        model = self._state.model
+        if any(isinstance(module, FullyShardedDataParallel) for module in model.modules()):
+            return {}
+        names = {parameter: min(checkpoint_names(model, name)) for name, parameter in model.named_parameters()}
+        # By class, because another optimizer may give the same keys another meaning.
+        optimizers = {f"{type(own).__name__}{index}": [own] for index, own in enumerate(self._state.optimizers)}
+        return stamp.named_tensors(names, optimizers)
+
+    @property
+    def _ranks(self) -> DistributedGroup:
+        return DistributedGroup(self._state.device())
 
     def write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
         if self._background is not None:
@@ -68,6 +96,8 @@ class Checkpoints:
         elif blocking or remote:
             storage = None if remote else ReplacingWriter(folder)
             dcp.save(self._contents_to_write(), checkpoint_id=folder, storage_writer=storage)
+            if not remote and self._ranks.rank == 0:
+                private.forbid_foreign_writes(Path(folder))
             written.set_result(True)
         else:
             writer = DeferredWriter(folder, str(next(_write_numbers)))
@@ -83,10 +113,11 @@ class Checkpoints:
         averages = [part.state_dict() for part in state.extra.values() if isinstance(part, torch.nn.Module)]
         finite = all_finite([trained, [optimizer.state for optimizer in state.optimizers]])
         finite = finite and all_finite([list(state.model.buffers()), averages], allow_inf=True)
-        return all(DistributedGroup(state.device()).gather(finite))
+        return self._ranks.all(finite)
 
     def load(self, path: str) -> None:
         state = self._state
+        self._ranks.broadcast(lambda: _check_writers(path))
         stored = read_checkpoint_metadata(path).state_dict_metadata
         prefixes = {key.rsplit(".", depth)[0] for key in stored for depth in range(1, key.count("."))}
         with self._unfrozen(prefixes):
@@ -95,7 +126,7 @@ class Checkpoints:
                 own.zero_grad(set_to_none=True)
                 if not all(own.state.get(parameter) for parameter in parameters_of(own) if parameter.requires_grad):
                     own.state.clear()
-            contents: State = self._contents() | ({"loop": ""} if "loop" in stored else {})
+            contents: State = self._contents() | {key: "" for key in ("loop", stamp.KEY) if key in stored}
             optimizer = contents.pop("optimizer")
             planner = dcp.DefaultLoadPlanner()
             dcp.load(contents, checkpoint_id=path, planner=planner)
@@ -117,9 +148,26 @@ class Checkpoints:
         loop = json.loads(contents.get("loop", "{}"))
         if expected and not any(moments.values()) and not loop.get("stateless"):
             warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=3)
+        # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
+        self._verify(Stamp.from_json(contents.get(stamp.KEY, ""), path), stored, path)
         state.load_extra_state(contents["extra"])
         self._manager.load_state_dict(contents["torchft"])
         state.load_loop_state(loop)
+
+    def _verify(self, saved: Stamp | None, stored: Collection[str], path: str) -> None:
+        """Ends the replica if the loaded tensors differ from the saved ones. The script chose the path, so there is no
+        other checkpoint to fall back to. `stored` has the checkpoint's keys."""
+        if saved is None:
+            return
+        differing = saved.differences(self._named_tensors(), self._ranks)
+        # A model may leave frozen weights out of its state_dict(). The script loads those, and may choose others.
+        weights = [name.removeprefix("model.0.") for name in differing if name.startswith("model.0.")]
+        omitted = [name for name in weights if f"model.{name}" not in stored]
+        if damaged := [name for name in differing if name.removeprefix("model.0.") not in omitted]:
+            hint = "restore that checkpoint from a backup, or move it away to resume from an older one"
+            refusal.refuse(stamp.describe_mismatch(damaged, path), hint)
+        saved.require_no([f"the weight {name}, which the checkpoint omits, has changed" for name in omitted], path)
+        self._state.loaders.expect(saved, path)
 
     @contextlib.contextmanager
     def _unfrozen(self, stored: set[str]) -> Iterator[None]:
@@ -141,9 +189,20 @@ class Checkpoints:
                 parameter.requires_grad_(False)
 
 
+def _check_writers(path: str) -> None:
+    """Refuses the run's newest checkpoint if another user could have changed its pickles. Any other path is the user's
+    own choice, as with torch.distributed.checkpoint."""
+    run = RankInfo.from_environ().run
+    newest = last_save(run) if run else None
+    if newest is not None and newest.path == path and "://" not in path:
+        require_private(Path(path))
+
+
 def _flush(writer: DeferredWriter, written: Future[bool]) -> None:
     try:
         writer.flush()
+        if RankInfo.from_environ().rank == 0:  # it has waited for the others
+            private.forbid_foreign_writes(Path(writer.path))
     except BaseException as failure:
         traceback.print_exc()
         written.set_exception(failure)

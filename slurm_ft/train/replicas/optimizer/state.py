@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.replicas.collectives import checksum
+from slurm_ft.train.replicas.optimizer.known_loaders import KnownLoaders
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
 from slurm_ft.train.replicas.optimizer.scaling import LossScale
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -52,6 +53,7 @@ class ReplicatedState(TrainingState):
         self._device = self.optimized()[0].device
         self.loss_scale = LossScale()
         self.data: State = {}
+        self.loaders = KnownLoaders()
         self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.buffers: StepBuffers | None = None
         self._received: State = {}  # the `positions` of the peer that has healed this rank

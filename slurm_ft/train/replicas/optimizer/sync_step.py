@@ -159,6 +159,7 @@ class SyncStep:
     def _request(self) -> None:
         if self._requested:
             return
+        self.state.loaders.verify()  # before this replica can become a donor, or add to an average
         self._step = self.current_step()
         self._requested = True
         self._waited = False

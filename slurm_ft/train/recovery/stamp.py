@@ -1,0 +1,128 @@
+"""What a checkpoint of `titan` or ReplicatedOptimizer says about itself, so that its resume can be verified.
+
+Both write a `Stamp` into the checkpoint, and compare it with the live tensors after loading, before the first update.
+Tensors are named after their parameter, so the comparison holds across wrappers and sharding. Only names that both
+sides have are compared: a user may load a checkpoint into another model or optimizer on purpose.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+from collections.abc import Iterable, Mapping
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from slurm_ft import env
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.collectives import ReplicaGroup
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state import fingerprint
+from slurm_ft.train.state.fingerprint import Fingerprint
+
+KEY = "slurm_ft_stamp"
+"""The key of the stamp's JSON text in a checkpoint."""
+Tensors = Mapping[str, torch.Tensor]
+Conditions = Mapping[str, str]
+"""What identifies the data and the settings, by a name for messages. A value that starts with `#` is a digest."""
+
+
+def named_tensors(
+    names: Mapping[torch.Tensor, str], optimizers: Mapping[str, Iterable[torch.optim.Optimizer]]
+) -> dict[str, torch.Tensor]:
+    """Returns the parameters in `names`, frozen or not, and their state in each kind of optimizer."""
+    tensors = {f"model.0.{name}": parameter for parameter, name in names.items()}
+    for kind, of_kind in optimizers.items():
+        for optimizer in of_kind:
+            for parameter, name in names.items():
+                state = optimizer.state.get(parameter, {})
+                tensors |= {f"optimizer.{kind}.state.{name}.{key}": v for key, v in state.items() if torch.is_tensor(v)}
+    return tensors
+
+
+@dataclasses.dataclass(frozen=True)
+class Stamp:
+    """The fingerprint of a replica's tensors, the conditions of its training, and the submission that wrote them."""
+
+    tensors: Fingerprint
+    conditions: dict[str, str]
+    origin: str
+
+    @staticmethod
+    def take(tensors: Tensors, conditions: Conditions, ranks: ReplicaGroup, keeps_one_copy: bool) -> Stamp:
+        """A collective, which returns the same stamp in all ranks, with the conditions of rank 0.
+
+        With `keeps_one_copy`, the format stores a replicated tensor only once. If its copies have drifted apart, as
+        through `max_norm` of an embedding, it is unknown which one that is, and the tensor is left out.
+        """
+        shards = {name: _shard_index(tensor) for name, tensor in tensors.items()}
+        gathered = ranks.gather((fingerprint.of_rank(tensors), shards, dict(conditions)))
+        total = fingerprint.combine(values for values, _, _ in gathered)
+        first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
+        for values, indices, _ in gathered if keeps_one_copy else ():
+            for name, value in values.items():
+                if first_copies.setdefault((name, indices[name]), value) != value:
+                    total.pop(name, None)
+        return Stamp(total, conditions=gathered[0][2], origin=_origin())
+
+    def to_json(self) -> str:
+        return json.dumps(vars(self))
+
+    @staticmethod
+    def from_json(text: str, path: str) -> Stamp | None:
+        """Returns None, with a warning, for the empty text of a checkpoint that has no stamp."""
+        if not text:
+            warn("unverified", f"the checkpoint {path} has no fingerprint, so the resumed state is unverified")
+            return None
+        fields = json.loads(text)
+        return Stamp(fields["tensors"], fields["conditions"], fields["origin"])
+
+    def differences(self, tensors: Tensors, ranks: ReplicaGroup) -> list[str]:
+        """Returns the names of the tensors that differ from the saved ones. A collective."""
+        loaded = fingerprint.combine(ranks.gather(fingerprint.of_rank(tensors)))
+        common = [name for name in self.tensors if name in loaded]
+        return fingerprint.differences({n: self.tensors[n] for n in common}, {n: loaded[n] for n in common})
+
+    def changes(self, conditions: Conditions) -> list[str]:
+        """Describes the conditions that differ. Only what both attempts know is compared."""
+        before = self.conditions
+        return [
+            f"{name} has changed" if now.startswith("#") else f"{name} was {before[name]} and is {now}"
+            for name, now in conditions.items()
+            if before.get(name, now) != now
+        ]
+
+    def require_no(self, changes: list[str], path: str) -> None:
+        """Stops an automatic restart that has `changes`. Whoever resubmits a run means them, and gets a warning."""
+        if not changes:
+            return
+        text = "; ".join(changes[:3])
+        is_automatic = bool(self.origin) and self.origin == _origin() and RankInfo.from_environ().is_restart
+        if is_automatic:
+            refusal.refuse(
+                f"the restarted program differs from the one that wrote {path}: {text}",
+                "undo that, or resubmit the run to accept it: the checkpoint is unchanged",
+            )
+        warn("changed_conditions", f"resuming from {path} with changes: {text}")
+
+
+def describe_mismatch(names: list[str], path: str) -> str:
+    return f"after loading {path}, {fingerprint.describe(names)} did not match the checkpoint's fingerprint"
+
+
+def _origin() -> str:
+    """Identifies the submission, or is "". A requeue with another size may rightly derive other settings from it."""
+    submission = os.environ.get(env.SUBMISSION, "")
+    info = RankInfo.from_environ()
+    return submission and f"{submission} {info.replicas}x{info.ranks}"
+
+
+def _shard_index(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Returns a value that is equal in the ranks that hold copies of the same part of a tensor."""
+    if not isinstance(tensor, DTensor):
+        return ()
+    coordinates = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False)
+    return tuple(index for index, placement in coordinates if not placement.is_replicate())

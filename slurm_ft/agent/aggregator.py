@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from statistics import median
 from typing import Any, cast
 
@@ -36,25 +37,62 @@ HEARTBEATS_PER_WEIGHT_REPORT = 3
 MAX_PHASE_LENGTH = 100
 
 
+class _Weights(Enum):
+    """Whether the loss that a rank reports belongs to the run's model. Others would distort the loss curve."""
+
+    CURRENT = auto()
+    INITIAL = auto()  # a restarted torchft rank that has neither healed nor committed
+    JUST_HEALED = auto()  # the next loss may come from a forward pass before the rank healed
+
+
 @dataclass
 class _RankState:
+    # The latest progress
     step: int | None = None
     first_step: int | None = None
     stride: int | None = None  # steps between the last two reports
     loss: float | None = None
     tokens: int | None = None
     phase: str | None = None
-    reported: bool = True
     at: float = 0.0  # when the step was reported (monotonic seconds)
+    reported: bool = True  # whether the controller has been sent this progress
+    step_times: StepTimes | None = None
+    optimizer_steps: int = 0
+
+    # Commit votes
+    votes: int = 0
     steps_since_commit: int = 0
     steps_voted_on: int = 0
-    votes: int = 0
-    retrying: bool = False
-    unhealed: bool = False  # a restarted torchft rank that still has its initial weights
-    stale_loss: bool = False  # the next loss may come from a forward pass before the rank healed
-    optimizer_steps: int = 0
-    step_times: StepTimes | None = None
+    retrying: bool = False  # the next vote retries the work of the previous one
+    weights: _Weights = _Weights.CURRENT
     nonfinite_steps: deque[int | None] = field(default_factory=lambda: deque(maxlen=64))
+
+    @property
+    def has_trained(self) -> bool:
+        return bool(self.votes or self.optimizer_steps or (self.step_times and self.step_times.steps))
+
+    def on_step(self, step: int, at: float) -> None:
+        if step != self.step:
+            if self.step is None:
+                self.first_step = step
+            else:
+                self.stride = step - self.step
+            self.steps_since_commit += 1
+            self.record_step(at)
+        self.step = step
+        self.at = at
+        self.reported = False
+
+    def on_metrics(self, loss: Any, tokens: Any) -> None:
+        """Stores the values that are numbers. They are sent only together with a step."""
+        if loss is not None and self.weights is not _Weights.CURRENT:
+            loss = None
+            if self.weights is _Weights.JUST_HEALED:
+                self.weights = _Weights.CURRENT
+        for name, value in (("loss", loss), ("tokens", tokens)):
+            if isinstance(value, int | float):
+                setattr(self, name, value)
+                self.reported = self.step is None
 
     def record_step(self, now: float) -> None:
         if self.step_times is None:
@@ -88,15 +126,15 @@ class ReportAggregator:
     timings: dict[int, Packet] = field(default_factory=dict)
     """Each rank's latest timing sample since the last heartbeat, for straggler detection."""
     _ranks: dict[int, _RankState] = field(default_factory=dict)
-    _votes: int = 0
     _warned: set[str] = field(default_factory=set)
-    _first_vote: float = 0.0
-    _samples: int = 0
+    _votes: int = 0  # of the rank that has voted most often
+    _first_vote: float = 0.0  # monotonic seconds
+    _samples: int = 0  # progress messages sent
     _total_steps: int | None = None
     _total_is_unsent: bool = False
-    _progress_in_commits: bool = False
-    _phase: str | None = None
-    _error: TorchftError | None = None
+    _progress_in_commits: bool = False  # since the last flush
+    _phase: str | None = None  # of the whole node
+    _error: TorchftError | None = None  # the most specific one, held for the next failed vote or flush
     _checksums: dict[tuple[int, int], dict[int, Packet]] = field(default_factory=dict)
     """Unsent weight checksums, by (quorum ID, sync step) and then by rank."""
 
@@ -113,14 +151,16 @@ class ReportAggregator:
     @property
     def trained(self) -> bool:
         """Whether a rank has completed a training step in this attempt."""
-        ranks = self._ranks.values()
-        return any(rank.votes or rank.optimizer_steps or (rank.step_times and rank.step_times.steps) for rank in ranks)
+        return any(rank.has_trained for rank in self._ranks.values())
 
     def handle_packet(self, rank: int, packet: Packet) -> None:
         """Processes a packet from a rank. Its `m` field is a timestamp on this node's monotonic clock."""
         state = self._ranks.setdefault(rank, _RankState())
         kind = packet.get("type")
-        (self.waiting.add if kind == "waits" else self.waiting.discard)(rank)
+        if kind == "waits":
+            self.waiting.add(rank)
+        else:
+            self.waiting.discard(rank)
         origin: RankOrigin = {
             "attempt": self.attempt,
             "rank": rank,
@@ -132,10 +172,11 @@ class ReportAggregator:
             self._on_commit(state, packet, origin)
         elif kind == "torchft_error":
             self._on_torchft_error({"type": "torchft_error", **origin, "error": packet.get("error")})
-        elif kind == "quorum" and not (rank or self.batching):  # all ranks are in the same quorum
+        elif kind == "quorum" and rank == 0 and not self.batching:  # all ranks are in the same quorum
             self.send({"type": "quorum", **origin, "quorum_id": packet.get("quorum_id"), "step": packet.get("step")})
         elif kind == "member":
-            state.unhealed = self.attempt > 1 and not state.votes
+            if self.attempt > 1 and not state.votes:
+                state.weights = _Weights.INITIAL
             self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
         elif kind == "warning" and packet["key"] not in self._warned:
             self._warned.add(packet["key"])
@@ -150,7 +191,7 @@ class ReportAggregator:
             self.send(cast(Transfer, {**fields, **origin}))
         elif kind == "nonfinite":
             self._on_nonfinite(state, packet.get("step"), origin)
-        elif kind == "data_mode" and not rank:
+        elif kind == "data_mode" and rank == 0:
             exact = bool(packet.get("exact"))
             skipped = packet.get("skipped_step")
             self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
@@ -190,12 +231,18 @@ class ReportAggregator:
     def _take_timings(self) -> Packet:
         """Merges and clears the ranks' timing samples, keeping the maximum of each metric and network link."""
         samples = list(self.timings.values())
-        links = dict[str, float]()
         self.timings.clear()
-        for link, share in (item for packet in samples for item in packet.get("links", {}).items()):
-            links[link] = max(share, links.get(link, 0.0))
-        shares = {name: max(values) for name in ("work", "runs") if (values := [p[name] for p in samples if name in p])}
-        return {**shares, **({"links": links} if links else {})}
+        merged: Packet = {}
+        links: dict[str, float] = {}
+        for name in ("work", "runs"):
+            if values := [sample[name] for sample in samples if name in sample]:
+                merged[name] = max(values)
+        for sample in samples:
+            for link, share in sample.get("links", {}).items():
+                links[link] = max(share, links.get(link, 0.0))
+        if links:
+            merged["links"] = links
+        return merged
 
     def _on_weights(self, packet: Packet, origin: RankOrigin) -> None:
         if int(packet["step"]) % self._weight_period == 0:
@@ -211,69 +258,57 @@ class ReportAggregator:
         """
         if not self.batching:
             return 1
-        steps = (
-            HEARTBEATS_PER_WEIGHT_REPORT
-            * self.heartbeat_interval
-            * self._votes
-            / max(time.monotonic() - self._first_vote, self.heartbeat_interval)
-        )
+        elapsed = max(time.monotonic() - self._first_vote, self.heartbeat_interval)
+        steps = HEARTBEATS_PER_WEIGHT_REPORT * self.heartbeat_interval * self._votes / elapsed
         return 1 << (max(1, round(steps)) - 1).bit_length()
 
     def _on_progress(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
         phase = truncate(str(packet.get("phase") or ""), MAX_PHASE_LENGTH)
-        source = packet.get("source")
-        if phase and source:
-            state.phase = self._phase = phase
-            report: Phase = {
-                "type": "phase",
-                "phase": state.phase,
-                "source": source,
-                "source_step": packet.get("source_step"),
-                "attempt": self.attempt,
-                "rank": origin["rank"],
-                "age": origin["age"],
-            }
-            if packet.get("donor"):
-                report["donor"] = packet["donor"]
-            state.retrying = False  # the restored state has replaced the work to be retried
-            state.unhealed = False
-            state.stale_loss = source == "peer" and packet.get("source_step") != 0
-            self.send(report)
+        if phase and packet.get("source"):
+            self._on_restored(state, phase, packet, origin)
         elif phase:
-            state.phase = phase
-            if self._update_host_phase(state):
-                self.send(
-                    {
-                        "type": "phase",
-                        "phase": self._phase,
-                        "attempt": self.attempt,
-                        "rank": self.first_rank,
-                        "age": origin["age"],
-                    }
-                )
+            self._on_phase(state, phase, origin)
         total_steps = packet.get("total_steps")
         if isinstance(total_steps, int) and total_steps > 0 and total_steps != self._total_steps:
             self._total_steps = total_steps
             self._total_is_unsent = True
         step = packet.get("step")
         if isinstance(step, int):
-            if step != state.step:
-                if state.step is None:
-                    state.first_step = step
-                else:
-                    state.stride = step - state.step
-                state.steps_since_commit += 1
-                state.record_step(time.monotonic() - origin["age"])
-            state.step = step
-            state.at = time.monotonic() - origin["age"]
-            state.reported = False
-        if packet.get("loss") is not None and (state.unhealed or state.stale_loss):
-            state.stale_loss = False
-            packet = {**packet, "loss": None}
-        for name in ("loss", "tokens"):
-            if isinstance(packet.get(name), int | float):
-                setattr(state, name, packet[name])
-                state.reported = state.step is None  # metrics are only reported together with a step
+            state.on_step(step, time.monotonic() - origin["age"])
+        state.on_metrics(packet.get("loss"), packet.get("tokens"))
+
+    def _on_restored(self, state: _RankState, phase: str, packet: Packet, origin: RankOrigin) -> None:
+        """Reports where a rank has got its state. Unlike other phases, this is reported for each rank."""
+        state.phase = phase
+        self._phase = phase
+        state.retrying = False  # the restored state has replaced the work to be retried
+        healed = packet["source"] == "peer" and packet.get("source_step") != 0
+        state.weights = _Weights.JUST_HEALED if healed else _Weights.CURRENT
+        report: Phase = {
+            "type": "phase",
+            "phase": phase,
+            "source": packet["source"],
+            "source_step": packet.get("source_step"),
+            "attempt": self.attempt,
+            "rank": origin["rank"],
+            "age": origin["age"],
+        }
+        if packet.get("donor"):
+            report["donor"] = packet["donor"]
+        self.send(report)
+
+    def _on_phase(self, state: _RankState, phase: str, origin: RankOrigin) -> None:
+        state.phase = phase
+        if self._update_host_phase(state):
+            self.send(
+                {
+                    "type": "phase",
+                    "phase": self._phase,
+                    "attempt": self.attempt,
+                    "rank": self.first_rank,
+                    "age": origin["age"],
+                }
+            )
 
     def _update_host_phase(self, newest: _RankState) -> bool:
         """Updates the node's phase after a rank has changed its own. Returns whether the node's phase changed.
@@ -294,20 +329,22 @@ class ReportAggregator:
         state.steps_since_commit = 0
         state.retrying = False
         state.votes += 1
-        state.unhealed = state.unhealed and packet.get("committed") is not True
+        committed = packet.get("committed") is True
+        if committed and state.weights is _Weights.INITIAL:
+            state.weights = _Weights.CURRENT
         if state.step is None:
             state.record_step(time.monotonic() - origin["age"])
         self._votes = max(self._votes, state.votes)
         self._first_vote = self._first_vote or time.monotonic()
-        if state.phase == CHECKPOINT and packet.get("committed") is True:
+        if state.phase == CHECKPOINT and committed:
             state.phase = TRAIN  # a commit implies this, and the controller assumes the same
             self._update_host_phase(state)
-        if origin["rank"]:  # all ranks of a replica report the same vote
+        if origin["rank"] != 0:  # all ranks of a replica report the same vote
             return
-        if self.batching and not retrying and isinstance(packet.get("step"), int):
-            self.batch(
-                self._single_commit(state, packet, time.monotonic() - origin["age"], lost), self.attempt, state.votes
-            )
+        can_batch = not retrying and isinstance(packet.get("step"), int)
+        if self.batching and can_batch:
+            commit = self._single_commit(state, packet, time.monotonic() - origin["age"], lost)
+            self.batch(commit, self.attempt, state.votes)
             return
         vote: Commit = {
             "type": "commit",
@@ -330,8 +367,11 @@ class ReportAggregator:
         """Returns a batch of one commit, which includes the rank's progress."""
         committed = packet.get("committed") is True
         step = packet["step"]
-        error = "" if committed or self._error is None else str(self._error["error"])
-        self._error = None if error else self._error
+        error = ""
+        if not committed and self._error is not None:
+            error = str(self._error["error"])
+        if error:
+            self._error = None
         self._progress_in_commits = True
         return Commits(
             first=step,
@@ -362,7 +402,8 @@ class ReportAggregator:
             self._error = None
             self.send(error)
         pending = [(rank, state) for rank, state in self._ranks.items() if not state.reported]
-        if pending and (last or self._total_is_unsent or not self._progress_in_commits):
+        commits_suffice = self._progress_in_commits and not self._total_is_unsent and not last
+        if pending and not commits_suffice:
             self._samples += 1
             rank, newest = max(pending, key=lambda item: (item[1].step, item[1].at))
             self._total_is_unsent = False

@@ -48,10 +48,11 @@ class JitWrites:
         self._on_change = on_change
         self._armed: set[int] = set()
         self._writers: dict[int, tuple[float, float]] = {}  # when each rank was last heard, and its timeout
-        self._result: JitResult | None = None
+        self._result: JitResult | None = None  # the best one of this round
         self._round = 0
-        self._requested = self._cancelled = False
-        self._idle = asyncio.Event()
+        self._requested = False  # the agent has asked for the checkpoint, and will stop the ranks after it
+        self._cancelled = False
+        self._idle = asyncio.Event()  # set while there are no writers
         self._idle.set()
 
     @property
@@ -66,7 +67,7 @@ class JitWrites:
             return
         if state == "armed" and rank not in self._armed:
             if self._result is not None and not self._writers:  # the program has caught its exception and trains on
-                self._round = self._round + 1
+                self._round += 1
                 self._result = None
             self._armed.add(rank)
             self._on_change()

@@ -68,7 +68,7 @@ class LaunchedRanks:
         self._files = files
         self._report = report
         self._stages: dict[int, int] = {}  # how many launchers each task has run
-        self._busy: set[int] = set()
+        self._busy: set[int] = set()  # the tasks whose launcher is running
 
     async def serve(self, connection: socket.socket, request: LaunchRequest) -> None:
         """Handles one launcher until it disconnects."""
@@ -111,7 +111,8 @@ class LaunchedRanks:
                 await self._files.do(partial(_create_logs, task, list(plans.values())))
         if not self._ranks.expand(task, list(plans)):
             return
-        stage = self._stages[task.rank] = self._stages.get(task.rank, 0) + 1
+        stage = self._stages.get(task.rank, 0) + 1
+        self._stages[task.rank] = stage
         if task.local_rank == 0:
             count = len(plans) if alone else len(self._tasks)
             self._announce(request["name"], stage, count, _warnings(request, task, count))
@@ -125,7 +126,8 @@ class LaunchedRanks:
                 raise ConnectionResetError
             packet: LauncherPacket = json.loads(data)
             if packet["type"] == "spawned":
-                pid = packet["pid"] if launcher == request["pid"] else find_host_pid(launcher, packet["pid"])
+                shares_pid_namespace = launcher == request["pid"]
+                pid = packet["pid"] if shares_pid_namespace else find_host_pid(launcher, packet["pid"])
                 self._ranks.adopt(task, plans[packet["rank"]], pid)
             elif packet["type"] == "exited":
                 succeeded += packet["code"] == 0
@@ -182,7 +184,7 @@ def running_launchers(pids: Iterable[int]) -> dict[int, str]:
 
 def _warnings(request: LaunchRequest, task: RankPlan, count: int) -> list[str]:
     name = request["name"]
-    (fewest, most) = request["nodes"]
+    fewest, most = request["nodes"]
     nodes = int(task.environment["GROUP_WORLD_SIZE"])
     warnings = [f"{name}: ignoring {', '.join(request['ignored'])}"] if request["ignored"] else []
     if not fewest <= nodes <= most:

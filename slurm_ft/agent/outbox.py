@@ -15,7 +15,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import cast
+from typing import NamedTuple, cast
 
 from slurm_ft.core.commits import Commits
 from slurm_ft.util.truncation import truncate_strings
@@ -28,16 +28,24 @@ MAX_REPORT_BYTES = MAX_MESSAGE_BYTES // 2
 """Leaves ample room for the fields that are added on the way."""
 
 
+class _Batch(NamedTuple):
+    commits: Commits
+    attempt: int
+    votes: int
+
+
 class Outbox:
     """Numbers messages, sends them, and keeps them until they are acknowledged."""
 
     def __init__(self, send: Callable[[Report], None]) -> None:
         self._send = send
         self._unacknowledged: deque[tuple[float, Report]] = deque(maxlen=MAX_MESSAGES)
-        self._batch: tuple[Commits, int, int] | None = None
+        self._batch: _Batch | None = None
         self._step_seconds = 0.0
-        self.last = self.lost = 0
-        """The sequence number of the newest message, and the count of messages dropped because the outbox was full."""
+        self.last = 0
+        """The sequence number of the newest message."""
+        self.lost = 0
+        """The number of messages that were dropped because the outbox was full."""
 
     @property
     def first(self) -> int:
@@ -46,19 +54,19 @@ class Outbox:
 
     def add_commits(self, commits: Commits, attempt: int, votes: int) -> None:
         """Adds commits to the current batch. `votes` is the attempt's total number of commit votes, including these."""
-        merged = (
-            self._batch[0].joined(commits, self._step_seconds) if self._batch and self._batch[1] == attempt else None
-        )
+        merged = None
+        if self._batch and self._batch.attempt == attempt:
+            merged = self._batch.commits.joined(commits, self._step_seconds)
         if merged is None:
             self.flush()
         else:
             self._step_seconds = merged.step_seconds
-        self._batch = merged or commits, attempt, votes
+        self._batch = _Batch(merged or commits, attempt, votes)
 
     def flush(self) -> None:
         """Sends the current batch of commits, if any."""
         if self._batch:
-            (commits, attempt, votes) = self._batch
+            commits, attempt, votes = self._batch
             self._batch = None
             self.send(
                 {
@@ -82,7 +90,8 @@ class Outbox:
             return
         self.last += 1
         numbered["n"] = self.last
-        self.lost += len(self._unacknowledged) == self._unacknowledged.maxlen
+        if len(self._unacknowledged) == self._unacknowledged.maxlen:
+            self.lost += 1
         self._unacknowledged.append((time.monotonic(), numbered))
         self._send(numbered)
 

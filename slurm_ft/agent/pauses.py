@@ -15,8 +15,9 @@ class Pauses:
         self._ranks = ranks
         self._broadcast = broadcast
         self._methods: set[str] = set()
-        self._id = self._method = ""
-        self._commands = 0
+        self._id = ""
+        self._method = ""
+        self._commands = 0  # a rank handles each command in a new thread, and needs this number to order them
         self._paused: dict[int, Packet] = {}
 
     def request(self, id: str, method: str) -> None:
@@ -36,12 +37,16 @@ class Pauses:
             self._paused[rank] = packet
 
     def add_status(self, heartbeat: Heartbeat) -> None:
-        if methods := self._methods | ({Method.JIT} if heartbeat.get("jit") == "armed" else set()):
+        methods = set(self._methods)
+        if heartbeat.get("jit") == "armed":
+            methods.add(Method.JIT)
+        if methods:
             heartbeat["methods"] = sorted(methods)
         if not self._id:
             return
         heartbeat["pause"] = {"id": self._id}
         errors = [f"rank {rank}: {packet['error']}" for rank, packet in self._paused.items() if packet.get("error")]
+        # Each rank must get its own snapshot to another node. Otherwise one paused rank holds up its whole replica.
         needed = len(self._ranks) if self._method == Method.SNAPSHOT else 1
         if errors or len(self._paused) >= needed:
             step = next(iter(self._paused.values())).get("step")

@@ -146,18 +146,25 @@ class Planner:
         owns_node = not backend_of(self.spec.cluster).is_one_machine
         return needs_launcher_hook(replica.command) and (owns_node or bool(detect_launcher(replica.command)))
 
-    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
-        replica = self.spec.replica
-        devices = [visibility(os.environ, local_rank, replica.ranks_per_host, self.platform).device
-                   for local_rank in range(replica.ranks_per_host)]  # fmt: skip
+    def _cpus(self) -> tuple[list[frozenset[int]], bool]:
+        """Returns the CPUs of each local rank, and whether they follow the location of its GPU."""
+        count = self.spec.replica.ranks_per_host
+        allowed = os.sched_getaffinity(0)
+        devices = [visibility(os.environ, local_rank, count, self.platform).device for local_rank in range(count)]
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
-        if not gpu_cpus or numbers is None:
+        if not gpu_cpus or numbers is None:  # no setting applies to these GPUs, so ask the kernel
             gpu_cpus = [topology.local_cpus(bus) for bus in self.bus_ids]
             numbers = list(range(len(self.bus_ids)))
-        cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers, topology.core_of)
+        cpus = rank_cpus(sorted(allowed), devices, gpu_cpus, numbers, topology.core_of)
         if masks := parse_cpus(self.spec.host.rank_cpus):
-            cpus = [masks[n % len(masks)] & os.sched_getaffinity(0) or split for n, split in enumerate(cpus)]
+            # A mask that lies outside the job step's CPUs is ignored.
+            cpus = [(masks[n % len(masks)] & allowed) or default for n, default in enumerate(cpus)]
+        return cpus, bool(gpu_cpus)
+
+    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
+        replica = self.spec.replica
+        cpus, pinned = self._cpus()
         argv = rank_argv(self._staged.command(replica.command), sys.executable)
         plans = []
         for local_rank in range(replica.ranks_per_host):
@@ -169,7 +176,7 @@ class Planner:
             # The user's own Lighthouse may also serve replicas outside this run.
             if self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
-            plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank], bool(gpu_cpus)))
+            plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank], pinned))
         return plans
 
     @functools.cached_property

@@ -1,4 +1,4 @@
-"""The Unix socket between an agent and its ranks. The ranks' side is slurm_ft.train.runtime.progress."""
+"""The Unix socket between an agent and its ranks. The ranks' side is train/runtime/progress.py."""
 
 from __future__ import annotations
 
@@ -76,10 +76,13 @@ class RankSocket:
             return
         except (OSError, ValueError, RecursionError):
             packet = None
-        hello = isinstance(packet, dict) and packet.get("type") == "hello"
-        if not isinstance(packet, dict) or (hello and not isinstance(packet.get("rank"), int)):
+        if not isinstance(packet, dict):  # the process has exited, or does not speak this protocol
             self._drop(connection, sender["rank"])
-        elif hello:
+            return
+        is_hello = packet.get("type") == "hello"
+        if is_hello and not isinstance(packet.get("rank"), int):
+            self._drop(connection, sender["rank"])
+        elif is_hello:
             sender["rank"] = packet["rank"]
             self._connections.setdefault(sender["rank"], []).append(connection)
             self.hellos += 1

@@ -86,6 +86,7 @@ class _Rank:
 
 NOT_STARTED = 127
 """The exit code of a rank whose program was not found, as in a shell."""
+NOT_EXECUTABLE = 126
 
 
 def create_logs(plans: Sequence[RankPlan]) -> None:
@@ -115,11 +116,11 @@ class Ranks:
         self.on_exit = on_exit
         self.attached_pid: Callable[[int], int | None] = lambda number: None
         """Returns the process that runs a rank's program with the bootstrap, if that is known."""
-        self._ranks: dict[int, _Rank] = {}
-        self._launched: dict[int, _Rank] = {}
+        self._ranks: dict[int, _Rank] = {}  # the tasks
+        self._launched: dict[int, _Rank] = {}  # a launcher may reuse the number of its task
         self._empty = asyncio.Event()
         self._empty.set()
-        self._clearing = False
+        self._clearing = False  # from `clear` until the next `start`; exits are expected then, and not reported
         self._zygote_spec = zygote_spec
         self._zygote = self._start_zygote()
 
@@ -155,7 +156,8 @@ class Ranks:
         """Returns the program behind a wrapper, or None if the rank's own process is all that is known."""
         pid = self.attached_pid(rank.plan.rank)
         with contextlib.suppress(ProcessLookupError):
-            return ProcessHandle(pid) if pid and rank.pid and pid != rank.pid else None
+            if pid and rank.pid and pid != rank.pid:
+                return ProcessHandle(pid)
         return None
 
     def _signal_program(self, rank: _Rank, signum: int) -> bool:
@@ -187,7 +189,7 @@ class Ranks:
                     self._spawn(plan)
             except OSError as error:
                 self._ranks.pop(plan.rank, None)
-                code = NOT_STARTED if isinstance(error, FileNotFoundError) else 126
+                code = NOT_STARTED if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
                 record_start_failure(plan, f"cannot start `{plan.argv[0]}`: {error.strerror}")
                 self.on_exit(Exit(plan.rank, code, time.monotonic()))
 
@@ -231,7 +233,10 @@ class Ranks:
     def _remove(self, rank: _Rank, code: int, at: float) -> None:
         if rank.handle is not None:
             rank.handle.close()
-        del (self._launched if rank.task else self._ranks)[rank.plan.rank]
+        if rank.task:
+            del self._launched[rank.plan.rank]
+        else:
+            del self._ranks[rank.plan.rank]
         if not self:
             self._empty.set()
         if rank.task and self._clearing and not self._children(rank.task):
@@ -239,7 +244,9 @@ class Ranks:
         children = self._children(rank)
         for child in children:
             child.signal(signal.SIGKILL)
-        if code or not (rank.task or children):
+        # A launched rank succeeds only with its task, and a task only after all its ranks.
+        is_finished_task = rank.task is None and not children
+        if code or is_finished_task:
             self._report(rank, code, at)
 
     def _task(self, plan: RankPlan) -> _Rank | None:
@@ -305,7 +312,9 @@ class Ranks:
         if not self._clearing and not rank.reported:
             rank.reported = True
             numbers = rank.launched or [rank.plan.rank]
-            for number in numbers[:1] if code else numbers:
+            if code:  # one failure ends the attempt, whereas a success counts for each launched rank
+                numbers = numbers[:1]
+            for number in numbers:
                 self.on_exit(Exit(number, code, at))
 
     def _on_forked(self, number: int, pid: int) -> None:
@@ -375,8 +384,9 @@ class Ranks:
             await before_signal()
         if not self:
             return
-        for rank in self._current().values() if grace else ():
-            self._terminate(rank)
+        if grace:
+            for rank in self._current().values():
+                self._terminate(rank)
         try:
             await wait_for(self._empty.wait(), grace)
         except TimeoutError:

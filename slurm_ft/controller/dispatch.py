@@ -37,7 +37,7 @@ REPORT_TYPES = frozenset(get_args(report.__annotations__["type"])[0] for report 
 
 @dataclass
 class Dispatcher:
-    """Arguments named `name` identify an agent's connection."""
+    """Runs in the controller's event loop. Arguments named `name` identify an agent's connection."""
 
     policy: Policy
     supervisor: Supervisor
@@ -169,10 +169,7 @@ class Dispatcher:
         self.checkpoints.on_heartbeat(peer, message)
         self.protection.on_heartbeat(peer, message.get("protection", []))
         received = self.deliveries.last(peer.key)
-        # Acknowledge only what is on disk: the agent must resend the rest if this process crashes.
-        if not self.supervisor.pending_phases and self.recorder.writer.flush(0.0):
-            unwritten = self.supervisor.commits.first_message(peer.replica) if peer.index == 0 else None
-            self._on_disk[peer.key] = received if unwritten is None else unwritten - 1
+        self._update_on_disk(peer, received)
         replica = self.supervisor.state.replicas[peer.replica]
         if is_out_of_sync(replica, message, received):
             self.peers.request_hello(name)
@@ -183,6 +180,14 @@ class Dispatcher:
             if use and self.layout.settled:
                 self._acks[name]["layout_settled"] = True
 
+    def _update_on_disk(self, peer: Peer, received: int) -> None:
+        """Advances what may be acknowledged. The agent must keep the other reports, in case this process crashes."""
+        if self.supervisor.pending_phases or not self.recorder.writer.flush(0.0):
+            return
+        # A replica's commits come from its first node, and may still be in a batch that has not been recorded.
+        unwritten = self.supervisor.commits.first_message(peer.replica) if peer.index == 0 else None
+        self._on_disk[peer.key] = received if unwritten is None else unwritten - 1
+
     def _on_hello(self, name: bytes, message: protocol.Hello) -> None:
         peer = Peer(message["replica"], message["step"], message["index"], message["host"], time.monotonic())
         if peer.replica >= len(self.supervisor.state.replicas):  # left from before a relaunch
@@ -191,8 +196,8 @@ class Dispatcher:
         replica = self.supervisor.state.replicas[peer.replica]
         highest_steps = self.supervisor.highest_steps
         highest_steps[peer.replica] = max(peer.step, highest_steps.get(peer.replica, 0))
-        if peer.step != replica.step or replica.state not in STEP_EXISTS:
-            # The replica has moved on, so the state of these ranks is out of date.
+        replica_has_moved_on = peer.step != replica.step or replica.state not in STEP_EXISTS
+        if replica_has_moved_on:  # the state of these ranks is out of date, so they must not write a checkpoint
             self.peers.send(name, {"type": "shutdown", "grace": self.policy.kill_grace, "jit": False})
             return
         peer.jit = message.get("jit", "")
@@ -235,5 +240,8 @@ def _is_report(message: protocol.AgentMessage) -> TypeGuard[protocol.Report]:
 
 def is_out_of_sync(replica: Replica, heartbeat: protocol.Heartbeat, received: int) -> bool:
     """Returns whether a heartbeat shows that a command, or a report after number `received`, was lost."""
-    ahead = heartbeat.get("attempt", replica.attempt) - replica.attempt
-    return heartbeat.get("told", 0) > received or ahead > 0 or (replica.state in RANKS_RUN and ahead < 0)
+    attempt = heartbeat.get("attempt", replica.attempt)
+    report_was_lost = heartbeat.get("told", 0) > received
+    start_was_not_recorded = attempt > replica.attempt  # the previous controller died in between
+    start_was_lost = attempt < replica.attempt and replica.state in RANKS_RUN
+    return report_was_lost or start_was_not_recorded or start_was_lost

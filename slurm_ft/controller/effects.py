@@ -37,14 +37,15 @@ class ClusterEffects:
     """Slurm is about to kill the job, so ranks get at most `kill_grace` to exit."""
 
     def hold(self) -> str:
+        """Returns why no job step may be launched now, or ""."""
         if self.staging.busy:
             return BUSY
         writer = self.recorder.writer
         if writer.flush(FLUSH_TIMEOUT):
             return ""
         backlog = writer.backlog  # still None if a write has only just started to hang
-        disk_full = backlog is not None and backlog.what != NOT_RESPONDING  # a launch needs no disk space
-        return "" if disk_full and not writer.stalled else NOT_RESPONDING
+        is_only_full = backlog is not None and backlog.what != NOT_RESPONDING and not writer.stalled
+        return "" if is_only_full else NOT_RESPONDING  # a launch needs no disk space
 
     def launch(self, replica: Replica, step: int) -> Launched:
         if not self.lease.may_act():

@@ -50,7 +50,8 @@ class Writes:
         started = event.kind is Kind.CHECKPOINT_STARTED
         others = tuple(e for e in self.open if e.replica != event.replica or not _replaces(data, e.data))
         after = replace(self, open=(*others, event) if started else others)
-        if not data.get("final") or self.final_writer.get(owner, event.replica) != event.replica:
+        another_wrote_final = self.final_writer.get(owner, event.replica) != event.replica
+        if not data.get("final") or another_wrote_final:
             return after
         if data.get("complete"):
             errors = {other: why for other, why in self.final_error.items() if other != owner}
@@ -61,6 +62,7 @@ class Writes:
 
 
 def _replaces(new: Mapping[str, Any], old: Mapping[str, Any]) -> bool:
+    """Returns whether a replica's event closes its open write: it is about the same one, or of a later attempt."""
     ours = new.get("attempt", 0)
     theirs = old.get("attempt", 0)
     return bool(ours > theirs or (ours == theirs and new.get("id") == old.get("id")))
@@ -112,6 +114,11 @@ class Checkpoint:
         return {"step": self.step, "path": self.path, "t": round(self.t, 3), "id": self.id, **final}
 
 
+def _key(checkpoint: Checkpoint) -> str | int:
+    """A checkpoint replaces an earlier one with the same key."""
+    return checkpoint.path or checkpoint.step
+
+
 class Index:
     """The complete checkpoints of all sessions, by owner and path, the newest last."""
 
@@ -119,7 +126,7 @@ class Index:
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.owners: dict[int, dict[str | int, Checkpoint]] = {}
-        self._requests: set[str] = set()
+        self._requests: set[str] = set()  # their checkpoints are listed, so their SAVE_ENDED adds nothing
         for event in events:
             self.observe(event)
 
@@ -145,7 +152,7 @@ class Index:
 
     def _add(self, owner: int, checkpoint: Checkpoint) -> None:
         known = self.owners.setdefault(owner, {})
-        before = known.pop(checkpoint.path or checkpoint.step, None)
+        before = known.pop(_key(checkpoint), None)
         if before and before.final and not checkpoint.final and before.step == checkpoint.step:
             checkpoint = replace(checkpoint, final=True, model=before.model)
         # A slow background write may end after another replica has completed a later step.
@@ -153,8 +160,8 @@ class Index:
             takewhile(lambda c: c.since > checkpoint.since and c.step > checkpoint.step, reversed(known.values()))
         )
         for entry in (checkpoint, *reversed(later)):
-            known.pop(entry.path or entry.step, None)
-            known[entry.path or entry.step] = entry
+            known.pop(_key(entry), None)
+            known[_key(entry)] = entry
 
     def discard(self, owner: int, checkpoint: Checkpoint) -> None:
         if self.owners[owner].get(checkpoint.path) == checkpoint:
@@ -171,11 +178,13 @@ class Index:
                 result[owner] = next((c for c in reversed(known.values()) if c.final and c.step == newest.step), newest)
         # A run that was resumed with another number of replicas may have both kinds. The newer one counts.
         shared = result.pop(SHARED, None)
-        return {SHARED: shared} if shared and all(shared.t >= other.t for other in result.values()) else result
+        if shared and all(shared.t >= other.t for other in result.values()):
+            return {SHARED: shared}
+        return result
 
     def to_json(self) -> dict[str, Any]:
         """Returns `saved.json`. The n-th newest checkpoints of independent replicas are the `parts` of one entry."""
-        recent = {owner: list(known.values())[: -LISTED - 1 : -1] for owner, known in sorted(self.owners.items())}
+        recent = {owner: list(reversed(known.values()))[:LISTED] for owner, known in sorted(self.owners.items())}
         saves = [checkpoint.to_json() for checkpoint in recent.pop(SHARED, [])]
         for row in zip_longest(*recent.values()):
             parts = {owner: part for owner, part in zip(recent, row, strict=True) if part}

@@ -1,32 +1,27 @@
-"""Collects the agents' checkpoint reports, and requests periodic checkpoints.
+"""Combines the checkpoint reports of a replica's nodes into events.
 
-Only a replica that writes a checkpoint appears in the event log. A periodic request is not recorded and has no
-deadline: it is repeated while a checkpoint is overdue and no write is in progress.
+Only a replica that writes a checkpoint appears in the event log. Agents resend their reports to a new controller, so
+each event is recorded only if the log does not have it yet.
 """
 
 from __future__ import annotations
 
-import math
-import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.controller.loop import Record
 from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, judge
-from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Index, owner_of
+from slurm_ft.core.checkpoints import MAX_OPEN
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.interval import Interval, parse_interval
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
-from slurm_ft.wire.protocol import CheckpointReport, Command, Heartbeat, Packet, PeriodicSave
-
-RETRY_INTERVAL = 10.0
-"""Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
+from slurm_ft.core.state import RunState
+from slurm_ft.wire.protocol import CheckpointReport, Heartbeat, Packet
 
 
 @dataclass
 class _Write:
+    """A checkpoint of one replica. `hosts` has the parts from the nodes that have finished, by node index."""
+
     first: CheckpointReport
     shared: bool
     since: float
@@ -40,10 +35,10 @@ class Collector:
     def __init__(self, state: Callable[[], RunState], record: Record) -> None:
         self._state = state
         self._record = record
-        self._writes: dict[int, dict[tuple[int, str], _Write]] = {}
-        self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()
+        self._writes: dict[int, dict[tuple[int, str], _Write]] = {}  # by replica, then by attempt and ID
+        self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()  # kind, replica, attempt and ID
         self._unable: dict[tuple[int, int], int] = {}  # attempt, by node whose ranks accept no save requests
-        self._previous: dict[int | None, float] = {}
+        self._previous: dict[int | None, float] = {}  # when each replica's last checkpoint ended
         self.defaults: Mapping[str, Any] = {}
         """The program's own values for `every` and `keep`; empty until a rank can save."""
 
@@ -66,7 +61,8 @@ class Collector:
         if (Kind.CHECKPOINT_ENDED, replica, *key) in self._recorded:
             return
         # saved() reports only the end of a write, which may have started at any time since the previous one.
-        since = now - message["age"] if message["timed"] else max(state.started, self._previous.get(replica, 0.0))
+        earliest_start = max(state.started, self._previous.get(replica, 0.0))
+        since = now - message["age"] if message["timed"] else earliest_start
         shared = torchft or state.uses_torchft or len(state.replicas) == 1
         write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since))
         write.since = min(write.since, since)
@@ -79,20 +75,28 @@ class Collector:
             self._record_write(Kind.CHECKPOINT_STARTED, replica, write, target)
 
     def _end_finished(self, replica: int) -> None:
+        """Ends the writes that all expected nodes have reported, and gives up the oldest if too many are open."""
         writes = self._writes.get(replica, {})
         for key, write in list(writes.items()):
-            replica_state = self._state().replicas[replica]
-            missing = [
-                {"rank": host * replica_state.ranks_per_host, "error": UNREPORTED}
-                for host in range(len(replica_state.hosts))
-                if host not in write.hosts and (write.first["all_ranks"] or self._unable.get((replica, host)) != key[0])
-            ]
+            missing = self._missing_parts(replica, write)
             if write.hosts and not missing:
-                self._end(replica, writes.pop(key), [])
+                del writes[key]
+                self._end(replica, write, [])
             elif len(writes) > MAX_OPEN:
                 del writes[key]
-                if key[0] == replica_state.attempt:
+                if write.first["attempt"] == self._state().replicas[replica].attempt:
                     self._end(replica, write, missing)
+
+    def _missing_parts(self, replica: int, write: _Write) -> list[Packet]:
+        """Returns a failed part for each node that has yet to report."""
+        replica_state = self._state().replicas[replica]
+        missing = []
+        for host in range(len(replica_state.hosts)):
+            has_no_saver = self._unable.get((replica, host)) == write.first["attempt"]
+            is_expected = write.first["all_ranks"] or not has_no_saver
+            if is_expected and host not in write.hosts:
+                missing.append({"rank": host * replica_state.ranks_per_host, "error": UNREPORTED})
+        return missing
 
     def _end(self, replica: int, write: _Write, missing: list[Packet]) -> None:
         state = self._state()
@@ -125,74 +129,3 @@ def _combine(results: Sequence[Packet]) -> dict[str, Any]:
     data = {name: next((result[name] for result in results if result.get(name)), None) for name in names}
     files = sorted({path for result in results for path in result.get("files", ())})
     return {**data, "files": files, "complete": completion is Completion.COMPLETE, "error": error}
-
-
-class Schedule:
-    """Decides when to request a periodic checkpoint. `send` sends a command to the agents of a replica."""
-
-    def __init__(
-        self, spec: RunSpec, index: Index, send: Callable[[Replica, Command], object], note: Callable[[str], None]
-    ) -> None:
-        self._spec = spec
-        self._index = index
-        self._send = send
-        self._note = note
-        self._tried: dict[int, float] = {}
-        self._failures: dict[int, int] = {}
-        self._unfinished: set[int] = set()
-        self._warned = False
-
-    def observe(self, event: Event) -> None:
-        owner = owner_of(event)
-        if event.data.get("complete"):
-            self._failures.pop(owner, None)
-            self._unfinished.discard(owner)
-        elif event.kind is Kind.CHECKPOINT_STARTED:
-            self._unfinished.add(owner)
-        elif event.data.get("error"):
-            self._unfinished.add(owner)
-            self._failures[owner] = self._failures.get(owner, 0) + 1
-            self._tried[owner] = event.t
-
-    def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
-        """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
-        interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or Interval()
-        if not any(interval) or state.stop or (state.uses_torchft and state.first_done is not None):
-            return
-        running = state.running
-        if not defaults:
-            self._without_saver(state, interval, now)
-            return
-        writing = {owner_of(event) for event in state.writes.active(running)}
-        shared = state.uses_torchft or len(state.replicas) == 1
-        for owner, replicas in ({SHARED: list(running)} if shared else {r: [r] for r in running}).items():
-            if owner not in writing and self._is_due(owner, state, interval, now):
-                self._request(owner, [state.replicas[number] for number in replicas], now)
-
-    def _is_due(self, owner: int, state: RunState, interval: Interval, now: float) -> bool:
-        newest = self._index.newest(owner)
-        overdue = now - max(state.started, newest.t if newest else 0.0) >= (interval.seconds or math.inf)
-        backoff = min(RETRY_INTERVAL * 2.0 ** min(self._failures.get(owner, 0), 10), interval.seconds or math.inf)
-        return (overdue or owner in self._unfinished) and now - self._tried.get(owner, -math.inf) >= backoff
-
-    def _without_saver(self, state: RunState, interval: Interval, now: float) -> None:
-        if interval.seconds and self._spec.replica.periodic_signal:
-            if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
-                self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
-            return
-        timeouts = {
-            State.TRAINING: min(RETRY_INTERVAL, max(2.0, interval.seconds)),
-            State.RUNNING: ASSUME_PROGRESS_AFTER,
-        }
-        if not self._warned and any(now - r.since > timeouts.get(r.state, math.inf) for r in state.replicas):
-            self._warned = True
-            self._note(
-                "--save-every has no effect so far: the program has not called slurm_ft.train.on_save "
-                "(for other programs, combine --save-signal with a duration)"
-            )
-
-    def _request(self, owner: int, replicas: Sequence[Replica], now: float, signal: bool = False) -> None:
-        self._tried[owner] = now
-        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
-        for replica in replicas:
-            self._send(replica, message)

@@ -60,7 +60,8 @@ class JitTracker:
         recent = time.monotonic() - self._reported_at.setdefault(number, time.monotonic()) < JOIN_TIMEOUT
         # A new controller has yet to receive the results that the agents resend.
         unreported = number not in self._errors and self._peers.has_step(number, replica.step)
-        if "writing" not in states and not (recent and (states or unreported)):
+        may_still_complete = "writing" in states or (recent and (states or unreported))
+        if not may_still_complete:
             self._end(
                 replica, complete=False, error=self._errors.pop(number, "the nodes that were writing it are lost")
             )

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoints.collector import Collector, Schedule
+from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.retention import Catalog
+from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.events import Event

@@ -1,4 +1,9 @@
-"""Keeps `saved.json` up to date, and deletes old checkpoints if the user has asked for that."""
+"""Keeps `saved.json` up to date, and deletes old checkpoints if the user has asked for that.
+
+A checkpoint is deleted only after `saved.json` on disk lists the newer ones, so that a crash at any time leaves a
+resume point. When in doubt, files stay. `Catalog` runs in the event loop. The functions below it touch the file
+system, and run in the deleter's thread on copies of the index.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +59,11 @@ class Catalog:
         # Deleting a large checkpoint takes long, and must not delay saved.json.
         self._writer = IOThread("saved.json")
         self._deleter = IOThread("retention")
-        self._stale = asyncio.Event()
+        self._stale = asyncio.Event()  # the index has changed since the last write of saved.json
         self._published = asyncio.Event()
         self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
-        self._refused: set[Checkpoint] = set()
-        self._used = False
+        self._refused: set[Checkpoint] = set()  # expired, but not safe to delete
+        self._used = False  # whether this session has changed the index
 
     def observe(self, event: Event, publish: bool = True) -> None:
         files = tuple(event.data.get("files", ()))
@@ -119,6 +124,7 @@ class Catalog:
         loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         old = await self._deleter.do(partial(expired, listed, keep, loading))
         abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active, keep))))
+        # The index may have grown during these calls, so what is needed comes from its current state.
         retained = [c for checkpoints in self.index.owners.values() for c in checkpoints.values() if c not in old]
         needed = [
             path for c in [*retained, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path
@@ -177,9 +183,9 @@ def expired(
     result = {}
     for owner, checkpoints in owners.items():
         starts = [t for replica, t in loading.items() if owner in (SHARED, replica)]
-        steps = set[int]()
+        steps = set[int]()  # of the checkpoints that count towards `keep`
         series = set[str]()
-        replaced = math.inf
+        replaced = math.inf  # when the next newer checkpoint was complete
         for checkpoint in reversed(checkpoints):
             in_use = any(checkpoint.t <= t < replaced for t in starts)
             replaced = checkpoint.t
@@ -207,7 +213,8 @@ def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path
     for checkpoint in checkpoints:
         try:
             paths = [Path(path) for path in checkpoint.files if os.path.lexists(path)]
-            if why := next(filter(None, (_objection(path, checkpoint, retained, protected) for path in paths)), ""):
+            objections = (_objection(path, checkpoint, retained, protected) for path in paths)
+            if why := next(filter(None, objections), ""):
                 refused[checkpoint] = why
                 continue
             for path in paths:

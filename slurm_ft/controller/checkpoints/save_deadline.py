@@ -45,8 +45,9 @@ class SaveDeadline:
         policy = self.spec.policy
         now = self.clock()
         # A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
-        late = self.limit and now > self.limit + policy.stop_grace and supervisor.state.stop_code == EXIT_TRY_AGAIN
-        if late and any(replica.jit.writing for replica in supervisor.state.replicas):
+        must_requeue = supervisor.state.stop_code == EXIT_TRY_AGAIN
+        is_late = self.limit and now > self.limit + policy.stop_grace
+        if must_requeue and is_late and any(replica.jit.writing for replica in supervisor.state.replicas):
             self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
         if not policy.extends_saves or self.stopper.hurried:
             return

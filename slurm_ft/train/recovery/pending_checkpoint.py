@@ -27,7 +27,7 @@ class PendingCheckpoint:
         self.removable = removable
         self.writes: dict[str, Future[bool]] = {}
         self.format = ""  # if set, retention deletes only the files of this format
-        self.overwritten = False
+        self.overwritten = False  # a state that is not finite has replaced what was at the path
         self.all_ranks = True  # False if only the ranks that accept requests take part
         self._finished = False
 
@@ -37,7 +37,10 @@ class PendingCheckpoint:
     def finish(
         self, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", model: str | os.PathLike[str] = ""
     ) -> None:
-        """Reports the end of the write, from any thread. `model` is the final model, if that is not at `path`."""
+        """Reports this rank's part, once and from any thread. `model` is the final model, if that is not at `path`.
+
+        If `writes` are still running, the thread that completes the last one sends the report.
+        """
         if running := [write for write in self.writes.values() if not write.done()]:
             running[0].add_done_callback(lambda _: self.finish(path, wrote, error, model))
             return
@@ -48,7 +51,9 @@ class PendingCheckpoint:
             failure = write.exception()
             error = error or (describe(failure) if failure else "")
             wrote = wrote and not failure and write.result()
-        name = (os.fspath(path) or next(iter(self.writes), "")) if wrote else ""
+        name = ""
+        if wrote:
+            name = os.fspath(path) or next(iter(self.writes), "")
         full = absolute(name)
         self._send(
             ended=True,

@@ -31,23 +31,35 @@ Callback = Callable[[int], "str | os.PathLike[str] | None"]
 
 
 class Saver:
-    """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica."""
+    """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica.
+
+    `receive_request` runs in a thread of the agent's channel, and only stores an ID. The methods that start or end a
+    checkpoint belong to the training thread. A `PendingCheckpoint` may be finished in any thread.
+    """
 
     def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
         self._rank = rank
         self._ranks = ranks
         self._connect_store = store or replica_store
-        self._requested = self._periodic = ""  # the ids of the newest requests, set by the listening thread
-        self._done: set[str] = set()
-        self._current: PendingCheckpoint | None = None  # the request that the script is answering
-        self._last_own: PendingCheckpoint | None = None
-        self._own_counts: dict[int, int] = {}
-        self._step: int | None = None
-        self._polls = 0
-        self._count = 0  # checkpoints coordinated through the store
-        self._target: AgreedStep | None = None
-        self._store: Any = None
         self._registered = False
+
+        # Requests
+        self._requested = ""  # the ID of the newest request that the run waits for
+        self._periodic = ""  # the ID of the newest periodic request
+        self._done: set[str] = set()  # the requests for which a checkpoint has been started
+        self._current: PendingCheckpoint | None = None  # the request that the script is answering
+        self._last_step: int | None = None  # at which the interval in steps was checked
+
+        # The program's own checkpoints. Their IDs come from the step and this count, and so are equal in all ranks.
+        self._own_counts: dict[int, int] = {}
+        self._last_own: PendingCheckpoint | None = None
+
+        # The agreement between ranks. It counts calls of `due`, because only rank 0 may know the training step.
+        self._store: Any = None
+        self._polls = 0
+        self._agreements = 0
+        self._target: AgreedStep | None = None
+
         self.every_steps: int | None = None
         self.callback: Callback | None = None
         self.used_by_script = False
@@ -82,7 +94,8 @@ class Saver:
         self._share_divergence()
         if step is None:  # rank 0 may be the only one that reports steps, so it decides ahead
             step = int(progress.latest.get("step", self._polls))
-            self._periodic = self._by_step(step + (STEPS_AHEAD if self._store is not None else 0)) or self._periodic
+            ahead = STEPS_AHEAD if self._store is not None else 0
+            self._periodic = self._by_step(step + ahead) or self._periodic
             request = self._coordinate(self.waiting)
         else:
             by_step = self._by_step(int(step))
@@ -107,8 +120,8 @@ class Saver:
 
     def _by_step(self, step: int) -> str:
         """Returns a request id if a multiple of the step interval has been reached since the last call."""
-        before = max(0, step - 1) if self._step is None else self._step
-        self._step = step
+        before = max(0, step - 1) if self._last_step is None else self._last_step
+        self._last_step = step
         if not self.every_steps or step // self.every_steps <= before // self.every_steps:
             return ""
         return f"step-{step}.{self._polls}"
@@ -142,7 +155,7 @@ class Saver:
         """Returns the ID of the request that all ranks answer in this training step, or ""."""
         if self._store is None:
             return request
-        key = f"slurm_ft/save/{self._count}"
+        key = f"slurm_ft/save/{self._agreements}"
         try:
             if self._target is None and self._rank > 0:
                 self._target = agree_on_step(self._store, key, self._polls)
@@ -154,7 +167,7 @@ class Saver:
             return ""
         id = self._target.request
         self._target = None
-        self._count = self._count + 1
+        self._agreements += 1
         return id
 
     @property
@@ -195,10 +208,11 @@ class Saver:
         step = int(step)
         if request:
             self._done.add(request)
-        else:
-            self._own_counts[step] = self._own_counts.get(step, 0) + 1
-            removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
-        return PendingCheckpoint(request or f"own-{step}.{self._own_counts[step]}", step, not request, final, removable)
+            return PendingCheckpoint(request, step, own=False, final=final, removable=removable)
+        count = self._own_counts.get(step, 0) + 1
+        self._own_counts[step] = count
+        removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
+        return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
 
     def track(self, step: int, folder: str, write: Future[bool], final: bool) -> None:
         """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
@@ -225,8 +239,9 @@ class Saver:
         if pending is None:
             pending = self._open(step, final=final)
             last = self._last_own
-            if last and (last.step == step or absolute(path) in last.writes):
-                if not final and (not path or absolute(path) in last.writes):
+            same_path = last is not None and absolute(path) in last.writes
+            if last and (last.step == step or same_path):
+                if not final and (same_path or not path):
                     return  # reported already
                 pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
             if final and wrote and not pending.writes:

@@ -3,8 +3,9 @@
     report(step=step, loss=loss, tokens=tokens_so_far)
 
 Each rank has one connection to its agent: an abstract Unix SEQPACKET socket named by SLURM_FT_SOCKET. Each packet is
-one JSON object. If the socket is full, packets are queued and sent with the next one, so a busy agent never blocks a
-training step. The agent sends injected faults (`slurm-ft inject`) and the commands in COMMANDS.
+one JSON object, declared in wire/rank_packets.py. If the socket is full, packets are queued and sent with the next one,
+so a busy agent never blocks a training step. Any thread may send. The agent sends injected faults (`slurm-ft inject`)
+and the commands in COMMANDS.
 
 Like hooks.py, this module needs only the standard library.
 """
@@ -81,7 +82,8 @@ class Channel:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
-        if self._on_training and (kind in TRAINING_PACKETS or fields.get("step") is not None):
+        shows_training = kind in TRAINING_PACKETS or fields.get("step") is not None
+        if self._on_training and shows_training:
             with contextlib.suppress(IndexError):  # another thread was faster
                 self._on_training.pop()()
         fields = {name: _truncated(value) for name, value in fields.items()}

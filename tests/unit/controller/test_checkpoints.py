@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.checkpoints import NodeCheckpoints
-from slurm_ft.controller.checkpoints.collector import Collector, Schedule
+from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.retention import Catalog, delete, expired
+from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import parse_interval

@@ -1,0 +1,98 @@
+"""Requests periodic checkpoints.
+
+A periodic request is not recorded and has no deadline: it is repeated while a checkpoint is overdue and no write is in
+progress.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from slurm_ft.core.checkpoints import SHARED, Index, owner_of
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.interval import Interval, parse_interval
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
+from slurm_ft.wire.protocol import Command, PeriodicSave
+
+RETRY_INTERVAL = 10.0
+"""Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
+
+
+class Schedule:
+    """Decides when to request a periodic checkpoint. `send` sends a command to the agents of a replica."""
+
+    def __init__(
+        self, spec: RunSpec, index: Index, send: Callable[[Replica, Command], object], note: Callable[[str], None]
+    ) -> None:
+        self._spec = spec
+        self._index = index
+        self._send = send
+        self._note = note
+        # By owner (core/checkpoints.py):
+        self._tried: dict[int, float] = {}  # the time of the last request or failed write
+        self._failures: dict[int, int] = {}  # since the last complete checkpoint
+        self._unfinished: set[int] = set()  # the last write has not completed, so another one is due
+        self._warned = False
+
+    def observe(self, event: Event) -> None:
+        owner = owner_of(event)
+        if event.data.get("complete"):
+            self._failures.pop(owner, None)
+            self._unfinished.discard(owner)
+        elif event.kind is Kind.CHECKPOINT_STARTED:
+            self._unfinished.add(owner)
+        elif event.data.get("error"):
+            self._unfinished.add(owner)
+            self._failures[owner] = self._failures.get(owner, 0) + 1
+            self._tried[owner] = event.t
+
+    def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
+        """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
+        interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or Interval()
+        training_is_over = state.uses_torchft and state.first_done is not None
+        if not any(interval) or state.stop or training_is_over:
+            return
+        running = state.running
+        if not defaults:
+            self._without_saver(state, interval, now)
+            return
+        writing = {owner_of(event) for event in state.writes.active(running)}
+        shared = state.uses_torchft or len(state.replicas) == 1
+        owners = {SHARED: list(running)} if shared else {replica: [replica] for replica in running}
+        for owner, replicas in owners.items():
+            if owner not in writing and self._is_due(owner, state, interval, now):
+                self._request(owner, [state.replicas[number] for number in replicas], now)
+
+    def _is_due(self, owner: int, state: RunState, interval: Interval, now: float) -> bool:
+        newest = self._index.newest(owner)
+        seconds = interval.seconds or math.inf  # ranks keep an interval in steps themselves
+        overdue = now - max(state.started, newest.t if newest else 0.0) >= seconds
+        backoff = min(RETRY_INTERVAL * 2.0 ** min(self._failures.get(owner, 0), 10), seconds)
+        may_retry = now - self._tried.get(owner, -math.inf) >= backoff
+        return (overdue or owner in self._unfinished) and may_retry
+
+    def _without_saver(self, state: RunState, interval: Interval, now: float) -> None:
+        if interval.seconds and self._spec.replica.periodic_signal:
+            if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
+                self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
+            return
+        timeouts = {
+            State.TRAINING: min(RETRY_INTERVAL, max(2.0, interval.seconds)),
+            State.RUNNING: ASSUME_PROGRESS_AFTER,
+        }
+        if not self._warned and any(now - r.since > timeouts.get(r.state, math.inf) for r in state.replicas):
+            self._warned = True
+            self._note(
+                "--save-every has no effect so far: the program has not called slurm_ft.train.on_save "
+                "(for other programs, combine --save-signal with a duration)"
+            )
+
+    def _request(self, owner: int, replicas: Sequence[Replica], now: float, signal: bool = False) -> None:
+        self._tried[owner] = now
+        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
+        for replica in replicas:
+            self._send(replica, message)

@@ -12,8 +12,11 @@ from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
-from slurm_ft.launch.base import StandbyRequest
-from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP
+from slurm_ft.launch.base import Session, StandbyRequest, StepRequest
+from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.kubernetes import launcher as launcher_module
+from slurm_ft.launch.kubernetes.affinity import REQUIRED
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP, PodOptions, agent_pod
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines
@@ -61,6 +64,25 @@ class Run:
 
     def names(self, verb):
         return {call.args[1] for call in getattr(self.api, verb).call_args_list}
+
+
+def test_the_launcher_follows_its_watch(monkeypatch):
+    run = Run()
+    monkeypatch.setattr(launcher_module, "Api", lambda: run.api)
+    monkeypatch.setattr(launcher_module, "read_json", lambda path: agent_pod(PodOptions(image="x"), "a", "account"))
+    monkeypatch.setattr(launcher_module, "PodCache", lambda api, selector: SimpleNamespace(current=run.pods))
+    monkeypatch.setattr(launcher_module, "KubernetesStep", lambda api, pods, manifests, note, **options: manifests)
+    launcher = backend_of("kubernetes").launcher(RunSpec("a", ReplicaSpec(("x",))), Session("s", "a", ()))
+    assert len(launcher.watch(PATHS, run.supervisor, run, 3)) == 1
+    run.add_pod("spare-x", "pod2", "gpu1")
+    standby = StandbyRequest(PATHS, "pod2", "x")
+    assert launcher.is_usable(standby)
+
+    run.record(Kind.AGENT_LOST, 1, host="pod1", what="pod1 is silent")
+    assert not launcher.is_usable(standby)
+    (pod,) = launcher.launch(StepRequest(PATHS, 1, 2, ("pod1",)))
+    (term,) = pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
+    assert term["matchFields"] == [{"key": "metadata.name", "operator": "NotIn", "values": ["gpu1"]}]
 
 
 def test_lost_node_is_named_and_avoided():

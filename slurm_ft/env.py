@@ -14,6 +14,7 @@ ATTEMPT = "SLURM_FT_ATTEMPT"
 SUBMISSION = "SLURM_FT_SUBMISSION"
 SEED = "SLURM_FT_SEED"
 WORKDIR = "SLURM_FT_WORKDIR"
+PINNED = "SLURM_FT_PINNED"
 HOST = "SLURM_FT_HOST"
 SOCKET = "SLURM_FT_SOCKET"
 JOB = "SLURM_FT_JOB"
@@ -107,6 +108,7 @@ VARIABLES = (
     Variable(SUBMISSION, "agent", "changes when you resubmit the run, but not in automatic restarts and requeues"),
     Variable(SEED, "agent", "the run's seed, from which the default seeds derive; `--env` repeats another run's"),
     Variable(WORKDIR, "agent", "the directory in which the run's command starts"),
+    Variable(PINNED, "agent", "the folder with the copies of your files for restarts; empty with `--no-pin-files`"),
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),

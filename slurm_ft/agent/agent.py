@@ -22,6 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from slurm_ft import env
 from slurm_ft.agent import health_check
 from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
@@ -53,6 +54,9 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
+from slurm_ft.train.runtime.refusal import describe_refusal
+from slurm_ft.train.world.commands import pin_command
+from slurm_ft.train.world.pins import HINT as PINNING_HINT
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
@@ -467,6 +471,10 @@ class Agent:
         """
         with contextlib.suppress(OSError):
             await self._files.do(partial(create_logs, plans))
+        change = ""
+        with contextlib.suppress(OSError):
+            if plans[0].environment[env.PINNED]:
+                change = await self._files.do(partial(pin_command, self._spec.replica.command, plans[0].environment))
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
         is_swept = self._cleared == attempt - 1
@@ -477,10 +485,11 @@ class Agent:
         if attempt > 1:
             await self._preserve_checkpoints()
         self._oom.reset()
-        still_wanted = (
-            attempt == self._attempt.number and self._to_clear < attempt
-        )  # commands may have arrived meanwhile
-        if still_wanted:
+        # Commands may have arrived meanwhile.
+        still_wanted = attempt == self._attempt.number and self._to_clear < attempt
+        if still_wanted and change:
+            self._attempt.report_refusal(plans[0].rank, describe_refusal(change, PINNING_HINT))
+        elif still_wanted:
             self._ranks.start(plans)
             self._watch_startup(self._attempt)
         self._start_done.set()

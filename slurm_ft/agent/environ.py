@@ -67,6 +67,7 @@ class RankContext:
     submission: str = ""
     seed: str = ""
     workdir: str = ""
+    pinned: str = ""
 
     @property
     def hosts(self) -> int:
@@ -203,6 +204,7 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.SUBMISSION: context.submission,
         env.SEED: context.seed,
         env.WORKDIR: context.workdir,
+        env.PINNED: context.pinned,
         env.HOST: context.host,
         env.MIN_REPLICAS: str(context.min_replicas),
         env.SOCKET: context.socket,

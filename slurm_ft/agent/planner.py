@@ -37,6 +37,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import read_seed
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.settings import config
+from slurm_ft.train.world.pins import has_edited_modules
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.state_network import StateNetwork
 
@@ -85,6 +86,8 @@ class Planner:
         replica = self.spec.replica
         environ = {**os.environ, **replica.environment}
         modules = modules_to_preload(replica.command, host_has_gpu(), environ) if replica.zygote else ()
+        if modules and has_edited_modules(self.paths.pinned):  # the zygote would follow the edits
+            modules = ()
         if not modules and not replica.image:
             return None
         # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.
@@ -254,6 +257,7 @@ class Planner:
             submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
             seed=self._seed,
             workdir=self._workdir,
+            pinned=str(self.paths.pinned) if replica.pin_files and self._workdir else "",
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ = apply_visibility(os.environ, visible)

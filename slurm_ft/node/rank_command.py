@@ -9,6 +9,7 @@ This module needs only the standard library.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -144,13 +145,24 @@ def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
     if program in ("-m", "-c"):
         is_valid = index + 1 < len(command)
     else:
-        is_valid = (Path(program).is_file() or Path(program).is_dir()) and not program.endswith(".pyc")
+        exists = Path(program).is_file() or Path(program).is_dir() or _has_pinned_copy(program)
+        is_valid = exists and not program.endswith(".pyc")
     # multiprocessing starts the workers of a data loader like this.
     is_worker = program == "-c" and is_valid and command[index + 1].startswith("from multiprocessing.")
     is_own = program.endswith("slurm_ft/train/bootstrap.py")
     if not is_valid or is_worker or is_own:
         return None
     return (*command[:index], BOOTSTRAP, WRAPPED, *command[index:])
+
+
+def _has_pinned_copy(script: str) -> bool:
+    """Returns whether a restart can run a script that has been deleted (train/world/pins.py)."""
+    root = os.environ.get("SLURM_FT_PINNED")
+    return (
+        any(Path(f"{copies}{os.path.abspath(script)}").exists() for copies in Path(root).glob("*/copies"))
+        if root
+        else False
+    )
 
 
 def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:

@@ -73,6 +73,7 @@ class RunPaths:
         self.save_deadline = self.secret / "save_deadline"
         self.networks = self.secret / "networks"
         self.compile_caches = self.secret / "compile_caches"
+        self.pinned = self.secret / "pinned"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
         self.control = self.root / "control"

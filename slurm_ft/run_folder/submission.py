@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shutil
 from collections.abc import Collection
 
 from slurm_ft.run_folder.paths import RunPaths
@@ -14,7 +15,19 @@ def begin_submission(paths: RunPaths, job_id: str, continued_jobs: Collection[st
     previous = _read(paths)
     continues = previous.get("job_id") in continued_jobs
     submission = previous["id"] if continues else secrets.token_hex(8)
+    if not continues:
+        _unpin_files(paths)
     write_json(paths.submission, {"id": submission, "job_id": job_id}, sync=True)
+
+
+def _unpin_files(paths: RunPaths) -> None:
+    """Lets the new submission read the user's files as they are now (train/world/pins.py)."""
+    if paths.pinned.exists():  # renamed first, because NFS cannot delete a file that a dying rank has open
+        paths.pinned.rename(paths.pinned.with_name(f"unpinned.{secrets.token_hex(4)}"))
+    for folder in paths.secret.glob("unpinned.*"):
+        shutil.rmtree(folder, ignore_errors=True)
+    paths.pinned.mkdir(mode=0o700, parents=True)
+    (paths.pinned / "started").touch(mode=0o600)
 
 
 def read_submission(paths: RunPaths) -> str:

@@ -2,13 +2,74 @@
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from slurm_ft import env
 
 STANDARD_LIBRARY = os.path.dirname(os.__file__)
 OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+ENVIRONMENT = tuple(
+    os.path.join(prefix, name, "")
+    for prefix in (sys.prefix, sys.base_prefix)
+    for name in ("bin", "etc", "include", "lib", "lib64", "share")
+)
+NODE_STATE = ("/proc/", "/sys/", "/dev/", "/etc/", "/run/")
+SYSTEM = ("/usr/", "/opt/", "/var/", "/lib/", "/lib64/")
+"""These belong to the system, unless the working directory is in one of them, as in many container images."""
+CACHE_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_HOME", "XDG_CACHE_HOME")
+CONFIG_SUFFIXES = (
+    ".yaml", ".yml", ".json", ".json5", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".config", ".gin", ".xml",
+    ".pbtxt", ".prototxt",
+)  # fmt: skip
 
 
 def is_installed(path: str) -> bool:
     """Returns whether an absolute path belongs to Python, to slurm-ft or to an installed package."""
-    is_package = "/site-packages/" in path or "/dist-packages/" in path
+    is_package = "/site-packages/" in path or "/dist-packages/" in path or "/conda-meta/" in path
     return is_package or path.startswith((f"{STANDARD_LIBRARY}/", f"{OWN_PACKAGE}/", "<frozen "))
+
+
+def is_module(path: str) -> bool:
+    return path.endswith(".py")
+
+
+def is_config(path: str) -> bool:
+    return path.endswith(CONFIG_SUFFIXES)
+
+
+class Locations:
+    """The directories of a rank with these variables."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self._workdir = os.path.join(environ[env.WORKDIR], "")
+        private = [os.path.dirname(environ[env.PINNED]), *filter(None, map(environ.get, CACHE_VARIABLES))]
+        folders = [os.path.join(os.path.abspath(folder), "") for folder in private]
+        self._excluded = tuple(
+            folder for folder in (*folders, *ENVIRONMENT, *NODE_STATE) if not self._workdir.startswith(folder)
+        )
+        self._resolve = functools.lru_cache(maxsize=1024)(os.path.realpath)
+
+    def is_below_workdir(self, path: str) -> bool:
+        return path.startswith(self._workdir)
+
+    def own_path(self, file: Any) -> str:
+        """Returns the absolute path of one of the user's own files, or '' for any other argument of `open`."""
+        if not isinstance(file, (str, bytes, os.PathLike)):
+            return ""
+        path = os.path.abspath(os.fsdecode(file))
+        if is_installed(path) or path.startswith(self._excluded):
+            return ""
+        if not self.is_below_workdir(path):  # it may be, behind a link such as /home -> /lustre/home
+            directory, name = os.path.split(path)
+            path = os.path.join(self._resolve(directory), name)
+        is_below = self.is_below_workdir(path)
+        if is_installed(path) or path.startswith(self._excluded) or (path.startswith(SYSTEM) and not is_below):
+            return ""
+        # Hidden files hold caches and credentials, which must stay current.
+        parts = os.path.relpath(path, self._workdir).split("/")
+        is_hidden = any(part.startswith(".") and not part.startswith(("..", ".env")) for part in parts)
+        return "" if is_hidden else path

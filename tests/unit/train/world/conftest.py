@@ -36,12 +36,16 @@ class Project:
     def restart(self):
         self.attempt += 1
 
-    def run(self, *arguments, rank=0, replica=0, command=None):
-        spec = RunSpec("r", ReplicaSpec(command or ("python", *arguments), ranks_per_host=2, **self.options))
+    def environment(self, command, rank=0, replica=0):
+        spec = RunSpec("r", ReplicaSpec(command, ranks_per_host=2, **self.options))
         planner = Planner(self.paths, spec, replica, ["a"], 0, "@no agent", "", "", 0)
         environment = {**planner.plans(self.attempt, "127.0.0.1", 0)[rank].environment, env.WORKDIR: str(self.folder)}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         environment["PATH"] = f"{os.path.dirname(sys.executable)}:{os.defpath}"
+        return environment
+
+    def run(self, *arguments, command=None, **placement):
+        environment = self.environment(command or ("python", *arguments), **placement)
         argv = command or (sys.executable, BOOTSTRAP, *arguments)
         return subprocess.run(argv, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=120)
 

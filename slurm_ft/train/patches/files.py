@@ -1,0 +1,113 @@
+"""Makes Python read other files than the program names, under the original names. Needs only the standard library."""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import importlib.abc
+import importlib.util
+import io
+import os
+import pathlib
+import sys
+import tokenize
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.wrapping import replace, wrap
+
+Substitute = Callable[[Any], str]
+"""Returns the file to use in place of a path, or ''."""
+
+
+def redirect_reads(substitute: Substitute, unobserved: Callable[[], AbstractContextManager[None]]) -> None:
+    """Redirects `open` and imports. The substitute is opened within `unobserved()`."""
+    original = builtins.open
+
+    @functools.wraps(original)  # pickle finds it by its name, so the cache keys of datasets stay the same
+    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        is_read = isinstance(mode, str) and not set(mode) & set("wax+")
+        if not is_read or not (other := substitute(file)):
+            return original(file, mode, *args, **kwargs)
+        with unobserved():
+            return original(file, mode, *args[:5], **{**kwargs, "opener": lambda _, flags: os.open(other, flags)})
+
+    for module in (builtins, io, sys.modules["_io"]):
+        replace(module, "open", open_file)
+    replace(tokenize, "_builtin_open", open_file)  # for tracebacks and inspect
+    if sys.version_info[:2] == (3, 10):
+        _replace_in_pathlib("open", open_file)
+
+    @wrap(SourceFileLoader, "get_code")
+    def get_code(original: Callable[..., Any], loader: SourceFileLoader, name: str) -> Any:
+        if not substitute(loader.path):
+            return original(loader, name)
+        # The bytecode cache belongs to the file itself: neither read nor write it.
+        return loader.source_to_code(loader.get_data(loader.path), loader.path)
+
+
+def show_deleted(substitute: Substitute) -> None:
+    """Makes imports and tests such as `os.path.exists` find the files and directories that have a substitute."""
+
+    def call(original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
+        is_missing = isinstance(path, (str, os.PathLike)) and not access(path, os.F_OK)
+        return original((is_missing and substitute(path)) or path, *args, **kwargs)
+
+    access = os.access
+    for name in ("stat", "lstat", "access"):
+        original = getattr(os, name)
+        wrap(os, name)(call)
+        _replace_in_pathlib(name, getattr(os, name))
+        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if original in functions:
+                functions.add(getattr(os, name))
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _DeletedModules(substitute))
+
+
+def run_in_spawned_children(code: str) -> None:
+    """Makes each process that multiprocessing spawns run `code`, before it imports the program."""
+
+    def patch(spawn: ModuleType) -> None:
+        @wrap(spawn, "get_preparation_data")
+        def get_preparation_data(original: Callable[..., Any], name: str) -> Any:
+            return {**original(name), "slurm_ft": _RunsWhenUnpickled(code)}
+
+    after_import("multiprocessing.spawn", patch)
+
+
+class _RunsWhenUnpickled:
+    def __init__(self, code: str) -> None:
+        self._code = code
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return exec, (self._code, {})
+
+
+def _replace_in_pathlib(name: str, function: Callable[..., Any]) -> None:
+    """Up to Python 3.10, pathlib has its own references to these functions."""
+    accessor = getattr(pathlib, "_NormalAccessor", None)
+    if hasattr(accessor, name):
+        replace(accessor, name, staticmethod(function))
+
+
+class _DeletedModules(importlib.abc.MetaPathFinder):
+    def __init__(self, substitute: Substitute) -> None:
+        self._substitute = substitute
+
+    def find_spec(self, fullname: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        name = fullname.rpartition(".")[2]
+        stems = [os.path.abspath(os.path.join(entry, name)) for entry in path or sys.path if isinstance(entry, str)]
+        for stem in stems:
+            for file in (f"{stem}/__init__.py", f"{stem}.py"):
+                if self._substitute(file):
+                    return importlib.util.spec_from_file_location(fullname, file)
+        portions = [stem for stem in stems if os.path.isdir(self._substitute(stem))]
+        if not portions or PathFinder.find_spec(fullname, path):
+            return None
+        namespace = ModuleSpec(fullname, None, is_package=True)
+        namespace.submodule_search_locations = portions
+        return namespace

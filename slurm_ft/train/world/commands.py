@@ -1,0 +1,119 @@
+"""Finds the files that a command line or a shell script uses. Python's hooks cannot see those."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from slurm_ft import env
+from slurm_ft.train.world.locations import Locations, is_config
+from slurm_ft.train.world.pins import MAX_COPY_BYTES, Pins, read_file
+
+SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh"})
+SOURCES = frozenset({"source", "."})
+SCRIPT_SUFFIXES = (".sh", ".bash", ".sbatch", ".slurm")
+SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|da|z|k)?sh\b")
+WRITE_ALL_OPERANDS = frozenset({"tee", "mv", "rm", "touch", "truncate"})
+WRITE_LAST_OPERAND = frozenset({"cp", "rsync", "ln"})
+EDIT_IN_PLACE = frozenset({"sed", "perl", "yq"})
+MAX_SCRIPTS = 50
+
+
+def pin_command(command: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Records the scripts and config files of a rank's command. In a restart, describes a change or returns ''."""
+    pins = Pins(environ, "command")
+    if pins.is_restart:
+        return pins.find_change()
+    locations = Locations(environ)
+    workdir = environ[env.WORKDIR]
+    configs = list(named_configs(command))
+    pending = [(list(command), workdir), *((line, workdir) for line in inline_commands(command))]
+    scripts: set[str] = set()
+    while pending and len(scripts) < MAX_SCRIPTS:
+        words, directory = pending.pop()
+        for name in written_files(words):
+            pins.note_written(os.path.normpath(os.path.join(workdir, name)))
+        configs += named_configs(_after("--config_file", words))  # accelerate's, which no rank reads
+        for file in _called_scripts(words, [workdir, directory]):
+            path = locations.own_path(file)
+            if path and path not in scripts and not pins.is_recent(path):
+                scripts.add(path)
+                pins.add_digest(path, "a shell script cannot be pinned")
+                text = (read_file(path, MAX_COPY_BYTES) or b"").partition(b"\0")[0].decode(errors="replace")
+                pending += [(line, os.path.dirname(path)) for line in split_commands(text)]
+    digest_named(pins, [locations.own_path(os.path.join(workdir, name)) for name in configs])
+    return ""
+
+
+def digest_named(pins: Pins, paths: Iterable[str]) -> None:
+    """Records the config files that a command line names, in case that compiled code reads them."""
+    for path in paths:
+        if os.path.isfile(path) and not pins.is_recent(path):
+            pins.add_digest(path, "no Python process has read it, so it is not pinned", until_read=True)
+
+
+def named_configs(words: Sequence[str]) -> Iterator[str]:
+    """Yields the config files among the arguments, also in the form `--option=FILE`."""
+    return filter(is_config, (word.rpartition("=")[2] for word in words))
+
+
+def _after(option: str, words: Sequence[str]) -> list[str]:
+    return [
+        word for index, word in enumerate(words) if word.startswith(f"{option}=") or option in words[index - 1 : index]
+    ]
+
+
+def inline_commands(argv: Sequence[str]) -> Iterator[list[str]]:
+    """Yields the commands in the text of `bash -c TEXT`."""
+    for index, word in enumerate(argv[:-1]):
+        if re.fullmatch(r"-[a-z]*c", word) and SHELLS.intersection(map(os.path.basename, argv[:index])):
+            yield from split_commands(argv[index + 1])
+
+
+def split_commands(text: str) -> Iterator[list[str]]:
+    """Yields the words of each simple command in a shell script, without expanding them."""
+    for line in text.replace("\\\n", " ").splitlines():
+        lexer = shlex.shlex(re.sub(r"(^|\s)#.*", "", line), posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        lexer.commenters = ""
+        words: list[str] = []
+        try:
+            for word in lexer:
+                if word in (";", "&", "&&", "|", "||", "(", ")"):
+                    yield words
+                    words = []
+                else:
+                    words.append(word)
+        except ValueError:  # a quotation that continues on the next line
+            pass
+        yield words
+
+
+def written_files(words: Sequence[str]) -> list[str]:
+    """Returns the files that a simple command evidently writes."""
+    written = [words[index + 1] for index, word in enumerate(words[:-1]) if word in (">", ">>", "&>", "&>>", ">|")]
+    end = next((index for index, word in enumerate(words) if word.startswith(("<", ">", "&>"))), len(words))
+    program, *arguments = [word for word in words[:end] if word not in ("do", "then", "else", "{")] or [""]
+    program = os.path.basename(program)
+    operands = [word for word in arguments if not word.startswith("-")]
+    edits_in_place = program in EDIT_IN_PLACE and any(re.match(r"-[a-zA-Z]*i|--in-?place", word) for word in arguments)
+    if program in WRITE_ALL_OPERANDS or edits_in_place:
+        written += operands
+    elif program in WRITE_LAST_OPERAND:
+        written += operands[-1:]
+    # A copy into a directory does not write the files that are there.
+    return [name for name in written if name and not os.path.isdir(name) and not name.endswith(("/", "."))]
+
+
+def _called_scripts(words: Sequence[str], directories: Sequence[str]) -> Iterator[str]:
+    for index, word in enumerate(words):
+        name = re.sub(r".*(\$\w+|[})`])/", "", word)  # as in "$(dirname "$0")/env.sh"
+        previous = os.path.basename(words[index - 1]) if index else ""
+        is_sourced = index == 1 and previous in SOURCES
+        is_called = is_sourced or previous in SHELLS or name.endswith(SCRIPT_SUFFIXES)
+        for path in (os.path.join(directory, name) for directory in directories):
+            if os.path.isfile(path) and (is_called or SHELL_SHEBANG.match(read_file(path, MAX_COPY_BYTES) or b"")):
+                yield path
+                break

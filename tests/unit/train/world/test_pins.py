@@ -1,0 +1,225 @@
+"""A restart reads the user's files as the first attempt did, or stops. Outputs and control files stay current."""
+
+import shutil
+import stat
+
+import pytest
+
+from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.train.world.commands import pin_command, split_commands, written_files
+from slurm_ft.train.world.pins import MAX_COPY_BYTES, has_edited_modules
+from slurm_ft.train.world.recording import MAX_FILES_PER_DIRECTORY
+
+READS = """
+import inspect, os, runpy, tempfile
+from pathlib import Path
+tempfile.TemporaryFile(dir='conf' if os.listdir() != ['run'] else None).close()
+import helper, package.part, namespace.part
+with open("conf/a.yaml") as file:
+    print(file.name, file.read())
+print(Path("conf/b").read_text() if Path("conf/b").is_file() and os.path.isdir("conf") else "missing")
+print(helper.VALUE, package.part.VALUE, namespace.part.VALUE, runpy.run_path("conf/c.py")["VALUE"])
+print(os.path.relpath(helper.__file__), os.path.relpath(__file__), inspect.getsource(helper), "old")
+"""
+MODULES = ("helper.py", "package/__init__.py", "package/part.py", "namespace/part.py", "conf/c.py")
+FILES = {"train.py": READS, "conf/a.yaml": "old", "conf/b": "old", **dict.fromkeys(MODULES, "VALUE = 'old'")}
+
+
+def start(project, files):
+    for name, text in files.items():
+        project.write(name, text)
+    project.submit()
+
+
+def edit(project, files):
+    for name, text in files.items():
+        project.write(name, text.replace("old", "newer"))
+
+
+def copies(project):
+    files = [file for file in project.paths.pinned.glob("*/copies/**/*") if file.is_file()]
+    return {str(file).rpartition(f"{project.folder}/")[2]: file for file in files}
+
+
+def test_restart_gets_the_first_files_and_a_resubmission_the_edits(project):
+    start(project, FILES)
+    project.output("train.py")  # so that the modules have .pyc files
+    project.submit()
+    first = project.output("train.py")
+    assert {name: stat.S_IMODE(file.stat().st_mode) for name, file in copies(project).items()} == dict.fromkeys(
+        FILES, 0o600
+    )
+    assert not has_edited_modules(project.paths.pinned)
+    edit(project, FILES)
+    assert has_edited_modules(project.paths.pinned)
+    project.restart()
+    done = project.run("train.py", rank=1)
+    assert done.stdout.split() == first, done.stderr
+    assert all(f"{project.folder / name} has changed: this restart uses" in done.stderr for name in FILES)
+    project.submit()
+    assert project.output("train.py") == [word.replace("old", "newer") for word in first]
+
+
+@pytest.mark.parametrize("command", [None, ("sh", "-c", "python train.py")], ids=["direct", "wrapped"])
+def test_restart_gets_deleted_files(project, command):
+    start(project, FILES)
+    first = project.output("train.py", command=command)
+    for path in set(project.folder.iterdir()) - {project.paths.root}:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    project.restart()
+    assert project.output("train.py", command=command) == first
+
+
+SPAWNS = """
+import multiprocessing
+def work():
+    print("old")
+if __name__ == "__main__":
+    multiprocessing.get_context("spawn").Process(target=work).start()
+"""
+
+
+def test_spawned_workers_get_the_pinned_script(project):
+    start(project, {"train.py": SPAWNS})
+    project.output("train.py")
+    edit(project, {"train.py": SPAWNS})
+    project.restart()
+    assert project.output("train.py") == ["old"]
+
+
+def test_edits_reach_first_attempts_and_restarts_without_pinning(project):
+    files = {"train.py": "print(open('a.yaml').read())", "a.yaml": "old"}
+    start(project, files)
+    assert project.output("train.py") == ["old"]
+    edit(project, files)
+    assert project.output("train.py", replica=1) == project.output("train.py") == ["newer"]
+    project.restart()
+    project.options["pin_files"] = False
+    assert project.output("train.py") == ["newer"]
+
+
+WRITES = """
+import os, pathlib, subprocess, sys
+names = "opened replaced forked shell child other_rank".split()
+if os.environ["RANK"] == "1":
+    sys.exit(pathlib.Path("other_rank").write_text("new") and 0)
+print(*(open(name).read() for name in [*names, "binary", "generated.yaml"]), flush=True)
+if os.path.exists("removed"):
+    print(open("removed").read())
+    os.remove("removed")
+open("opened", "w").write("new")
+pathlib.Path("next").write_text("new")
+os.replace("next", "replaced")
+if not os.fork():
+    pathlib.Path("forked").write_text("new")
+    os._exit(0)
+os.wait()
+os.system("echo new > shell")
+subprocess.run(["sed", "-i", "s/old/new/", "child"])
+"""
+
+
+def test_outputs_of_the_run_are_not_pinned(project):
+    names = ("opened", "replaced", "forked", "shell", "child", "other_rank", "removed")
+    start(project, {"train.py": WRITES, "binary": "\0old", **dict.fromkeys(names, "old")})
+    project.output("train.py", rank=1)
+    project.write("generated.yaml", "old")  # as by a wrapper
+    project.output("train.py")
+    project.write("generated.yaml", "new")
+    project.write("binary", "new")  # as by torch.save
+    project.restart()
+    assert project.output("train.py") == ["new"] * 8
+
+
+POLLS = """
+import time
+from slurm_ft.train import report
+print(open("control.json").read())
+for _ in range(50 * (open("restarted").read() == "yes")):
+    if open("flag").read() == "go":
+        print("go")
+        break
+    time.sleep(0.02)
+open("flag").close()
+report(step=1)
+print(open("control.json").read(), open("late.json").read())
+"""
+
+
+def test_control_files_stay_current(project):
+    start(project, {"train.py": POLLS, "control.json": "old", "late.json": "old", "flag": "wait"})
+    project.output("-c", "open('restarted', 'w').write('no')")
+    assert project.output("train.py") == ["old"] * 3
+    edit(project, {"control.json": "old", "late.json": "old", "flag": "go", "restarted": "yes"})
+    project.restart()
+    assert project.output("train.py") == ["old", "go", "newer", "newer"]
+
+
+def test_data_sets_environments_and_credentials_are_not_copied(project):
+    data = [f"data/{number}.json" for number in range(100)]
+    others = [".cache/token", ".netrc", "env/lib/site-packages/module.py", "large.txt"]
+    script = "import sys\nfor name in sys.argv[1:]: open(name).close()"
+    start(project, {"train.py": script, **dict.fromkeys(data + others, "x"), "large.txt": "x" * (MAX_COPY_BYTES + 1)})
+    project.output("train.py", *others, *data)
+    assert set(copies(project)) == {"train.py", *data[:MAX_FILES_PER_DIRECTORY]}
+
+
+@pytest.mark.parametrize(
+    ("name", "script", "arguments"),
+    [
+        pytest.param("../outside.yaml", "open('../outside.yaml')", (), id="outside"),
+        pytest.param("large.json", "open('large.json')", (), id="large"),
+        pytest.param("native.cfg", "", ("--config=native.cfg",), id="named"),
+        pytest.param("raw.yaml", "import os; os.open('raw.yaml', os.O_RDONLY)", (), id="descriptor"),
+    ],
+)
+def test_change_to_a_file_that_cannot_be_pinned_stops_the_restart(project, name, script, arguments):
+    content = "old" + " " * MAX_COPY_BYTES * (name == "large.json")
+    start(project, {"train.py": f"{script}\nprint('trained')", name: content})
+    project.output("train.py", *arguments)
+    project.write(name, content)
+    project.restart()
+    assert project.output("train.py", *arguments) == ["trained"]
+    edit(project, {name: content})
+    project.restart()
+    done = project.run("train.py", *arguments)
+    assert (done.returncode, done.stdout) == (EXIT_PERMANENT, "")
+    assert f"{(project.folder / name).resolve()} has changed" in done.stderr
+
+
+WRAPPER = """
+source "$(dirname "$0")/env.sh"  # not unused.sh
+echo "export A=$RANDOM" > generated.sh; . generated.sh
+accelerate launch --config_file launcher.yaml train.py "$1"
+python evaluate.py later.yaml
+"""
+WRAPPER_FILES = {
+    "jobs/train.sh": True, "jobs/env.sh": True, "launcher.yaml": True, "unread.yaml": True,
+    "unused.sh": False, "generated.sh": False, "train.py": False, "read.yaml": False, "later.yaml": False,
+}  # fmt: skip
+
+
+def test_change_to_a_wrapper_stops_the_restart(project):
+    files = {**dict.fromkeys(WRAPPER_FILES, ""), "jobs/train.sh": WRAPPER}
+    command = "bash", "jobs/train.sh", "read.yaml", "unread.yaml"
+    start(project, files)
+    assert not pin_command(command, project.environment(command))
+    project.output("-c", "open('read.yaml')")
+    project.restart()
+    for name, stops in WRAPPER_FILES.items():
+        project.write(name, "edited")
+        assert (name in pin_command(command, project.environment(command))) == stops, name
+        project.write(name, files[name])
+
+
+@pytest.mark.parametrize(
+    ("text", "written"),
+    [
+        ("python a.py c.yaml 2>&1 | tee -a log", ["log"]),
+        ("for x in 1 2; do sed -i s/a/b/ c.yaml; done", ["c.yaml"]),
+        ("sed s/a/b/ c.yaml>d.yaml # > e.yaml", ["d.yaml"]),
+        ("cp c.yaml out/c.yaml && cp c.yaml . && echo 'unclosed", ["out/c.yaml"]),
+    ],
+)
+def test_files_that_a_shell_writes(text, written):
+    assert [name for words in split_commands(text) for name in written_files(words)] == written

@@ -152,7 +152,7 @@ def _describe_locks(paths: list[str]) -> list[str]:
 
 
 SWEEP_TIMEOUT = 5.0
-RELEASE_TIMEOUT = 2.0
+RELEASE_TIMEOUT = 3.0
 """Seconds to wait for the removal of files, which then goes on in the background."""
 GPU_RELEASE_TIMEOUT = 30.0
 SCAN_INTERVAL = 10.0

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from slurm_ft.run_folder.holdings import Holdings
 from slurm_ft.util import procfs
 
 SHM = "/dev/shm"
+EXIT_TIMEOUT = 2.0
+POLL_INTERVAL = 0.02
 NAMED_AFTER_CREATOR = re.compile(r"(?:torch_|sem\.loky-)(\d+)[_-]")
 """torch's shared tensors and joblib's semaphores. The number is a PID."""
 
@@ -39,12 +42,25 @@ class SharedMemory:
 
     def add_holdings(self, holdings: Holdings) -> None:
         """Adds the files of a rank that has died on this node."""
+        if self._files_of(holdings, holdings.pids):
+            self._owned |= self._files_of(holdings, self._wait_for_exit(holdings.pids))
+
+    def _files_of(self, holdings: Holdings, creators: set[int]) -> dict[str, int]:
+        files = {}
         for path, inode in _list_files().items():
             name = os.path.basename(path)
-            match = NAMED_AFTER_CREATOR.match(name)
-            creator = int(match[1]) if match else None
-            if name in holdings.segments or (creator in holdings.pids and not self._lives(creator)):
-                self._owned[path] = inode
+            creator = NAMED_AFTER_CREATOR.match(name)
+            if name in holdings.segments or (creator and int(creator[1]) in creators):
+                files[path] = inode
+        return files
+
+    def _wait_for_exit(self, pids: set[int]) -> set[int]:
+        """Returns those that have exited. Workers die a moment after their rank; a PID that stays has a new owner."""
+        deadline = time.monotonic() + EXIT_TIMEOUT
+        living = pids
+        while (living := set(filter(self._lives, living))) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+        return pids - living
 
     def remove(self) -> list[str]:
         """Removes the ranks' files that are no longer mapped. Returns their paths."""

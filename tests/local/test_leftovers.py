@@ -119,3 +119,36 @@ def test_only_older_attempts_of_this_run_on_this_host_are_found(tmp_path: Path) 
         for child in started:
             child.kill()
             child.wait()
+
+
+WAITS_FOR_A_LOCK = """
+import os, pathlib, time
+from slurm_ft.train import report
+
+def wait_for_build():
+    while os.path.exists(lock):
+        time.sleep(0.1)
+
+lock = os.path.join(os.environ["RUN_TEST"], "lock")
+attempt = os.environ["SLURM_FT_ATTEMPT"]
+if attempt == "1":
+    os.open(lock, os.O_CREAT | os.O_EXCL)
+    os.kill(os.getpid(), 9)
+if attempt == "2":
+    assert not os.path.exists(lock)
+    pathlib.Path(lock).touch()  # as if by another job
+    wait_for_build()
+report(step=1)
+"""
+
+
+def test_a_stale_lock_is_removed_and_a_restart_that_waits_for_another_is_ended(run: Run) -> None:
+    run.program.write_text(WAITS_FOR_A_LOCK)
+    run.start("--timeout=startup=3", "--timeout=backoff=0", command=(PYTHON, str(run.program)))
+    assert run.ended()[0] == 0
+    failures = run.events(Kind.RANK_FAILED)
+    assert [failure.data["attempt"] for failure in failures] == [1, 2]
+    assert "no rank has computed, read or written" in failures[1].data["what"]
+    assert "the stacks of its ranks are in" in run.noted("has not started to train")
+    assert "wait_for_build" in run.log(0, 2).partition("the stacks of this rank follow")[2]
+    assert (run.folder / "lock").exists()

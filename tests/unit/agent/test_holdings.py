@@ -12,6 +12,7 @@ import pytest
 
 from slurm_ft.agent.leftovers import AttemptId, release, release_for_other_nodes
 from slurm_ft.agent.shared_memory import SharedMemory
+from slurm_ft.run_folder.holdings import Holdings
 
 PRELUDE = """
 import multiprocessing, os, signal
@@ -106,6 +107,17 @@ print(lasting.name, own.name, "sem." + semaphore._semlock.name[1:], f"torch_{{wo
     finally:
         for path in paths:
             path.unlink(missing_ok=True)
+
+
+def test_the_files_of_a_worker_that_is_still_dying_are_removed(tmp_path, monkeypatch):
+    with subprocess.Popen(["sleep", "600"]) as worker:
+        path = Path(f"/dev/shm/torch_{worker.pid}_1_0")
+        path.touch()
+        monkeypatch.setattr("time.sleep", lambda seconds: (worker.kill(), worker.wait()))
+        memory = SharedMemory()
+        memory.add_holdings(Holdings(tmp_path, 1, "n1", pids={worker.pid}))
+        worker.kill()
+    assert memory.remove() == [str(path)]
 
 
 @pytest.mark.parametrize(("staged_before", "access"), [(True, mmap.ACCESS_WRITE), (False, mmap.ACCESS_READ)])

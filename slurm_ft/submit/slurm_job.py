@@ -41,6 +41,7 @@ from slurm_ft.submit.sbatch import (
 )
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.time_limit import warning_seconds
+from slurm_ft.util import private
 
 LookAfter = SuperviseRun
 """Compatibility alias: jobs queued by earlier releases unpickle this name."""
@@ -113,7 +114,7 @@ def render(request: JobRequest, command: str) -> str:
 
 def batch_command(folder: Path) -> str:
     """Returns the script's last command, in which submitit unpickles and calls SuperviseRun."""
-    return shlex.join([sys.executable, "-u", "-m", "submitit.core._submit", str(folder)])
+    return shlex.join([sys.executable, "-u", "-m", "slurm_ft.submit.job_entry", str(folder)])
 
 
 def submit(request: JobRequest) -> SubmittedJob:
@@ -127,6 +128,9 @@ def submit(request: JobRequest) -> SubmittedJob:
         """A SlurmExecutor that uses slurm-ft's script and records the cluster that sbatch reports."""
 
         def _make_submission_file_text(self, command: str, uid: str) -> str:
+            # submitit has just written its pickle with the user's umask, and named it after a UUID.
+            for pickled in request.folder.glob("[0-9a-f]" * 32 + ".pkl"):
+                private.revoke_shared_writes(pickled)
             return render(request, batch_command(request.folder))
 
         @staticmethod

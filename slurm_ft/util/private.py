@@ -66,6 +66,16 @@ def check(path: Path) -> None:
                 _check(file, file.stat())
 
 
+def revoke_shared_writes(path: Path) -> None:
+    """Makes a file that another package has written pass `check`. Others can still read it. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        status = path.stat()
+        try:
+            _check(path, status)
+        except NotPrivate:
+            path.chmod(stat.S_IMODE(status.st_mode) & ~(stat.S_IWGRP | stat.S_IWOTH))
+
+
 def _check(path: Path, status: os.stat_result) -> None:
     path = path.resolve()
     if status.st_uid not in (os.geteuid(), ROOT):

@@ -11,12 +11,15 @@ import importlib
 import inspect
 import operator
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.patches import deepspeed
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, require, wrap, wrapped
+from slurm_ft.util import private
 
 State = dict[str, Any]
 
@@ -106,17 +109,26 @@ def observing_saves(pl: Any, trainer: Any, session: Any) -> contextlib.AbstractC
             raise errors[0]
         weights_only = args[0] if args else kwargs.get("weights_only")
         if not weights_only:
+            if trainer.is_global_zero and Path(filepath).is_file():
+                private.revoke_shared_writes(Path(filepath))  # so that `trusting` applies to it
             session.saved(trainer.global_step, str(filepath))
 
     return routed(trainer, "save_checkpoint", save)
 
 
 def trusting(trainer: Any, path: str) -> contextlib.AbstractContextManager[None]:
-    """Lets Lightning unpickle any object in the checkpoint at `path`, which this run has written."""
+    """Lets Lightning unpickle any object in the checkpoint at `path`, which this run has written.
+
+    If another user could have changed it since, Lightning's own rule stays: by default, tensors and plain data only.
+    """
 
     def load(original: Any, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
         if str(checkpoint_path) == path and "weights_only" in kwargs:
-            kwargs["weights_only"] = False
+            try:
+                private.check(Path(path))
+                kwargs["weights_only"] = False
+            except private.NotPrivate as error:
+                warn("untrusted_checkpoint", f"{error}, so it may not load; if you trust it, run `chmod go-w` on it")
         return original(checkpoint_path, *args, **kwargs)
 
     return routed(trainer.strategy, "load_checkpoint", load)

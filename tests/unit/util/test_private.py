@@ -1,12 +1,16 @@
 import grp
 import os
+import pickle
 import pwd
 import stat
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.submit.job_entry import load_submission
+from slurm_ft.train.patches.lightning import trusting
 from slurm_ft.util import private
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes the owner of files")
@@ -97,3 +101,30 @@ def test_a_rank_stops_at_a_checkpoint_that_others_can_write(file):
     assert rank.returncode != 0
     assert f"chmod -R go-w {file.parent}" in rank.stderr
     assert file.read_bytes() == b"state"
+
+
+def test_revoking_shared_writes_leaves_a_file_readable(file):
+    file.chmod(0o666)
+    private.revoke_shared_writes(file)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o644
+
+
+@pytest.mark.parametrize(("mode", "weights_only"), [(0o644, False), (0o666, None)])
+def test_lightning_unpickles_any_object_only_from_a_private_checkpoint(file, mode, weights_only):
+    class Strategy:
+        def load_checkpoint(self, path, weights_only):
+            return weights_only
+
+    file.chmod(mode)
+    trainer = SimpleNamespace(strategy=Strategy())
+    with trusting(trainer, str(file)):
+        assert trainer.strategy.load_checkpoint(file, weights_only=None) is weights_only
+
+
+def test_a_job_does_not_unpickle_a_submission_that_others_can_write(file, capsys):
+    private.write(file, pickle.dumps("the run"))
+    assert load_submission(file) == "the run"
+    file.chmod(0o666)
+    with pytest.raises(SystemExit):
+        load_submission(file)
+    assert "can be written by all users" in capsys.readouterr().err

@@ -37,7 +37,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import read_seed
 from slurm_ft.run_folder.submission import read_submission
 from slurm_ft.settings import config
-from slurm_ft.train.world.pins import has_edited_modules
+from slurm_ft.train.world.pins import pin_preload
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.state_network import StateNetwork
 
@@ -85,9 +85,10 @@ class Planner:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
         environ = {**os.environ, **replica.environment}
-        modules = modules_to_preload(replica.command, host_has_gpu(), environ) if replica.zygote else ()
-        if modules and has_edited_modules(self.paths.pinned):  # the zygote would follow the edits
-            modules = ()
+        scan = functools.partial(modules_to_preload, replica.command, host_has_gpu(), environ)
+        modules: tuple[str, ...] = ()
+        if replica.zygote:
+            modules = pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
         if not modules and not replica.image:
             return None
         # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.

@@ -17,6 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
+from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.wrapping import replace, wrap
 
@@ -24,18 +25,34 @@ Substitute = Callable[[Any], str]
 """Returns the file to use in place of a path, or ''."""
 
 
+class _Open:
+    """Replaces `open`. Like a built-in function it never becomes a method, and is pickled by its name.
+
+    So the cache keys of datasets, which include the functions that a transform uses, stay the same.
+    """
+
+    def __init__(self, substitute: Substitute, unobserved: Callable[[], AbstractContextManager[None]]) -> None:
+        self._original = builtins.open
+        self._substitute = substitute
+        self._unobserved = unobserved
+        functools.update_wrapper(self, self._original)
+
+    def __reduce__(self) -> str:
+        return self._original.__name__
+
+    def __call__(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        is_read = isinstance(mode, str) and not set(mode) & set("wax+")
+        if not is_read or not (other := self._substitute(file)):
+            return self._original(file, mode, *args, **kwargs)
+        kwargs["opener"] = lambda _, flags: os.open(other, flags)
+        with self._unobserved():
+            return self._original(file, mode, *args[:5], **kwargs)
+
+
 def redirect_reads(substitute: Substitute, unobserved: Callable[[], AbstractContextManager[None]]) -> None:
     """Redirects `open` and imports. The substitute is opened within `unobserved()`."""
-    original = builtins.open
-
-    @functools.wraps(original)  # pickle finds it by its name, so the cache keys of datasets stay the same
-    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        is_read = isinstance(mode, str) and not set(mode) & set("wax+")
-        if not is_read or not (other := substitute(file)):
-            return original(file, mode, *args, **kwargs)
-        with unobserved():
-            return original(file, mode, *args[:5], **{**kwargs, "opener": lambda _, flags: os.open(other, flags)})
-
+    open_file = _Open(substitute, unobserved)
+    never_compile(_Open.__call__)
     for module in (builtins, io, sys.modules["_io"]):
         replace(module, "open", open_file)
     replace(tokenize, "_builtin_open", open_file)  # for tracebacks and inspect
@@ -57,6 +74,7 @@ def show_deleted(substitute: Substitute) -> None:
         is_missing = isinstance(path, (str, os.PathLike)) and not access(path, os.F_OK)
         return original((is_missing and substitute(path)) or path, *args, **kwargs)
 
+    never_compile(call)
     access = os.access
     for name in ("stat", "lstat", "access"):
         original = getattr(os, name)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from types import FrameType, ModuleType
 from typing import Any
 
+from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import replace
 
@@ -21,6 +22,7 @@ def seed_new_python_generators(choose: Callable[[FrameType], int | None]) -> Non
         is_unseeded = x is None and type(self) is random.Random
         original(self, choose(sys._getframe(1)) if is_unseeded else x)
 
+    never_compile(initialize)
     replace(random.Random, "__init__", initialize)
 
 
@@ -35,7 +37,16 @@ def seed_new_numpy_generators(numpy_random: ModuleType, choose: Callable[[FrameT
         seed = choose(sys._getframe(1))  # NumPy's compiled functions have no frames
         return original(count) if seed is None else random.Random(seed).getrandbits(count)
 
+    never_compile(randbits)
     replace(module, "randbits", randbits)
+
+
+def seed_numpy(numpy_random: ModuleType, seed: int) -> None:
+    """Gives the global generator a state of the form that it has without a seed.
+
+    After `seed()` with an array, the word from which datasets takes the seed of a split would be a constant.
+    """
+    numpy_random.set_state(numpy_random.MT19937(seed).state)
 
 
 @applying("gpu_seeds")
@@ -70,6 +81,6 @@ def reseed(libraries: Collection[str]) -> None:
     if "random" in libraries:
         random.seed()
     if "numpy" in libraries:
-        sys.modules["numpy.random"].seed(list(os.urandom(16)))
+        seed_numpy(sys.modules["numpy.random"], random.SystemRandom().getrandbits(128))
     if "torch" in libraries:
         sys.modules["torch"].seed()

@@ -47,6 +47,12 @@ PATCHES = {
         reason="Records whether the program has loaded a checkpoint.",
         without="slurm-ft cannot tell whether a restarted program resumed or started over",
     ),
+    "uncompiled_hooks": Patch(
+        package="torch",
+        target="torch._C._dynamo.eval_frame.set_code_exec_strategy",
+        reason="Keeps torch.compile from tracing the hooks that pin files and seed generators.",
+        without="compilation takes longer if a compiled function opens a file",
+    ),
     "gpu_seeds": Patch(
         package="torch",
         target="torch.cuda._lazy_call",

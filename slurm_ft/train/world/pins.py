@@ -5,6 +5,8 @@ The folder SLURM_FT_PINNED belongs to one submission:
     started                     its time is the start of the submission, by the file system's clock
     written/<path's digest>     the run has written or deleted this file or directory
     read/<path's digest>        Python has read this config file
+    preload.json                what the zygotes import
+    preloaded/<path's digest>   a zygote imports this pinned module
     <process>/first.<replica>   the first attempt in which this replica ran the process
     <process>/copies/<path>     a copy
     <process>/digests/<path's digest>    the digest of a file that cannot be pinned
@@ -17,7 +19,7 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft import env
@@ -61,13 +63,24 @@ def _files_below(folder: str) -> Iterator[str]:
         yield from (os.path.join(directory, name) for name in names if not name.startswith(".partial-"))
 
 
-def has_edited_modules(root: Path) -> bool:
-    """Returns whether any process has a copy of a module that differs from the file."""
-    for copies in root.glob("*/copies"):
-        for copy in _files_below(str(copies)):
-            if copy.endswith(".py") and read_file(copy) != read_file(copy[len(str(copies)) :]):
-                return True
-    return False
+def pin_preload(root: Path, scan: Callable[[], Sequence[str]]) -> tuple[str, ...]:
+    """Returns the steps of the submission's first zygote, which `scan` derives from the program's source.
+
+    Other steps could change the program's random numbers, because some imports draw them. There are no steps if a
+    zygote would import a module that has been edited.
+    """
+    if not root.is_dir():
+        return tuple(scan())
+    file = str(root / "preload.json")
+    with contextlib.suppress(OSError, ValueError):
+        if not os.path.exists(file):
+            _create(file, json.dumps(scan()).encode())
+        for marker in _files_below(str(root / "preloaded")):
+            path, copy = json.loads(read_file(marker) or b"")
+            if read_file(path) != read_file(copy):
+                return ()
+        return tuple(json.loads(read_file(file) or b""))
+    return tuple(scan())
 
 
 class Pins:
@@ -110,6 +123,10 @@ class Pins:
 
     def note_read(self, path: str) -> None:
         _create(self._marker("read", path))
+
+    def note_preloaded(self, path: str) -> None:
+        if os.path.exists(self.copy_path(path)):
+            _create(self._marker("preloaded", path), json.dumps([path, self.copy_path(path)]).encode())
 
     # Copies
 

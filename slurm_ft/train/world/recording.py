@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.world import commands, phase
 from slurm_ft.train.world.locations import Locations, is_config, is_module
@@ -62,6 +63,7 @@ class Recorder:
             file = vars(module).get("__file__") if isinstance(module, type(sys)) else None
             if path := self._locations.own_path(file):
                 self._pin(path)
+                self._pins.note_preloaded(path)
         handlers: dict[str, Callable[..., None]] = {
             "open": self._on_open,
             "os.rename": lambda source, target, *_: self._on_write(source, target),
@@ -76,6 +78,7 @@ class Recorder:
             if event in handlers:  # a hook cannot be removed, and most events are calls of id()
                 _handle(handlers[event], arguments)
 
+        never_compile(audit)
         sys.addaudithook(audit)
 
     def _on_open(self, file: Any, mode: str | None, flags: int) -> None:

@@ -128,7 +128,7 @@ def _number(*names: object) -> int:
 
 def _seed_numpy(module: ModuleType) -> None:
     if _log is not None:
-        module.seed(divmod(_number("numpy"), 1 << 32))
+        generators.seed_numpy(module, _number("numpy"))
         generators.seed_new_numpy_generators(module, _next_seed)
 
 

@@ -2,19 +2,21 @@
 
 import shutil
 import stat
+import sys
 
 import pytest
 
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.train.world.commands import pin_command, split_commands, written_files
-from slurm_ft.train.world.pins import MAX_COPY_BYTES, has_edited_modules
+from slurm_ft.train.world.pins import MAX_COPY_BYTES, pin_preload
 from slurm_ft.train.world.recording import MAX_FILES_PER_DIRECTORY
 
 READS = """
-import inspect, os, runpy, tempfile
+import inspect, os, pickle, runpy, tempfile
 from pathlib import Path
 tempfile.TemporaryFile(dir='conf' if os.listdir() != ['run'] else None).close()
 import helper, package.part, namespace.part
+print(pickle.dumps(open).hex())
 with open("conf/a.yaml") as file:
     print(file.name, file.read())
 print(Path("conf/b").read_text() if Path("conf/b").is_file() and os.path.isdir("conf") else "missing")
@@ -49,9 +51,7 @@ def test_restart_gets_the_first_files_and_a_resubmission_the_edits(project):
     assert {name: stat.S_IMODE(file.stat().st_mode) for name, file in copies(project).items()} == dict.fromkeys(
         FILES, 0o600
     )
-    assert not has_edited_modules(project.paths.pinned)
     edit(project, FILES)
-    assert has_edited_modules(project.paths.pinned)
     project.restart()
     done = project.run("train.py", rank=1)
     assert done.stdout.split() == first, done.stderr
@@ -85,6 +85,18 @@ def test_spawned_workers_get_the_pinned_script(project):
     edit(project, {"train.py": SPAWNS})
     project.restart()
     assert project.output("train.py") == ["old"]
+
+
+def test_later_zygotes_import_what_the_first_did_unless_that_was_edited(project):
+    files = {"train.py": "print('old')", "sitecustomize.py": "'old'"}  # imported before the bootstrap, as by a zygote
+    project.options["environment"] = {"PYTHONPATH": str(project.folder)}
+    start(project, files)
+    assert pin_preload(project.paths.pinned, lambda: ["A=1", "torch"]) == ("A=1", "torch")
+    project.output("train.py")
+    edit(project, {"train.py": files["train.py"]})
+    assert pin_preload(project.paths.pinned, lambda: ["A=2", "torch"]) == ("A=1", "torch")
+    edit(project, files)
+    assert pin_preload(project.paths.pinned, lambda: ["A=2", "torch"]) == ()
 
 
 def test_edits_reach_first_attempts_and_restarts_without_pinning(project):
@@ -185,6 +197,22 @@ def test_change_to_a_file_that_cannot_be_pinned_stops_the_restart(project, name,
     done = project.run("train.py", *arguments)
     assert (done.returncode, done.stdout) == (EXIT_PERMANENT, "")
     assert f"{(project.folder / name).resolve()} has changed" in done.stderr
+
+
+COMPILES = """
+import torch
+def function(x):
+    open("a.yaml").close()
+    return x + 1
+torch.compile(function, backend="eager")(torch.ones(1))
+print(torch._dynamo.utils.counters["frames"]["total"])
+"""
+
+
+@pytest.mark.tier("long")
+def test_torch_compile_does_not_trace_the_hook(project):
+    start(project, {"train.py": COMPILES, "a.yaml": ""})
+    assert project.output("train.py", rank=1) == project.output(command=("env", "-i", sys.executable, "train.py"))
 
 
 WRAPPER = """

@@ -135,6 +135,11 @@ def test_only_the_generators_of_a_start_up_repeat(project):
     assert all_differ(*first, second[1])
 
 
+def test_seed_that_datasets_reads_from_numpy_is_random(project):
+    code = "import numpy; _, keys, position, *_ = numpy.random.get_state(); print(keys[position % 624])"
+    assert all_differ(*(project.output("-c", code, rank=rank) for rank in (0, 1)))
+
+
 OWN_CHECKPOINT = """
 import random, sys, torch
 from slurm_ft.train.world import seeds

@@ -68,13 +68,15 @@ def hanging(
     hung = {r: stalled[r] for r in late if stalled[r] > limits[r]}
     if alone:
         return {r: seconds for r, seconds in hung.items() if seconds > GRACE_FACTOR * hang_after}
-    waited_for = hung.keys() - waiting if waiting else set[int]()
     peers = [step_times[r] for r in stalled if r not in hung and r not in stepless]
-    return {
-        r: seconds
-        for r, seconds in hung.items()
-        if r in waited_for or (r not in waiting and any(peer.moves(now, seconds / 2) for peer in peers))
-    }
+
+    def is_at_fault(replica: int) -> bool:
+        if replica in waiting:
+            return False
+        keeps_a_quorum_waiting = bool(waiting)
+        return keeps_a_quorum_waiting or any(peer.moves(now, hung[replica] / 2) for peer in peers)
+
+    return {r: seconds for r, seconds in hung.items() if is_at_fault(r)}
 
 
 def deadlocked(
@@ -83,12 +85,14 @@ def deadlocked(
     """If all training replicas have stalled for too long, returns the first to stall and its seconds without
     progress."""
     stalled = {replica: now - step_times[replica].moved_at for replica in training if replica in step_times}
-    if any(
-        s <= max(GRACE_FACTOR * hang_after, hang_timeout(step_times[r], step_times.values(), hang_after))
-        for r, s in stalled.items()
-    ):
+    for replica, seconds in stalled.items():
+        timeout = hang_timeout(step_times[replica], step_times.values(), hang_after)
+        if seconds <= max(GRACE_FACTOR * hang_after, timeout):
+            return {}
+    if not stalled:
         return {}
-    return dict(sorted(stalled.items(), key=lambda item: -item[1])[:1])
+    first = max(stalled, key=lambda replica: stalled[replica])
+    return {first: stalled[first]}
 
 
 def stuck_at_start(
@@ -273,11 +277,13 @@ class HangDetector:
         for r in state.replicas:
             if not r.done_ranks or r.state not in RANKS_RUN:
                 continue
-            if self._optimizer_runs(r.id, now) or (r.id in self._stepped_at and r.id not in self._step_times):
+            is_not_timed = r.id in self._stepped_at and r.id not in self._step_times  # it reports no progress
+            if self._optimizer_runs(r.id, now) or is_not_timed:
                 continue
-            if self._exited.get(r.id, (0, now))[0] != len(r.done_ranks):
+            known_exits, _ = self._exited.get(r.id, (0, now))
+            if known_exits != len(r.done_ranks):
                 self._exited[r.id] = len(r.done_ranks), now
-            since = self._exited[r.id][1]
+            _, since = self._exited[r.id]
             seconds = now - max(since, self._step_times[r.id].moved_at if r.id in self._step_times else since)
             if seconds > GRACE_FACTOR * self._hang_after:
                 yield r.id, seconds

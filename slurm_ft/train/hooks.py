@@ -52,7 +52,6 @@ def install(channel: progress.Channel) -> None:
     replica_use.watch(channel)
     protection.watch()
     holdings.watch()
-    checkpoint_guard.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     _substitute_torchft_classes()
     adapters.install()
@@ -99,6 +98,7 @@ def _on_abort(command: Any) -> None:
 def _watch_training(channel: progress.Channel) -> None:
     """Reports optimizer steps, weight fingerprints, utilization and loaded checkpoints to the agent."""
     loads = LoadTracker()
+    checkpoint_guard.watch(on_resume=loads.record)
 
     def report(kind: str, **fields: Any) -> None:
         channel.send(kind, **fields, **(loads.fields() if kind == "stepped" else {}))

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft.core.events import Kind
 from slurm_ft.observe.ledger import ledger_of
 from tests.local.running import PYTHON, Run
 
@@ -44,6 +45,8 @@ def test_only_the_attempt_that_loads_nothing_has_its_checkpoints_preserved(run: 
     run.program.write_text(PROGRAM)
     run.start("--restarts-in-place=9", "--timeout=backoff=0", command=(PYTHON, str(run.program)))
     assert run.ended()[0] == 0
+    sources = [event.data.get("source") for event in run.events(Kind.PROGRESSED)]
+    assert sources == [None, "disk", "disk", "disk", "disk", "none"]
     [warning] = [text for text in ledger_of(run.paths).training.warnings.values() if "started over" in text]
     kept = Path(re.search(r"kept in (.+?)\. To", warning)[1], "out")
     assert kept.relative_to(run.paths.root) == Path("preserved/0/1/files/out")

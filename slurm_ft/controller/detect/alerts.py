@@ -64,9 +64,8 @@ class Alerts:
         self._skip_finished(state, now)
         counts = {number: _count(progress) for number, progress in training.replicas.items()}
         finishing = state.uses_torchft and state.first_done is not None
-        if not finishing and any(
-            progress.reports or progress.optimizer_steps for progress in training.replicas.values()
-        ):
+        has_trained = any(progress.reports or progress.optimizer_steps for progress in training.replicas.values())
+        if has_trained and not finishing:
             paused = any(_paused(state, replica) for replica in state.replicas)
             self._check_stall(None, sum(counts.values()), paused, training, now)
         if state.uses_torchft or None not in self._timers:
@@ -94,15 +93,11 @@ class Alerts:
         if timer.advance(count, now) and replica in training.stalls:
             self._note(replica, **notes.stall_ended(f"{subject} makes progress again"))
         seconds = now - timer.step_times.moved_at
-        if (
-            replica in training.stalls
-            or seconds <= self._hang_after
-            or seconds <= timer.limit(self._hang_after, paused)
-        ):
+        is_stalled = seconds > self._hang_after and seconds > timer.limit(self._hang_after, paused)
+        if not is_stalled or replica in training.stalls:
             return
-        if (
-            replica is None or now - self._timers[None].step_times.moved_at < seconds / 2
-        ):  # else the run's alert covers it
+        others_move = now - self._timers[None].step_times.moved_at < seconds / 2
+        if replica is None or others_move:  # otherwise the run's alert covers this replica
             self._note(replica, **notes.stalled(f"{subject} is stalled: no progress for {seconds:.0f} s", seconds))
 
     def _check_loss(self, training: RunProgress, now: float) -> None:

@@ -86,7 +86,7 @@ class FailureDetector:
             if startup["idle"] is not None:
                 logs = self._paths.rank_log(replica.id, replica.attempt, 0).parent
                 text += f"; the stacks of its ranks are in {logs}"
-            self._supervisor.record(Kind.NOTE, replica.id, text=text, slow_start=True)
+            self._supervisor.record(Kind.NOTE, replica.id, text=text)
 
     def on_weights(self, replica: int, report: protocol.Weights, now: float) -> None:
         if report["attempt"] == self._supervisor.state.replicas[replica].attempt:

@@ -46,6 +46,7 @@ class CheckpointGuard:
         self._replica = replica
         self._rank = rank
         self._report = report
+        self.on_resume: Callable[[Any], None] = lambda file: None
         self._since = time.time()
         self._optimizer_steps: Counter[int] = Counter()
         self._steps = 0
@@ -114,6 +115,7 @@ class CheckpointGuard:
             link = self._opened if path is None else self._source_of(path)
             if link is not None and link in self._resume_points:
                 self._has_resumed = True
+                self.on_resume(file)
                 self._earlier_steps = max(self._earlier_steps, link.steps or 0)
                 if not attachment.wrapped:  # a wrapper's helper may only inspect the checkpoint
                     self._undecided.drop_links()
@@ -272,8 +274,8 @@ def _may_write_checkpoints() -> bool:
     return not protection.restores_state() and not _is_loader_worker()
 
 
-def watch() -> None:
-    """Installs the guard in this rank."""
+def watch(on_resume: Callable[[Any], None]) -> None:
+    """Installs the guard in this rank. `on_resume` gets each file with which the program resumes."""
     variables = [os.environ.get(name, "") for name in (env.RUN, env.REPLICA, "RANK")]
     if not all(variables):
         return
@@ -282,6 +284,7 @@ def watch() -> None:
     except OSError as error:
         warn("not_preserved", f"cannot keep the program's checkpoints from a restart that starts over: {error}")
         return
+    guard.on_resume = on_resume
 
     def watch_optimizers(module: Any) -> None:
         module.register_optimizer_step_pre_hook(guard.before_optimizer_step)

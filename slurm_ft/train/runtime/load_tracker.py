@@ -8,7 +8,10 @@ from typing import Any
 
 
 class LoadTracker:
-    """Also sees torch.distributed.checkpoint, which calls torch.load() internally."""
+    """Also sees torch.distributed.checkpoint, which calls torch.load() internally.
+
+    checkpoint_guard.py adds loads in other formats, if they are of the run's own checkpoints.
+    """
 
     def __init__(self) -> None:
         self._loaded = False

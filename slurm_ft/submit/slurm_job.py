@@ -130,7 +130,7 @@ def submit(request: JobRequest) -> SubmittedJob:
         def _make_submission_file_text(self, command: str, uid: str) -> str:
             # submitit has just written its pickle with the user's umask, and named it after a UUID.
             for pickled in request.folder.glob("[0-9a-f]" * 32 + ".pkl"):
-                private.revoke_shared_writes(pickled)
+                private.forbid_foreign_writes(pickled)
             return render(request, batch_command(request.folder))
 
         @staticmethod

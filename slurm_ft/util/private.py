@@ -40,9 +40,9 @@ def write(path: Path, content: str | bytes, sync: bool = False) -> None:
     write_atomic(path, content, FILE_MODE, sync)
 
 
-def forbid_foreign_writes(folder: Path) -> None:
-    """Makes the files that a library has written to a folder pass `check`. Others may still read them."""
-    for file in folder.glob("*"):
+def forbid_foreign_writes(path: Path) -> None:
+    """Makes a file that a library has written, or those in a folder, pass `check`. Others may still read them."""
+    for file in path.glob("*") if os.path.isdir(path) else [path]:
         with contextlib.suppress(OSError):  # some file systems have no modes
             mode = stat.S_IMODE(file.stat().st_mode)
             if mode & (stat.S_IWGRP | stat.S_IWOTH):
@@ -64,16 +64,6 @@ def check(path: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
             if not file.is_dir():
                 _check(file, file.stat())
-
-
-def revoke_shared_writes(path: Path) -> None:
-    """Makes a file that another package has written pass `check`. Others can still read it. Errors are ignored."""
-    with contextlib.suppress(OSError):
-        status = path.stat()
-        try:
-            _check(path, status)
-        except NotPrivate:
-            path.chmod(stat.S_IMODE(status.st_mode) & ~(stat.S_IWGRP | stat.S_IWOTH))
 
 
 def _check(path: Path, status: os.stat_result) -> None:

@@ -109,8 +109,8 @@ def observing_saves(pl: Any, trainer: Any, session: Any) -> contextlib.AbstractC
             raise errors[0]
         weights_only = args[0] if args else kwargs.get("weights_only")
         if not weights_only:
-            if trainer.is_global_zero and Path(filepath).is_file():
-                private.revoke_shared_writes(Path(filepath))  # so that `trusting` applies to it
+            if trainer.is_global_zero:
+                private.forbid_foreign_writes(Path(filepath))  # so that `trusting` applies to it
             session.saved(trainer.global_step, str(filepath))
 
     return routed(trainer, "save_checkpoint", save)

@@ -103,9 +103,9 @@ def test_a_rank_stops_at_a_checkpoint_that_others_can_write(file):
     assert file.read_bytes() == b"state"
 
 
-def test_revoking_shared_writes_leaves_a_file_readable(file):
+def test_forbidding_foreign_writes_leaves_a_file_readable(file):
     file.chmod(0o666)
-    private.revoke_shared_writes(file)
+    private.forbid_foreign_writes(file)
     assert stat.S_IMODE(file.stat().st_mode) == 0o644
 
 

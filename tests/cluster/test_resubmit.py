@@ -67,3 +67,37 @@ def test_api_does_not_report_the_previous_jobs_success(devcluster, tmp_path, mon
     with pytest.raises(slurm_ft.RunFailed, match="no such module") as error:
         broken.submit(spec, tmp_path / "r").wait(60)
     assert Path(re.search(r"log: (\S+\.err)", error.value.message)[1]).exists()
+
+
+SAME_WORLD = """
+import os, random, time
+from pathlib import Path
+import helper
+from slurm_ft.train.world import seeds
+seeds.restores_state()
+seen = helper.VALUE, random.random(), hash("a"), os.environ["SLURM_FT_SUBMISSION"]
+Path("partial").write_text(" ".join(map(str, seen)))
+os.rename("partial", f"seen-{os.environ['SLURM_FT_ATTEMPT']}")
+while not Path("finish").exists():
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.tier("long")
+def test_requeue_keeps_files_and_seeds_and_a_resubmission_only_the_seeds(submit, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SAME_WORLD)
+    Path("helper.py").write_text("VALUE = 'old'")
+    job = submit("--", "python", "train.py")
+    job.wait_until(Path("seen-1").exists)
+    Path("helper.py").write_text("VALUE = 'newer'")
+    job_id = job.events(Kind.RUN_STARTED)[0].data["job_id"]
+    subprocess.run(["scancel", "--batch", "--signal=USR2", job_id], env=job.environ, check=True)
+    job.wait_until(Path("seen-2").exists)
+    Path("finish").touch()
+    job.finish(0)
+    submit("--", "python", "train.py").finish(0)
+    first, requeued, resubmitted = (Path(f"seen-{attempt}").read_text().split() for attempt in (1, 2, 3))
+    assert requeued == first
+    assert resubmitted[:3] == ["newer", *first[1:3]]
+    assert resubmitted[3] != first[3]

@@ -26,8 +26,8 @@ def test_kept_state_has_the_uncommitted_data_position(in_fork):
     in_fork(workers.kept_position)
 
 
-def test_random_numbers_of_a_slot_do_not_depend_on_who_computes_it(in_fork):
-    in_fork(workers.slot_seeds)
+def test_random_numbers_of_a_micro_batch_do_not_depend_on_who_computes_it(in_fork):
+    in_fork(workers.micro_batch_seeds)
 
 
 def test_batches_depend_on_the_step_alone(in_fork, tmp_path):

@@ -546,7 +546,7 @@ def steps_are_counted() -> None:
 
     def trainer(step: int, synchronised: int, first: int) -> Any:
         manager = SimpleNamespace(current_step=lambda: synchronised, num_participants=lambda: 2, agreement=Agreement())
-        known = {"sync": object(), "interval": 6, "step_offset": first, "heal_count": int, "_heals_before_sync": 0}
+        known = {"sync": object(), "interval": 6, "step_offset": first, "_was_healed": False}
         return SimpleNamespace(manager=manager, step=step, _boundary=step - step % 6, **known)
 
     again = trainer(step=1, synchronised=1, first=0)
@@ -876,17 +876,17 @@ def kept_position() -> None:
     assert batches == [(0, 5), (0, 6)], batches
 
 
-def slot_seeds() -> None:
-    """With a constant batch, the random numbers of a pass depend only on its step and slot."""
+def micro_batch_seeds() -> None:
+    """With a constant batch, the random numbers of a pass depend only on its step and micro-batch."""
     import torch
 
     from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.titan.constant_batch import ConstantBatchStep
 
-    def draw(step: int, slot: int) -> float:
+    def draw(step: int, number: int) -> float:
         trainer = SimpleNamespace(step=step, device=torch.device("cpu"))
-        replica = SimpleNamespace(_trainer=trainer, _seed=42, _weight=0.0, _slot_tokens=8)
-        ConstantBatchStep._prepare(replica, slot, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
+        replica = SimpleNamespace(_trainer=trainer, _seed=42, _weight=0.0, _full_tokens=8)
+        ConstantBatchStep._prepare(replica, number, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
         return torch.rand(()).item()
 
     passes = [(1, 0), (1, 1), (2, 0)]

@@ -13,6 +13,7 @@ import torch
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
 from slurm_ft.train.replicas.collectives import broadcast_across, gather_rows
+from slurm_ft.train.replicas.optimizer.sync_step import NonFinite
 from slurm_ft.train.replicas.takeover import MAX_REJECTIONS, Ability, Member, assign
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -96,12 +97,13 @@ class GlobalBatchLoader:
         self._sync.state.loaders.add({"the number of training examples": str(len(data))} | order)
         self._order = Order(len(data), seed, shuffle)
         self._batches = MicroBatches(data, self._order, batch_size, seed, options)
-        self._held: set[int] = set()  # the slots that are in this replica's gradients
-        self._warm = self._nonfinite = False
-        self._rejections = 0
+        self._held: set[int] = set()  # the numbers of the micro-batches that are in this replica's gradients
+        self._warm = False  # whether the script has run a pass
+        self._nonfinite = False  # whether this replica has had a non-finite gradient in this step
+        self._rejections = 0  # how often any replica has
         self.trained: list[int] = []
         if global_batch_size is not None:
-            self._slots()
+            self._count()
 
     @property
     def global_batch_size(self) -> int:
@@ -110,7 +112,8 @@ class GlobalBatchLoader:
             return self._wanted
         return int(self._sync.data().get(KEY, {}).get("size", self._batch_size * self._ranks * self._replicas))
 
-    def _slots(self) -> int:
+    def _count(self) -> int:
+        """Returns the number of micro-batches that the replicas divide in each step."""
         size = self.global_batch_size
         unit = self._batch_size * self._ranks
         if not isinstance(size, int) or size < 1 or size % unit:
@@ -125,23 +128,24 @@ class GlobalBatchLoader:
         stored = self._sync.data().get(KEY)
         return int(stored["position"]) if stored else self._sync.current_step() * self.global_batch_size
 
-    def _offset(self, slot: int) -> int:
-        return (slot * self._ranks + self._rank) * self._batch_size
+    def _offset(self, number: int) -> int:
+        return (number * self._ranks + self._rank) * self._batch_size
 
     def _usual_share(self) -> range:
-        return range(self._member[0], self._slots(), self._member[1])
+        return range(self._member[0], self._count(), self._member[1])
 
-    def _forecast(self, slots: Sequence[int]) -> Iterator[int]:
+    def _forecast(self, numbers: Sequence[int]) -> Iterator[int]:
+        """Yields the positions that this rank will load if the quorum stays the same, starting with `numbers`."""
         start = self._start()
         size = self.global_batch_size
         usual = self._usual_share()
-        yield from (start + self._offset(slot) for slot in slots)
+        yield from (start + self._offset(number) for number in numbers)
         for later in itertools.count(start + size, size) if usual else ():
-            yield from (later + self._offset(slot) for slot in usual)
+            yield from (later + self._offset(number) for number in usual)
 
     def __iter__(self) -> Iterator[Any]:
         sync = self._sync
-        if sync.outcome is not None:  # the script skipped optimizer.step()
+        if sync.is_concluded:  # the script skipped optimizer.step()
             sync.finish()
         sync.announce(global_batch=True)
         sync.current_step()  # applies a peer's small state before the first pass
@@ -167,22 +171,23 @@ class GlobalBatchLoader:
         sync.conclude(committed)
 
     def _drop(self) -> None:
+        """Discards this replica's work on the step. `_held` must always list exactly what is in the gradients."""
         self._held = set()
         self._buffers.after = self._buffers.before
         self._sync.clear_gradients()
 
-    def _compute(self, slots: Sequence[int]) -> Iterator[Any]:
+    def _compute(self, numbers: Sequence[int]) -> Iterator[Any]:
         sync = self._sync
         buffers = self._buffers
-        for number, slot in enumerate(slots):
-            batch = self._batches.load(self._forecast(slots[number:]))
-            last = slot == slots[-1]
-            seed_all(self._seed, "compute", self._start() + self._offset(slot), device=sync.state.device())
+        for done, number in enumerate(numbers):
+            batch = self._batches.load(self._forecast(numbers[done:]))
+            last = number == numbers[-1]
+            seed_all(self._seed, "compute", self._start() + self._offset(number), device=sync.state.device())
             sync.expect_backward(last)
             with contextlib.nullcontext() if last else sync.ddp.no_sync():
                 yield batch
-            self._held.add(slot)
-            if slot == 0:
+            self._held.add(number)
+            if number == 0:  # see StepBuffers
                 buffers.after = buffers.copy()
             buffers.assign(buffers.before)
 
@@ -196,7 +201,8 @@ class GlobalBatchLoader:
                 self._drop()
             if sync.current_step() != step:
                 self._rejections = 0
-            self._member, start = sync.member, self._start()
+            self._member = sync.member
+            start = self._start()  # a heal may have moved it
             possible = sync.steady or (yield from self._take_over())
             skipped = self._rejections >= MAX_REJECTIONS
             buffers = {} if skipped or sync.failed else self._reduce()
@@ -205,10 +211,10 @@ class GlobalBatchLoader:
             if not possible:
                 return False
             progress.report_retry()
-            self._rejections += sync.rejected
-            if sync.nonfinite:
+            self._rejections += sync.nonfinite >= NonFinite.IN_QUORUM
+            if sync.nonfinite >= NonFinite.IN_REPLICA:
                 self._nonfinite = True
-                culprit = culprit or sync.culprit
+                culprit = culprit or sync.nonfinite is NonFinite.IN_RANK
                 self._drop()
         size = self.global_batch_size
         sync.state.data = sync.state.data | {KEY: {"position": start + size, "size": size}}
@@ -219,8 +225,8 @@ class GlobalBatchLoader:
             sync.report_nonfinite()
         self._buffers.assign(buffers)
         sync.ddp.broadcast_buffers(list(self._buffers.live().values()))
-        for slot in sorted(self._held):
-            self.trained += self._order.indices(start + self._offset(slot), self._batch_size)
+        for number in sorted(self._held):
+            self.trained += self._order.indices(start + self._offset(number), self._batch_size)
         return True
 
     def _report_skipped(self) -> None:
@@ -235,15 +241,15 @@ class GlobalBatchLoader:
         return Ability.LAST_RESORT if self._nonfinite else Ability.ABLE
 
     def _take_over(self) -> Generator[Any, None, bool]:
-        """Finds out which slots a new quorum lacks, and computes a share of them. Returns False if nobody can."""
+        """Computes a share of the micro-batches that a new quorum lacks. Returns False if nobody can."""
         sync = self._sync
-        slots = self._slots()
+        count = self._count()
         own = Member(self._ability(), frozenset(self._held))
-        rows = gather_rows(sync.manager, [self._rejections, *own.row(slots)], sync.state.device())
+        rows = gather_rows(sync.manager, [self._rejections, *own.row(count)], sync.state.device())
         if sync.failed_in_any_rank():
             return True
         self._rejections = max(int(row[0]) for row in rows)
-        shares = assign([Member.from_row(row[1:]) for row in rows], slots)
+        shares = assign([Member.from_row(row[1:]) for row in rows], count)
         if shares is None:
             sync.manager.reject("no replica is ready to compute this step")
             return not sync.jumped
@@ -260,7 +266,7 @@ class GlobalBatchLoader:
         buffers = self._buffers
         device = self._sync.state.device()
         changed = sync.reduce(len(self._held), flags=buffers.changed(device))
-        if not sync.failed and sync.batches != self._slots():
+        if not sync.failed and sync.batches != self._count():
             sync.manager.reject("the global batch is incomplete")
         names = [] if sync.failed else list(itertools.compress(buffers.after, changed))
         values = broadcast_across(sync.manager, [buffers.after[name] for name in names], 0 in self._held, device)

@@ -81,7 +81,8 @@ class FencedClient(ClientProxy):
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
 
     def request_quorum(self, *, step: int, **options: Any) -> Quorum:
-        if not step and not self.lineage and options["init_sync"] and self._ranks > 1:
+        is_untrained = not step and not self.lineage
+        if is_untrained and options["init_sync"] and self._ranks > 1:
             self.lineage = _initial_lineage()
         self.quorum = Quorum(super().request_quorum(step=version(step, self.lineage), **options))
         return self.quorum
@@ -114,7 +115,8 @@ def refusal(quorum: Quorum, step: int, timeout: float) -> str:
     progress.COMMANDS["confirmed"] = _on_reply
     request = uuid.uuid4().hex
     deadline = time.monotonic() + timeout
-    replies = _replies[request] = queue.SimpleQueue()
+    replies = queue.SimpleQueue[str]()  # filled by the thread that listens to the agent
+    _replies[request] = replies
     try:
         while time.monotonic() < deadline:
             channel.send("confirm", id=request, received=quorum.received, step=step, members=list(quorum.replica_ids))

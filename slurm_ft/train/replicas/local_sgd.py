@@ -12,7 +12,7 @@ check: it averages whole weights, so differences do not last.
 
 A restarted replica without state synchronizes, and thereby heals, after one training step. With torchft's classes, its
 peers would wait while it trains an interval that the heal discards. It fetches its state between two sync steps of its
-peers (catch_up/), and is left out of the average that heals it.
+peers (healing/catch_up/), and is left out of the average that heals it.
 
 A program that slurm-ft starts also gets these classes when it imports from torchft.local_sgd.
 """
@@ -148,7 +148,8 @@ class _RetryingHook:
         limit = view.max_retries
         try:
             for _ in range(MAX_TRIES - 1):
-                if manager.syncs == syncs_before or manager.committed:
+                has_failed = manager.syncs > syncs_before and not manager.committed
+                if not has_failed:
                     break
                 logger.warning("the sync step failed; retrying")
                 report_retry()

@@ -147,21 +147,23 @@ class Manager(ManagerBase):
     """
 
     _fence: fencing.FencedClient | None = None
-
     _directory: Directory | None = None
     _provider: Provider | None = None
     _joiner: Joiner | None = None
     _watchdog: Watchdog | None = None
     _guard: IntervalGuard | None = None
     _server = DeferredServer()
-    _weight: float | None = None
-    _fatal: RuntimeError | None = None
-    _outdated_weights = False
+    _weight: float | None = None  # of this replica in the average of the current sync step, once it is known
+    _fatal: RuntimeError | None = None  # raised by the next vote, after the peers have been released
+    _outdated_weights = False  # LocalSGD has healed from a copy that is older than the last sync step
 
     required_members: frozenset[str] = frozenset()
-    computes_before_quorum = warming_up = catching_up = False
+    computes_before_quorum = False
+    warming_up = False
+    catching_up = False
     interval: Interval | None = None
-    contributes = checks_gradients = True
+    contributes = True
+    checks_gradients = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.heals = 0
@@ -178,7 +180,8 @@ class Manager(ManagerBase):
             kwargs.setdefault("hostname", url_host(own_address(os.environ)))
         given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs).arguments
         self._default_transport = given.get("checkpoint_transport") is None
-        directory = self._directory = _open_directory(given.get("checkpoint_transport"))
+        directory = _open_directory(given.get("checkpoint_transport"))
+        self._directory = directory
         self._server = DeferredServer()
         with torchft_patches.stable_replica_id(seed), contextlib.ExitStack() as stack:
             if directory is not None:
@@ -187,11 +190,14 @@ class Manager(ManagerBase):
         view = self._view
         # With a reused ID, the Lighthouse sees no change in membership, and peers would keep the process group that
         # contains the dead process. Reporting a failed commit forces a new quorum ID.
-        view.commit_failures = self._synthetic_failures = 1 if seed else 0
+        self._synthetic_failures = 1 if seed else 0
+        view.commit_failures = self._synthetic_failures
         if majority := os.environ.get(env.MAJORITY):
-            view.client = self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
+            self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
+            view.client = self._fence
         view.client = _RecordingClient(view.client)
-        if (watched := survivors.watched(self)) is not None and survivors.is_gloo(view.process_group):
+        watched = survivors.watched(self)
+        if watched is not None and survivors.is_gloo(view.process_group):
             watched.reductions = Reductions(view.process_group)
         groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
         if watched is not None and isinstance(view.process_group, groups):
@@ -223,14 +229,14 @@ class Manager(ManagerBase):
         self.required_members = members
 
     def on_healed(self) -> None:
+        """Runs in the training thread, right after torchft has loaded a peer's state."""
         self.heals += 1
         self.catching_up = False
         if self.interval is not None:
             self.contributes = False
             self.interval.reset_weights()
-            self._outdated_weights = self.interval.averages_weights and getattr(
-                self._view.transport, "has_local_state", False
-            )
+            used_copy = getattr(self._view.transport, "has_local_state", False)
+            self._outdated_weights = self.interval.averages_weights and used_copy
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
 
     @property
@@ -339,15 +345,17 @@ class Manager(ManagerBase):
         """
         if pause.requested(pause.CHECKPOINT) and (saver := local_saver()):
             saver.answer_if_written()
-        if (move := pause.requested(pause.PEERS)) and self._directory and self.committed and self._view.rank == 0:
+        move = pause.requested(pause.PEERS)
+        can_pause = self._directory is not None and self.committed and self._view.rank == 0
+        if move and can_pause:
             with self._timer.waiting():
                 pause.hold(move, self.current_step() - 1)
 
     def _join(self) -> None:
         """Contacts the Lighthouse, or first starts a warm-up step in which all-reduces do nothing."""
         assert self._joiner is not None
-        first = self._view.quorum_future is None
-        if self._may_heal and first and not self.computes_before_quorum and self._joiner.needs_warm_up():
+        has_run_a_pass = self.computes_before_quorum or self._view.quorum_future is not None
+        if self._may_heal and not has_run_a_pass and self._joiner.needs_warm_up():
             self.warming_up = True
             self._view.participants = 1
             self._view.quorum_future = Future[None]()
@@ -422,22 +430,28 @@ class Manager(ManagerBase):
                 return
             if self._watchdog is not None:
                 self._watchdog.reset()
-            if self._provider is not None and self._directory is not None:
-                self._provider.started = True
-                own = self._provider.interval_seconds
-                peers = self._joiner.peer_interval if self._joiner else 0.0
-                if not self.computes_before_quorum:
-                    self._provider.offer()
-                    self._directory.transport.overlap = peers or own
-                interval = max(own, peers)
-                if len(args) < 2 and QUORUM_INTERVALS * interval > self._view.timeouts["quorum_timeout"]:
-                    kwargs.setdefault("timeout", timedelta(seconds=QUORUM_INTERVALS * interval))
+            patience = QUORUM_INTERVALS * self._prepare_for_joiners()
+            has_timeout = len(args) >= 2 or "timeout" in kwargs
+            if patience and not has_timeout and patience > self._view.timeouts["quorum_timeout"]:
+                kwargs["timeout"] = timedelta(seconds=patience)
             super().start_quorum(allow_heal, *args, **kwargs)
         if not self._view.use_async_quorum and (absent := self._missing_members()):
             # Fail before the first all-reduce, so that no member of this quorum can commit.
             message = f"{', '.join(absent)} may have committed, and is not in this quorum"
             self._view.logger.warn(message)
             self.report_error(RuntimeError(message))
+
+    def _prepare_for_joiners(self) -> float:
+        """Precedes a quorum request. Returns the seconds between two sync steps, or 0 if that is unknown."""
+        if self._provider is None or self._directory is None:
+            return 0.0
+        self._provider.started = True
+        own = self._provider.interval_seconds
+        peers = self._joiner.peer_interval if self._joiner else 0.0
+        if not self.computes_before_quorum:  # the state stays the same during the coming passes
+            self._provider.offer()
+            self._directory.transport.overlap = peers or own
+        return max(own, peers)
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context whose duration straggler detection does not count as this rank's work."""
@@ -453,7 +467,8 @@ class Manager(ManagerBase):
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
         self._check_state()
-        if self.interval is not None and len(args) == 1 and "reduce_op" not in kwargs:
+        is_average = len(args) == 1 and "reduce_op" not in kwargs
+        if self.interval is not None and is_average:
             self._weigh(args[0].detach())
         if self.checks_gradients and self.errored() is None:
             self._gradients.add(self.current_step(), *args, **kwargs)
@@ -468,11 +483,12 @@ class Manager(ManagerBase):
             count = torch.tensor([float(self.contributes)], device=tensor.device)
             self._sum(count)
             contributors = count.item()
-            if not contributors and not (self.errored() or self._view.process_group.errored()):
+            has_failed = self.errored() or self._view.process_group.errored()
+            if not contributors and not has_failed:  # the average is then that of the weights as they are
                 if self._guard is not None:
                     self._guard.require_finite_weights()
                 if self._outdated_weights:
-                    message = "this rank has only an old snapshot of the weights, and its donors are lost"
+                    message = "this rank has only an old copy of the weights, and its donors are lost"
                     self._give_up(TornStateError(message))
             self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
         if not self._weight:
@@ -556,6 +572,7 @@ class Manager(ManagerBase):
         if self._view.quorum_future is not None:
             self.wait_quorum()
         transport = self._view.transport
+        # A torn state may wait for another heal, unless the step would commit or the peers take it for their donor.
         if getattr(transport, "torn", False) and (transport.asked_while_torn or self.errored() is None):
             self._give_up(
                 TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
@@ -587,7 +604,8 @@ class Manager(ManagerBase):
             raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum_step}")
         if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
-        if not quorum.max_step and RankInfo.from_environ().is_restart and (others := self._live_outsiders()):
+        would_start_over = not quorum.max_step and RankInfo.from_environ().is_restart
+        if would_start_over and (others := self._live_outsiders()):
             message = f"{', '.join(others)} may hold the trained state, and is not in this quorum"
             self._view.logger.warn(message)
             self.report_error(RuntimeError(message))

@@ -88,8 +88,10 @@ class GradientGuard:
         summed = any(reduce_op == operation for operation in (dist.ReduceOp.AVG, dist.ReduceOp.SUM))
         self._step = step
         shard = local_shard(tensor)
-        if summed and shard.is_floating_point() and shard.ndim and shard.numel() and not shard.is_sparse:
-            self._finite.append(finite := extremes(shard).isfinite().all())
+        is_gradient = shard.is_floating_point() and shard.ndim and shard.numel() and not shard.is_sparse
+        if summed and is_gradient:
+            finite = extremes(shard).isfinite().all()  # stays on the device, so the backward pass does not wait
+            self._finite.append(finite)
             if self._step == self._failed_step:
                 shard.masked_fill_(~finite, 0)
 
@@ -103,7 +105,8 @@ class GradientGuard:
         counts = participating and not self.loss_is_scaled
         nonfinite = counts and not torch.stack([flag.to(device) for flag in flags]).all().item()
         rejects = nonfinite and self._step != self._failed_step
-        sum_across(rejections := torch.tensor([float(rejects)], device=device))
+        rejections = torch.tensor([float(rejects)], device=device)
+        sum_across(rejections)
         if rejects:
             self._failed_step = self._step
             warn_nonfinite(self._step)
@@ -176,7 +179,7 @@ def _reset(state: dict[torch.Tensor, Any]) -> None:
         for key, value in entry.items() if isinstance(entry, dict) else ():
             if not isinstance(value, torch.Tensor):
                 entry[key] = 0 if key == "step" else value
-            elif (
-                key == "step" or (value.is_floating_point() and value.shape == parameter.shape) or not all_finite(value)
-            ):
+                continue
+            is_moment = value.is_floating_point() and value.shape == parameter.shape
+            if key == "step" or is_moment or not all_finite(value):
                 local_shard(value).zero_()

@@ -47,7 +47,11 @@ Report = Callable[..., None]
 
 
 class WatchedManager:
-    """Tracks the quorum members of one Manager and the connections of its process group."""
+    """Tracks the quorum members of one Manager and the connections of its process group.
+
+    torchft's quorum thread calls `on_quorum` and `configure`, and the thread that listens to the agent `abort_member`.
+    The lock is never held while `configure` blocks, because an abort is what unblocks it.
+    """
 
     def __init__(self, group: Any) -> None:
         self.members: frozenset[str] = frozenset()
@@ -96,7 +100,8 @@ class WatchedManager:
             self._abort_locked()
         while True:  # a running configure() may open more connections and block on them
             with self._lock:
-                if self._preexisting is None or self.members is not quorum or not is_gloo(self._group):
+                is_same_quorum = self.members is quorum
+                if self._preexisting is None or not is_same_quorum or not is_gloo(self._group):
                     return True
                 shut_down(frozenset(open_connections()) - self._preexisting)
             threading.Event().wait(POLL_INTERVAL)
@@ -111,7 +116,7 @@ class WatchedManager:
             self._abort_locked()
 
     def _abort_locked(self) -> None:
-        if self._preexisting is not None:
+        if self._preexisting is not None:  # the group is still forming; see abort_member and configure
             return
         if is_gloo(self._group):
             shut_down(self._connections)

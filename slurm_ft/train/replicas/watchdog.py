@@ -53,7 +53,8 @@ class StallLimit:
     def __init__(self, timeout: float) -> None:
         self._base = timeout
         self._waits: deque[float] = deque(maxlen=32)  # the longest stall before each recent commit
-        self._longest = self._expired = 0.0
+        self._longest = 0.0  # the longest stall since the last vote
+        self._expired = 0.0  # the stall that last exceeded the limit, until the next commit
         self._known: set[str] = set()
         self._new: set[str] = set()
 
@@ -100,10 +101,11 @@ class Watchdog:
         self._timeout_seconds = default_timeouts().get("collective") or view.timeouts["process_group"]
         self.limit = StallLimit(self._timeout_seconds)
         self._gloo = survivors.is_gloo(view.process_group)
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # guards removals from `_pending`; the launching thread only appends
         self._pending: deque[Callable[[], bool]] = deque()  # whether each collective has completed, oldest first
         self._launching = False
-        self._moved_at = self._asked_at = time.monotonic()
+        self._moved_at = time.monotonic()  # the last sign of progress
+        self._asked_at = self._moved_at  # the last query of the peers
         self._traffic = 0
         self._side_stream: Any = None
         replace_timeouts(view.process_group, self._gloo, NO_TIMEOUT, self._launch, self._track)
@@ -160,7 +162,8 @@ class Watchdog:
         """Fails the sync step if its collectives have stalled. Returns whether the Manager still exists."""
         if (manager := self._owner()) is None:
             return False
-        if manager.errored() is None and self._is_busy() and time.monotonic() - self._moved_at > POLL_INTERVAL:
+        is_waiting = manager.errored() is None and self._is_busy()
+        if is_waiting and time.monotonic() - self._moved_at > POLL_INTERVAL:
             if self._data_flows() or self._state_flows(manager):
                 self._moved_at = time.monotonic()
             stalled = time.monotonic() - self._moved_at

@@ -24,7 +24,8 @@ class StepBuffers:
         buffers = sorted(module_buffers(model).items(), key=lambda item: item[1].numel())
         totals = itertools.accumulate(buffer.numel() * buffer.element_size() for _, buffer in buffers)
         self._names = [name for (name, _), total in zip(buffers, totals, strict=True) if total <= MAX_BYTES]
-        self.before = self.after = self.copy()
+        self.before = self.copy()
+        self.after = self.before  # the same object until the first micro-batch is computed
 
     def live(self) -> State:
         return {name: self._model.get_buffer(name) for name in self._names}  # a module may replace the tensor

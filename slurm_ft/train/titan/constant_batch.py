@@ -1,7 +1,7 @@
 """`titan --constant-batch`: a training step whose result does not depend on which replicas compute it.
 
-A *slot* is one micro-batch in each data-parallel rank of a replica. The members of a quorum divide the slots of the
-global batch, and repeat the roll call until each slot is in exactly one finite gradient.
+The members of a quorum divide the micro-batches of the global batch (replicas/takeover.py), and repeat the roll call
+until each is in exactly one finite gradient.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.replicas import takeover
 from slurm_ft.train.replicas.collectives import gather_rows
 from slurm_ft.train.runtime.progress import report_exact_data
-from slurm_ft.train.titan.data import SlotLoader
+from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep, Totals
 from slurm_ft.train.titan.replica import Replica
@@ -26,28 +26,28 @@ from slurm_ft.train.titan.sync import SyncManager
 
 
 class ConstantBatchStep(PerStep):
-    """A replica's weight in the average is its number of unmasked tokens, in units of a full slot."""
+    """A replica's weight in the average is its number of unmasked tokens, in units of a full micro-batch."""
 
     def __init__(
         self, trainer: Replica, manager: SyncManager, local: LocalStep, invalidate: Callable[[], None]
     ) -> None:
         super().__init__(trainer, manager, local, invalidate)
-        self._data = cast(SlotLoader, trainer.dataloader)
+        self._data = cast(MicroBatchLoader, trainer.dataloader)
         config = trainer.config
         self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage
         unit = upstream.seq_len(config) if upstream.BATCH_UNIT == "sequences" else 1
-        self._slot_tokens = upstream.local_batch(config) * unit * trainer.data_parallel[1]
-        self._held: set[int] = set()
+        self._full_tokens = upstream.local_batch(config) * unit * trainer.data_parallel[1]
+        self._held: set[int] = set()  # exactly the micro-batches that are in this replica's gradient
         report_exact_data()
 
     def _warm_up(self, batches: Iterator[Any]) -> None:
-        self._compute_slots(batches, {min(self._data.share, default=0)})
+        self._compute_share(batches, {min(self._data.share, default=0)})
 
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         data = self._data
         workers = self._workers()
         usual = [takeover.Member(takeover.Ability.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
-        shares = dict(zip(workers, takeover.assign(usual, data.slots) or (), strict=True))
+        shares = dict(zip(workers, takeover.assign(usual, data.micro_batches) or (), strict=True))
         # The hook reduces after each pass, so all members need the same number of them.
         self._overlapping = self._may_overlap and len({len(share) for share in shares.values()}) == 1
         share: set[int] | None = shares.get(self._trainer.info.replica, set())
@@ -57,11 +57,12 @@ class ConstantBatchStep(PerStep):
         while share is not None:
             if not self._held <= share:
                 self._drop()
-            self._compute_slots(batches, share - self._held)
+            self._compute_share(batches, share - self._held)
             data.share |= share
             finite = self._check()
             totals = self._roll_call(finite, self._held_flags())
-            if totals is None or all(holders == 1 for holders in totals.extra):
+            is_complete = totals is not None and all(holders == 1 for holders in totals.extra)
+            if totals is None or is_complete:
                 return totals
             rejections += bool(totals.nonfinite)
             if rejections >= takeover.MAX_REJECTIONS:
@@ -70,40 +71,41 @@ class ConstantBatchStep(PerStep):
             share = self._reassign()
         return None
 
-    def _compute_slots(self, batches: Iterator[Any], slots: set[int]) -> None:
-        for slot in sorted(slots):
-            self._data.select(slot)
-            extra = len(self._held) >= self._data.slots // self._trainer.replicas  # more work makes no straggler
-            with self._manager.waiting() if extra and not self._overlapping else contextlib.nullcontext():
-                self._local.compute(batches, 1, partial(self._prepare, slot))
-            self._held.add(slot)
+    def _compute_share(self, batches: Iterator[Any], share: set[int]) -> None:
+        for number in sorted(share):
+            self._data.select(number)
+            # The work that it takes over must not make this replica look like a straggler.
+            is_taken_over = len(self._held) >= self._data.micro_batches // self._trainer.replicas
+            with self._manager.waiting() if is_taken_over and not self._overlapping else contextlib.nullcontext():
+                self._local.compute(batches, 1, partial(self._prepare, number))
+            self._held.add(number)
 
-    def _prepare(self, slot: int, batch: dict[str, Any]) -> None:
+    def _prepare(self, number: int, batch: dict[str, Any]) -> None:
         """Seeds a pass, and makes it divide its loss by a constant. The real token count is known only at the end."""
-        seed_all(self._seed, "compute", self._trainer.step, slot, device=self._trainer.device)
+        seed_all(self._seed, "compute", self._trainer.step, number, device=self._trainer.device)
         tokens = batch[upstream.TOKEN_COUNTS[0]].reshape(-1)[0]
-        self._weight = self._weight + tokens.double() / self._slot_tokens
+        self._weight = self._weight + tokens.double() / self._full_tokens
         for name in upstream.TOKEN_COUNTS:
-            batch[name] = batch[name].clamp(min=1) * self._slot_tokens // tokens.clamp(min=1)
+            batch[name] = batch[name].clamp(min=1) * self._full_tokens // tokens.clamp(min=1)
 
     def _held_flags(self) -> list[float]:
-        return [slot in self._held for slot in range(self._data.slots)]
+        return [number in self._held for number in range(self._data.micro_batches)]
 
     def _drop(self) -> None:
         super()._drop()
         self._held = set()
 
     def _reassign(self) -> set[int] | None:
-        """Returns this replica's share once the missing slots are divided, or None if the step has failed."""
-        slots = self._data.slots
+        """Returns this replica's share once the missing micro-batches are divided, or None if the step has failed."""
+        count = self._data.micro_batches
         is_suspect = self._nonfinite_step == self._trainer.step
         own = takeover.Member(
             takeover.Ability.LAST_RESORT if is_suspect else takeover.Ability.ABLE, frozenset(self._held)
         )
-        rows = gather_rows(self._manager, own.row(slots), self._trainer.device)
+        rows = gather_rows(self._manager, own.row(count), self._trainer.device)
         if self._failed():
             return None
-        shares = takeover.assign([takeover.Member.from_row(row) for row in rows], slots)
+        shares = takeover.assign([takeover.Member.from_row(row) for row in rows], count)
         return shares[int(self._manager.last_quorum.replica_rank)] if shares else None
 
     def _conclude(self, totals: Totals) -> None:

@@ -22,9 +22,9 @@ logger = logging.getLogger(__name__)
 
 Batch = Any
 """A pair of inputs and labels, or a microbatch object since torchtitan 0.4."""
-Snapshot = tuple[int, bytes]
+Bookmark = tuple[int, bytes]
 """The number of batches that a shard's loader has returned, and its pickled state at that point."""
-START: Snapshot = (0, b"")
+START: Bookmark = (0, b"")
 REPLAY_BATCHES = 64
 """Batches kept per shard, so that a repeated step does not have to reopen and seek a streaming dataset."""
 
@@ -57,7 +57,7 @@ class Layout:
 class _ShardReader:
     """Reads the batches of one shard by index."""
 
-    def __init__(self, loader: Any, start: Snapshot) -> None:
+    def __init__(self, loader: Any, start: Bookmark) -> None:
         self.loader = loader
         if hasattr(loader, "close"):
             weakref.finalize(self, loader.close)  # stops its prefetching threads
@@ -99,31 +99,32 @@ class ReplicaLoader:
         self._readers: dict[int, _ShardReader] = {}
         self.start_at([0] * replicas)
 
-    def start_at(self, offsets: Sequence[int], snapshots: Mapping[int, Snapshot] | None = None) -> None:
-        """Starts all replicas after `offsets` batches of each shard. A shard without a snapshot skips them by
+    def start_at(self, offsets: Sequence[int], bookmarks: Mapping[int, Bookmark] | None = None) -> None:
+        """Starts all replicas after `offsets` batches of each shard. A shard without a bookmark skips them by
         reading."""
         self._layout = Layout(self._replicas, tuple(offsets))
+        # A position is opaque outside this class, and a stored format: a pickle of the count and the bookmarks.
         self._committed: list[bytes] = []
         for replica in range(self._replicas):
-            shards = self._layout.ends(replica, len(offsets)) if snapshots else {}
-            self._committed.append(pickle.dumps((0, {shard: (snapshots or {}).get(shard, START) for shard in shards})))
+            shards = self._layout.ends(replica, len(offsets)) if bookmarks else {}
+            self._committed.append(pickle.dumps((0, {shard: (bookmarks or {}).get(shard, START) for shard in shards})))
         self._readers.clear()
         self.rewind()
 
-    def _position_of(self, replica: int) -> tuple[int, dict[int, Snapshot]]:
-        count, snapshots = pickle.loads(self._committed[replica])
-        return count, snapshots
+    def _position_of(self, replica: int) -> tuple[int, dict[int, Bookmark]]:
+        count, bookmarks = pickle.loads(self._committed[replica])
+        return count, bookmarks
 
     def _batch(self, count: int) -> Batch | None:
         return self._read(*self._layout.locate(self._replica, count))
 
-    def _snapshot(self, shard: int) -> Snapshot:
+    def _bookmark(self, shard: int) -> Bookmark:
         return self._position_of(self._replica)[1].get(shard, START)
 
     def _read(self, shard: int, index: int) -> Batch | None:
         if shard not in self._readers or not self._readers[shard].reaches(index):
             # A new loader, because loading a state does not take torchtitan's datasets back to an earlier epoch.
-            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), self._snapshot(shard))
+            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), self._bookmark(shard))
         batch = self._readers[shard].get(index)
         self.sample = self.sample if batch is None else batch
         return batch
@@ -139,12 +140,13 @@ class ReplicaLoader:
 
     def position(self) -> bytes:
         """Returns this replica's current position, for `commit`."""
-        snapshots = self._position_of(self._replica)[1]
+        bookmarks = self._position_of(self._replica)[1]
         for shard, end in self._layout.ends(self._replica, self.count).items():
             reader = self._readers.get(shard)
-            if reader is not None and snapshots.get(shard, START)[0] < reader.read <= end:
-                snapshots[shard] = reader.read, pickle.dumps(reader.loader.state_dict())
-        return pickle.dumps((self.count, snapshots))
+            # A loader that has read ahead is beyond this position. The older bookmark then stays.
+            if reader is not None and bookmarks.get(shard, START)[0] < reader.read <= end:
+                bookmarks[shard] = reader.read, pickle.dumps(reader.loader.state_dict())
+        return pickle.dumps((self.count, bookmarks))
 
     def commit(self, positions: Mapping[int, bytes]) -> None:
         """Records that the model contains the data of these replicas up to these positions."""
@@ -182,14 +184,14 @@ class ReplicaLoader:
         old = self._layout
         offsets = list(old.offsets)
         trained = 0
-        newest: dict[int, Snapshot] = {}
+        newest: dict[int, Bookmark] = {}
         for replica in range(old.replicas):
-            count, snapshots = self._position_of(replica)
+            count, bookmarks = self._position_of(replica)
             trained += count
             for shard, end in old.ends(replica, count).items():
                 offsets[shard] = max(offsets[shard], end)
-            for shard, snapshot in snapshots.items():
-                newest[shard] = max(newest.get(shard, START), snapshot)
+            for shard, bookmark in bookmarks.items():
+                newest[shard] = max(newest.get(shard, START), bookmark)
         logger.warning(
             "the replica count changed from %d to %d: continuing %d data shards, %d batches skipped, none repeated",
             old.replicas, self._replicas, len(offsets), sum(offsets) - sum(old.offsets) - trained,
@@ -197,43 +199,44 @@ class ReplicaLoader:
         self.start_at(offsets, newest)
 
 
-class SlotLoader(ReplicaLoader):
-    """Reads any slot of the next global batch, for `--constant-batch`.
+class MicroBatchLoader(ReplicaLoader):
+    """Reads any of the micro-batches of the next global batch, for `--constant-batch`.
 
-    The shards take turns to fill the slots. The state is that of a ReplicaLoader with one replica per shard, so the
+    The shards take turns to supply them. The state is that of a ReplicaLoader with one replica per shard, so the
     replica count of a job does not affect it, and each class can continue from the other's checkpoints.
 
     Attributes:
-        configured_slots: The slots of a training step, or 0 for one per shard.
-        slot_batches: The batches in a slot: more than one in a pipeline.
-        share: The slots that this replica expects to compute.
+        configured_count: The micro-batches of a training step, or 0 for one per shard.
+        batches_each: The loader's batches in a micro-batch: more than one in a pipeline.
+        share: The micro-batches that this replica expects to compute.
     """
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
-        self.configured_slots = 0
-        self.slot_batches = 1
+        self.configured_count = 0
+        self.batches_each = 1
         self._job_replica = replica
         self._job_replicas = replicas
         self.share: set[int] = set()
         self._selected: deque[tuple[int, int]] = deque()
         super().__init__(build, name, 0, replicas)
 
-    def configure(self, slots: int, slot_batches: int) -> None:
-        self.configured_slots = slots
-        self.slot_batches = slot_batches
+    def configure(self, micro_batches: int, batches_each: int) -> None:
+        self.configured_count = micro_batches
+        self.batches_each = batches_each
         self.share = set(self.usual_share(self._job_replica))
 
     @property
-    def slots(self) -> int:
-        return self.configured_slots or self._replicas
+    def micro_batches(self) -> int:
+        return self.configured_count or self._replicas
 
     def usual_share(self, replica: int) -> range:
-        """Returns the slots of a replica while none is absent."""
-        return range(replica * self.slots // self._job_replicas, (replica + 1) * self.slots // self._job_replicas)
+        """Returns the micro-batches of a replica while none is absent."""
+        total = self.micro_batches
+        return range(replica * total // self._job_replicas, (replica + 1) * total // self._job_replicas)
 
-    def start_at(self, offsets: Sequence[int], snapshots: Mapping[int, Snapshot] | None = None) -> None:
+    def start_at(self, offsets: Sequence[int], bookmarks: Mapping[int, Bookmark] | None = None) -> None:
         self._replicas = len(offsets)
-        super().start_at(offsets, snapshots)
+        super().start_at(offsets, bookmarks)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._replicas = len(state["offsets"])
@@ -245,28 +248,28 @@ class SlotLoader(ReplicaLoader):
         self._starts = [offset + self._position_of(shard)[0] for shard, offset in enumerate(self._layout.offsets)]
 
     def _plan(self, starts: list[int]) -> tuple[list[tuple[int, int]], list[int]]:
-        """Returns the shard and first batch of each slot of the step that begins at `starts`, and where it ends."""
+        """Returns the shard and first batch of each micro-batch of the step from `starts`, and its ends."""
         ends = list(starts)
-        slots = []
-        turn = sum(starts) // self.slot_batches
-        for shard in sorted((turn + number) % len(starts) for number in range(self.slots)):
-            slots.append((shard, ends[shard]))
-            ends[shard] += self.slot_batches
-        return slots, ends
+        plan = []
+        turn = sum(starts) // self.batches_each
+        for shard in sorted((turn + later) % len(starts) for later in range(self.micro_batches)):
+            plan.append((shard, ends[shard]))
+            ends[shard] += self.batches_each
+        return plan, ends
 
     def _read(self, shard: int, index: int) -> Batch | None:
         reader = self._readers.get(shard)
-        if reader is not None and reader.read + REPLAY_BATCHES < self._snapshot(shard)[0]:
+        if reader is not None and reader.read + REPLAY_BATCHES < self._bookmark(shard)[0]:
             del self._readers[shard]  # peers have read far ahead
         return super()._read(shard, index)
 
-    def _snapshot(self, shard: int) -> Snapshot:
+    def _bookmark(self, shard: int) -> Bookmark:
         return self._position_of(shard)[1].get(shard, START)
 
-    def select(self, slot: int) -> None:
-        """Makes the iterator return the batches of this slot next."""
-        shard, first = self._plan(self._starts)[0][slot]
-        self._selected = deque((shard, first + number) for number in range(self.slot_batches))
+    def select(self, number: int) -> None:
+        """Makes the iterator return the batches of this micro-batch next."""
+        shard, first = self._plan(self._starts)[0][number]
+        self._selected = deque((shard, first + index) for index in range(self.batches_each))
 
     def __iter__(self) -> Iterator[Batch]:
         while (batch := self._read(*self._selected.popleft())) is not None:
@@ -274,28 +277,30 @@ class SlotLoader(ReplicaLoader):
 
     def has(self, batches: int) -> bool:
         """Returns whether this replica's share of another step is available, whatever `batches` is."""
-        slots, ends = self._plan(self._starts)
-        slots = self._plan(ends)[0] if self.count else slots
-        wanted = (slots[slot] for slot in sorted(self.share or {0}))
-        return all(self._read(shard, first + self.slot_batches - 1) is not None for shard, first in wanted)
+        plan, ends = self._plan(self._starts)
+        if self.count:  # this step is complete, but not committed yet
+            plan = self._plan(ends)[0]
+        wanted = (plan[number] for number in sorted(self.share or {0}))
+        return all(self._read(shard, first + self.batches_each - 1) is not None for shard, first in wanted)
 
     def position(self) -> bytes:
         """Ends the step, and returns the states of the loaders that have advanced in it."""
-        self.count, ends = 1, self._plan(self._starts)[1]
+        self.count = 1
+        ends = self._plan(self._starts)[1]
         return pickle.dumps({
             shard: (reader.read, pickle.dumps(reader.loader.state_dict()))
             for shard, reader in self._readers.items()
-            if self._snapshot(shard)[0] < reader.read <= ends[shard]
+            if self._bookmark(shard)[0] < reader.read <= ends[shard]
         })  # fmt: skip
 
     def commit(self, positions: Mapping[int, bytes]) -> None:
         ends = self._plan(self._starts)[1]
-        snapshots = [self._snapshot(shard) for shard in range(len(ends))]
+        bookmarks = [self._bookmark(shard) for shard in range(len(ends))]
         for position in positions.values():
-            for shard, snapshot in pickle.loads(position).items():
-                snapshots[shard] = max(snapshots[shard], snapshot)
+            for shard, bookmark in pickle.loads(position).items():
+                bookmarks[shard] = max(bookmarks[shard], bookmark)
         for shard, offset in enumerate(self._layout.offsets):
-            self._committed[shard] = pickle.dumps((ends[shard] - offset, {shard: snapshots[shard]}))
+            self._committed[shard] = pickle.dumps((ends[shard] - offset, {shard: bookmarks[shard]}))
             if shard in self._readers and self._readers[shard].read + REPLAY_BATCHES < self._starts[shard]:
                 del self._readers[shard]  # its usual replica is back
         self.rewind()

@@ -134,11 +134,11 @@ class Checkpointer(CheckpointManagerBase):
             )
         batches = trainer.step * trainer.batches_per_step
         names = [f"dp_rank_{first + rank}" for first in range(0, world, ranks)]
-        snapshots = {
+        bookmarks = {
             shard: (batches, pickle.dumps({name: saved[name], "world_size": world}))
             for shard, name in enumerate(names)
             if name in saved
         }
-        if len(snapshots) < len(names):
+        if len(bookmarks) < len(names):
             logger.warning("the checkpoint lacks some data positions; those ranks skip their first %d batches", batches)
-        trainer.dataloader.start_at([batches] * len(names), snapshots)
+        trainer.dataloader.start_at([batches] * len(names), bookmarks)

@@ -40,7 +40,8 @@ class KeptState:
         if restored.source != "none":
             trainer.set_schedules(trainer.step)
             self.pending = restored.pending
-            trainer.step -= restored.pending  # the loop counts it again
+            if restored.pending:
+                trainer.step -= 1  # the loop counts it again
         if self.kept.active:
             self._watch()
         return restored.source != "none"

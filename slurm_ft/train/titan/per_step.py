@@ -48,10 +48,11 @@ class PerStep:
         self._manager = manager
         self._local = local
         self._parameters = parameters_of(trainer.optimizers)
-        self._last_members: list[int] = []
-        self._steady_quorum: int | None = None
-        self._nonfinite_step: int | None = None
-        self._overlapping = self._saw_nonfinite = False
+        self._last_members: list[int] = []  # of the last commit; a healed replica gets its donor's
+        self._steady_quorum: int | None = None  # that commit's quorum, if all its gradients were finite
+        self._nonfinite_step: int | None = None  # the last step in which this replica's was not
+        self._overlapping = False  # whether the backward pass reduces; it must be equal in all members
+        self._saw_nonfinite = False  # in any member, during this try
         self._own_extremes: list[torch.Tensor] = []
         self._weight: Any = 0.0  # of this replica's gradient in the average
         # A pipeline runs an extra backward pass to infer shapes, so its reductions would not match those of its peers.
@@ -71,7 +72,8 @@ class PerStep:
         self._weight = 0.0
         self._own_extremes = []
         totals = None
-        self._overlapping = self._saw_nonfinite = False
+        self._overlapping = False
+        self._saw_nonfinite = False
         if manager.warming_up:
             self._warm_up(batches)
         elif not self._failed():
@@ -135,6 +137,7 @@ class PerStep:
         return self._roll_call(self._check())
 
     def _reduce_in_backward(self, gradients: torch.Tensor) -> None:
+        """FSDP calls it in autograd's thread, after the reduction within the replica."""
         if self._overlapping and gradients.numel():
             self._own_extremes.append(extremes(gradients))
             self._manager.allreduce(gradients).wait()
@@ -168,6 +171,7 @@ class PerStep:
         return None if self._failed() else sums
 
     def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
+        """Sums what each member has computed. Returns None if the step has failed."""
         used = [parameter.grad is not None for parameter in self._parameters]
         sums = self._sum([not finite, float(self._weight), float(self._local.loss), *used, *extra])
         if sums is None:
@@ -191,7 +195,8 @@ class PerStep:
             flat = flatten(parts).to(device)
             manager.allreduce(flat).wait()
             _assign(parts, flat)
-        if (factor := manager.num_participants() / totals.weight) != 1:
+        factor = manager.num_participants() / totals.weight  # torchft has divided by all participants
+        if factor != 1:
             for gradient in gradients:
                 gradient.mul_(factor)
         if counts := self._local.expert_counts:
@@ -203,7 +208,7 @@ class PerStep:
             self._local.count_nonfinite()
         elif self._weight:
             self._local.streak.reset()
-        if totals.weight and not self._weight:
+        if totals.weight and not self._weight:  # it has no loss of its own to log
             self._local.loss.fill_(totals.loss / totals.weight)
 
 

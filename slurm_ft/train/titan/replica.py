@@ -28,7 +28,7 @@ from slurm_ft.train.runtime.collectives import DistributedGroup
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
-from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader
+from slurm_ft.train.titan.data import MicroBatchLoader, ReplicaLoader
 from slurm_ft.train.titan.state import TitanState, create_optimizer_state
 from slurm_ft.train.titan.sync import SyncManager
 
@@ -65,7 +65,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
             return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
         name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
-        return (SlotLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
+        return (MicroBatchLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
 
 
 class Replica(upstream.Trainer):  # type: ignore[misc]
@@ -98,11 +98,12 @@ class Replica(upstream.Trainer):  # type: ignore[misc]
         """Builds the stock trainer with this replica's share of the data and of the global batch."""
         tolerance = config.fault_tolerance
         training = config.training
-        replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
+        replica = tolerance.replica_id if tolerance.enable else 0
+        self.replicas = tolerance.group_size if tolerance.enable else 1
         constant = tolerance.enable and tolerance.constant_batch
-        data = config.dataloader = _ReplicaData(
-            loader=config.dataloader, replica=replica, replicas=self.replicas, constant_batch=constant
-        )
+        data = _ReplicaData(loader=config.dataloader, replica=replica, replicas=self.replicas, constant_batch=constant)
+        # The stock trainer must see this replica's share. The config gets its own values back afterward.
+        config.dataloader = data
         global_batch = getattr(training, upstream.GLOBAL_BATCH)
         if global_batch > 0 and not constant:
             setattr(training, upstream.GLOBAL_BATCH, global_batch // self.replicas)
@@ -110,10 +111,10 @@ class Replica(upstream.Trainer):  # type: ignore[misc]
         super().__init__(config)
         config.dataloader = data.loader
         setattr(training, upstream.GLOBAL_BATCH, global_batch)
-        if isinstance(self.dataloader, SlotLoader):
-            slots = self.gradient_accumulation_steps if global_batch > 0 else 0
-            self.dataloader.configure(slots, self.num_pipeline_parallel_microbatches)
-            self.gradient_accumulation_steps = max(slots // self.replicas, 1)
+        if isinstance(self.dataloader, MicroBatchLoader):
+            micro_batches = self.gradient_accumulation_steps if global_batch > 0 else 0
+            self.dataloader.configure(micro_batches, self.num_pipeline_parallel_microbatches)
+            self.gradient_accumulation_steps = max(micro_batches // self.replicas, 1)
         if self.parallel_dims.pp_enabled:
             accept_microbatches(self.pp_schedule)
         if not torchtitan_compat.has_accelerator():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import enum
 import functools
 import logging
 import os
@@ -55,6 +56,14 @@ class ResumePoint(NamedTuple):
 
     step: int
     path: str = ""
+
+
+class _Turn(enum.Enum):
+    """What a replica does about the final model."""
+
+    WAIT = enum.auto()
+    WRITE = enum.auto()
+    DONE = enum.auto()
 
 
 class _Loaded(NamedTuple):
@@ -244,19 +253,20 @@ class Storage:
         trainer = self._trainer
         config = self._config
         saver = self._saver
-        (request, is_writer) = self._assignment()
+        request, is_writer = self._assignment()
         every = interval_steps()
         if not is_writer:
             if request:
                 self._begin(request)(wrote=False)
             return
-        slurm_ft_due = saver is not None and bool(request or (every and any(step % every == 0 for step in steps)))
-        first = config.enable_first_step_checkpoint and 1 in steps
-        torchtitan_due = self._enabled and (first or any(step % config.interval == 0 for step in steps))
+        interval_ended = every is not None and any(step % every == 0 for step in steps)
+        slurm_ft_due = saver is not None and (bool(request) or interval_ended)
+        is_first = config.enable_first_step_checkpoint and 1 in steps
+        torchtitan_due = self._enabled and (is_first or any(step % config.interval == 0 for step in steps))
         if not slurm_ft_due and not torchtitan_due:
             return
         report_phase("checkpoint")
-        self.wait()
+        self.wait()  # at most one copy of the state is in host memory
         finish = self._begin(request, folder=str(self._own_folder()) if slurm_ft_due else "")
         state = saves.capture(trainer)
         if trainer.group.any(not all_finite(state)):
@@ -287,7 +297,8 @@ class Storage:
             return self._request(), True
         if manager.agreement.request:
             return manager.agreement.request, manager.agreement.writer == self._info.replica
-        return self._trainer.group.broadcast(lambda: saver.periodic) if saver else "", manager.participating_rank() == 0
+        periodic = self._trainer.group.broadcast(lambda: saver.periodic) if saver else ""
+        return periodic, manager.participating_rank() == 0
 
     def _request(self) -> str:
         saver = self._saver
@@ -358,14 +369,15 @@ class Storage:
         self.wait()
         if trainer.manager is not None and not trainer.manager.committed:  # it resumed at the last step
             trainer.manager.start_quorum(allow_heal=False)
-        while (turn := trainer.group.broadcast(self._final_turn)) == "wait":
+        while (turn := trainer.group.broadcast(self._final_turn)) is _Turn.WAIT:
             time.sleep(POLL_SECONDS)
-        if turn == "write":
+        if turn is _Turn.WRITE:
             self._write_final()
             mark_finished(self._info, trainer.config.training.steps)
         report_phase("train")
 
-    def _final_turn(self) -> str:
+    def _final_turn(self) -> _Turn:
+        """It is a replica's turn once all replicas before it in the last quorum are lost."""
         manager = self._trainer.manager
         ahead = manager.last_quorum.replica_ids[: manager.participating_rank()] if manager else []
         ahead = [name for name in ahead if name not in survivors.lost]
@@ -373,8 +385,8 @@ class Storage:
         if status is not None:
             ahead = [name for name in ahead if status.heartbeats.get(name, 0.0) < WRITER_TIMEOUT]
         if is_finished(self._info, self._trainer.config.training.steps):  # checked last: a writer exits when it is done
-            return "done"
-        return "wait" if ahead else "write"
+            return _Turn.DONE
+        return _Turn.WAIT if ahead else _Turn.WRITE
 
     def _write_final(self) -> None:
         trainer = self._trainer
@@ -410,7 +422,7 @@ def _absolute(path: str) -> str:
 
 
 def _complete(writes: list[Callable[[], str]], finish: Callable[..., None]) -> None:
-    """Runs all writes, and reports the result of the last one."""
+    """Runs all writes, and reports the result of the last one. Training continues, so it uses no collective."""
     for write in writes:
         try:
             path = write()

@@ -77,6 +77,7 @@ class SyncManager(ft.Manager):
         return bool(saver and saver.requested)
 
     def should_commit(self, *args: Any, **kwargs: Any) -> bool:
+        """Exchanges before the vote, so that a failure fails it, and applies the results only after a commit."""
         buffers = [local(buffer) for part in self._parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
         total = _flatten([*buffers, torch.ones(1)], self._device) if buffers else None

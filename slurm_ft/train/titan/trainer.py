@@ -7,6 +7,7 @@ the chunked loss and the overrides. config.py prepares its config.
 from __future__ import annotations
 
 import contextlib
+import enum
 import logging
 import time
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
-from slurm_ft.train.titan.data import SlotLoader
+from slurm_ft.train.titan.data import MicroBatchLoader
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep
@@ -38,13 +39,24 @@ from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, Replica
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
 from slurm_ft.train.titan.storage import ResumePoint, Storage
-from slurm_ft.train.titan.sync import Contribution
+from slurm_ft.train.titan.sync import Contribution, SyncManager
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.05
 SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
+
+
+class Start(enum.StrEnum):
+    """How a replica starts."""
+
+    TOGETHER = "together"
+    """With its peers, or inside an interval that it has restored: it trains until the regular sync step."""
+    LATE = "late"
+    """Into a running training: it synchronizes, and so heals, after one training step."""
+    OVER = "over"
+    """After another replica has finished the run."""
 
 
 class Trainer(Replica):
@@ -54,6 +66,9 @@ class Trainer(Replica):
     repeated. So every training step of a successful run is committed, and a run with too few replicas waits instead of
     advancing. A replica that starts late requests a quorum after one training step. One that starts after the run has
     finished exits.
+
+    All ranks of the replica must take the same path through the loop. So whatever depends on time, files or the
+    Lighthouse is decided by rank 0 and broadcast.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -61,17 +76,18 @@ class Trainer(Replica):
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
     def __init__(self, config: Config) -> None:
-        self._syncs_seen = 0
+        self._syncs_seen = 0  # the votes that the loop has handled
         self._last_loss: float | None = None
         self._late = False
         """Whether this replica joined a running training and has not committed yet."""
-        self._data_ended = self._warm = False
+        self._data_ended = False
+        self._warm = False  # whether a step has committed, so that compilation is over
         super().__init__(config)
         self._heals_before_sync = 0
-        self._peer_sync_step = 0
-        self._found_no_donor = False
+        self._peer_sync_step = 0  # where the peers were when this replica started late
+        self._found_no_donor = False  # whether the last commit was its first, and did not heal it
         self._logged_quorum = -1
-        self._early: EarlySync | None = None
+        self._early: EarlySync | None = None  # set during a sync step that a checkpoint request has brought forward
         self._kept_state: KeptState
         if self.manager is not None:
             self.manager.register_state_dict_fn("titan", self.state.load_state_dict, self.state.state_dict)
@@ -109,33 +125,33 @@ class Trainer(Replica):
 
     # -- start
 
-    def _start_mode(self) -> str:
-        """Returns how this replica starts: `together` with its peers, `late` into a running training, or after the run
-        is `over`. Rank 0 decides for all ranks."""
+    def _start_mode(self) -> Start:
         if self.manager is None:
-            return "together"
+            return Start.TOGETHER
         peer_step = self.manager.peer_step()
         start, self._peer_sync_step = self.group.broadcast(lambda: self._probe_peers(peer_step))
         return start
 
-    def _probe_peers(self, peer_step: int | None) -> tuple[str, int]:
+    def _probe_peers(self, peer_step: int | None) -> tuple[Start, int]:
+        """Waits until it is clear how this replica starts. Also returns the peers' sync step, if it is late."""
         began = time.monotonic()
         while True:
             if is_finished(self.info, self.config.training.steps):
-                return "over", 0
+                return Start.OVER, 0
             if peer_step is not None:
-                return "late", peer_step
+                return Start.LATE, peer_step
             elapsed = time.monotonic() - began
             status = lighthouse.fetch_status(lighthouse.configured_url())
             if status is None:
-                return "together", 0
+                return Start.TOGETHER, 0
             # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
             alive = status.seen_within(min(elapsed, lighthouse.MAX_HEARTBEAT_AGE))
             if alive:
-                return "late", max(status.members[name] for name in alive)
+                return Start.LATE, max(status.members[name] for name in alive)
+            all_arrived = len(status.replicas) >= self.info.replicas
             timed_out = elapsed > self.config.fault_tolerance.gather_s
-            if not status.training and (len(status.replicas) >= self.info.replicas or timed_out):
-                return "together", 0
+            if not status.training and (all_arrived or timed_out):
+                return Start.TOGETHER, 0
             time.sleep(POLL_SECONDS)
 
     def _peers_are_ahead(self) -> bool:
@@ -186,30 +202,24 @@ class Trainer(Replica):
     def train(self) -> None:
         """Trains until the last step is committed, or until another replica has finished the run."""
         start = self._start_mode()
-        if start == "over":
+        if start == Start.OVER:
             logger.info("another replica has finished the run; nothing is left to do")
             return
         with contextlib.ExitStack() as stack:
             self.sync = stack.enter_context(connect(self))
             self._run_step = self._step_function()
             self._kept_state = KeptState(self)
-            newest = self._storage.newest()
-            restored = self._kept_state.restore(newest.step)
-            if restored and start == "late" and not self._peers_are_ahead():
-                start = "together"  # continue the restored interval
-            # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
-            if not restored and (start == "together" or newest.step <= 0):
-                self._load(newest)
+            start = self._restore(start)
             self.dataloader.has(1)  # opens the dataset before peers wait for this replica
-            if isinstance(self.dataloader, SlotLoader) and self.dataloader.slots < self.replicas:
+            if isinstance(self.dataloader, MicroBatchLoader) and self.dataloader.micro_batches < self.replicas:
                 text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
-                logger.warning(text, self.dataloader.slots, self.replicas, upstream.GLOBAL_BATCH)
+                logger.warning(text, self.dataloader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
             logger.info("training starts at step %d, %s", self.step + 1, start)
             leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
             profiler = stack.enter_context(
                 self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder, leaf_folder=leaf)
             )
-            if start == "late":
+            if start == Start.LATE:
                 self._join_at_next_sync()
             finished = self._loop(start, profiler)
         if finished:
@@ -217,8 +227,19 @@ class Trainer(Replica):
         self._storage.wait()
         self.group.barrier()  # rank 0 serves the replica's store, and must not leave first
 
+    def _restore(self, start: Start) -> Start:
+        """Loads the kept state or a checkpoint, unless a peer will heal this replica. Returns how it then starts."""
+        newest = self._storage.newest()
+        if self._kept_state.restore(newest.step):
+            continues_interval = start == Start.LATE and not self._peers_are_ahead()
+            return Start.TOGETHER if continues_interval else start
+        # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
+        if start == Start.TOGETHER or newest.step <= 0:
+            self._load(newest)
+        return start
+
     def _load(self, point: ResumePoint) -> None:
-        self._kept_state.kept.begin()
+        self._kept_state.kept.begin()  # the live state is inconsistent while a checkpoint is loaded into it
         self._kept_state.pending = False
         if not self._storage.load(point) or not self.step:
             return
@@ -240,10 +261,10 @@ class Trainer(Replica):
     def should_continue_training(self) -> bool:
         return bool(super().should_continue_training()) and not self._data_ended
 
-    def _loop(self, start: str, profiler: Any) -> bool:
+    def _loop(self, start: Start, profiler: Any) -> bool:
         """Runs the training loop. Returns whether this replica holds the final model."""
         batches = self.batch_generator(self.dataloader)
-        self._late = start == "late"
+        self._late = start == Start.LATE
         while self.should_continue_training():
             self.step += 1
             self.gc_handler.run(self.step)
@@ -267,14 +288,29 @@ class Trainer(Replica):
                 if self.manager is not None and self.manager.committed:
                     self._late = False  # only a commit shows whether there was a donor
             self._kept_state.commit()
-            self.step -= self._kept_state.pending  # the loop counts it again
+            if self._kept_state.pending:
+                self.step -= 1  # the loop counts it again
             profiler.step()
         return True
+
+    def _handle_commit(self, manager: SyncManager) -> bool:
+        """Makes the current step the one to roll back to. Returns whether a checkpoint has replaced the state."""
+        self._found_no_donor = self._late and self.group.broadcast(lambda: not self.heal_count())
+        resumed = self._found_no_donor and self._resume()
+        if not resumed and not manager.data_ended:
+            # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
+            # in a second quorum are assumed to be in their first interval.
+            self._align(all_restarted=self._found_no_donor and self._peer_sync_step >= manager.current_step())
+            self.step = min(self.step, self.config.training.steps)
+            self._enter_interval()
+        self._heals_before_sync = self.heal_count()
+        self.committed_step = self.step
+        return resumed
 
     def _handle_failed_commit(self) -> None:
         """Rolls back to the last commit. LocalSGD cannot roll back, and schedules the sync step again instead."""
         if self.sync is None or fragments(self.sync):
-            if self.heal_count() > self._heals_before_sync:
+            if self._was_healed:
                 self.committed_step = self._boundary_before  # roll back to the same step as the donor
             logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
             self.step = self.committed_step
@@ -315,17 +351,26 @@ class Trainer(Replica):
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
         report(self.step, None if healed or self._late else self._last_loss, self._tokens(), "train")
 
+    @property
+    def _has_voted(self) -> bool:
+        """Whether the current training step has had its sync step."""
+        return self.manager is not None and self.manager.syncs > self._syncs_seen
+
+    @property
+    def _was_healed(self) -> bool:
+        """Whether a peer has healed this replica since its last commit."""
+        return self.heal_count() > self._heals_before_sync
+
     def _sync_if_last(self) -> None:
         """Synchronizes early if the training steps or the data end inside an interval."""
-        manager = self.manager
-        if manager is None or manager.syncs > self._syncs_seen:
+        if self.manager is None or self._has_voted:
             return
         if self.step >= self.config.training.steps or not self.has_data():
             self._sync_now()
 
     def _sync_if_asked(self, step_seconds: float) -> None:
         """Synchronizes early if a stop, the time limit or `slurm-ft save` is waiting for a checkpoint."""
-        if self.sync is None or self.manager is None or self.manager.syncs > self._syncs_seen or self._late:
+        if self.sync is None or self._has_voted or self._late:
             return
         end = early_step(self.step, self.committed_step, self.interval, SyncView(self.sync).delay, step_seconds)
         if step := self.group.broadcast(lambda: end if self._storage.requested else None):
@@ -338,12 +383,12 @@ class Trainer(Replica):
         sync = SyncView(self.sync)
         if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
             sync.skip_to_sync()
-        while self.manager.syncs == self._syncs_seen:
+        while not self._has_voted:
             sync.step_hook(self.optimizers, (), {})
 
     def _contribution(self) -> Contribution:
         """Returns what this replica adds to the current sync step. All its ranks must call this together."""
-        joining = self._late or self.heal_count() > self._heals_before_sync
+        joining = self._late or self._was_healed
         proposal = Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
         position = self.dataloader.position()  # before has_data() reads ahead
         return Contribution(not self.has_data(), proposal, position)
@@ -359,34 +404,26 @@ class Trainer(Replica):
             self.dataloader.commit({0: self.dataloader.position()})
             self._after_commit(not self.has_data())
             return False
-        if manager.syncs == self._syncs_seen:
+        if not self._has_voted:
             return False
         self._syncs_seen = manager.syncs
         resumed = False
         if manager.committed:
-            no_donor = self._late and self.group.broadcast(lambda: not self.heal_count())
-            self._found_no_donor = no_donor
-            resumed = no_donor and self._resume()
-            if not resumed and not manager.data_ended:
-                # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
-                # in a second quorum are assumed to be in their first interval.
-                self._align(no_donor and self._peer_sync_step >= manager.current_step())
-                self.step = min(self.step, self.config.training.steps)
-                self._enter_interval()
-            self._heals_before_sync = self.heal_count()
-            self.committed_step = self.step
+            resumed = self._handle_commit(manager)
         else:
             self._handle_failed_commit()
         # A donor may send its scheduler before or after stepping it, so derive the schedule from the step.
         self.set_schedules(self.step)
-        if manager.committed and (early := manager.agreement.early) and early.remaining:
+        if not manager.committed:
+            return True
+        early = manager.agreement.early
+        if early and early.remaining:  # the checkpoint needs the other fragments synchronized too
             self._early = EarlySync(early.step, early.remaining - 1)
             self._sync_now()
             return self._finish_step()
-        if manager.committed:
-            self._log_checksum()
-            if not resumed:
-                self._after_commit(manager.data_ended)
+        self._log_checksum()
+        if not resumed:
+            self._after_commit(manager.data_ended)
         return True
 
     def _align(self, all_restarted: bool) -> None:
@@ -399,13 +436,14 @@ class Trainer(Replica):
         sync_steps = self.manager.current_step()
         trained = sync_steps * self.interval
         alone = self.manager.num_participants() == 1
-        healed = self.heal_count() > self._heals_before_sync
+        healed = self._was_healed
         if healed and sync_steps > 1:
             # In a retry, the donor's state may date from the start of its all-reduce, before the boundary.
             self.step = self._boundary_before + self.interval
         if early := self.manager.agreement.early:
             self.step = early.step
-        if self.sync is None or alone or all_restarted or healed or early:
+        step_is_right = self.sync is None or alone or all_restarted or healed or early
+        if step_is_right:
             self.step_offset = self._boundary - trained
         else:
             self.step = self.step_offset + trained
@@ -429,7 +467,7 @@ class Trainer(Replica):
         return range(self._boundary_before + 1, self.step + 1)
 
     def _after_commit(self, data_ended: bool) -> None:
-        if not self._warm:  # compilation is over
+        if not self._warm:
             self._warm = True
             timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
             if self.sync is None and self.replicas > 1:

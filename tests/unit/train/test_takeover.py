@@ -15,5 +15,5 @@ from slurm_ft.train.replicas.takeover import Ability, Member, assign
         ([(Ability.UNABLE, ())], None),
     ],
 )
-def test_each_slot_goes_to_one_member(members, shares):
+def test_each_micro_batch_goes_to_one_member(members, shares):
     assert assign([Member(ability, frozenset(held)) for ability, held in members], 6) == shares

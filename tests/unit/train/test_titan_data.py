@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from slurm_ft.train.titan.data import REPLAY_BATCHES, ReplicaLoader, SlotLoader
+from slurm_ft.train.titan.data import REPLAY_BATCHES, MicroBatchLoader, ReplicaLoader
 
 
 class Numbers:
@@ -91,35 +91,38 @@ def test_another_dataset_starts_at_its_beginning(caplog):
     assert "the dataset changed from numbers to other" in caplog.text
 
 
-def slot_loader(replica, replicas, state, slots=0, slot_batches=1):
-    loader = SlotLoader(Numbers, "numbers", replica, replicas)
-    loader.configure(slots, slot_batches)
+def micro_batch_loader(replica, replicas, state, micro_batches=0, batches_each=1):
+    loader = MicroBatchLoader(Numbers, "numbers", replica, replicas)
+    loader.configure(micro_batches, batches_each)
     if state:
         loader.load_state_dict(state)
     return loader
 
 
-def read_slot(loader, slot):
-    loader.select(slot)
-    return take(loader, loader.slot_batches)
+def read_micro_batch(loader, number):
+    loader.select(number)
+    return take(loader, loader.batches_each)
 
 
 @pytest.mark.parametrize("shape", [(0, 1), (6, 2), (2, 1), (7, 3)])
-def test_slots_do_not_depend_on_who_reads_them_or_on_the_replica_count(shape):
+def test_micro_batches_do_not_depend_on_who_reads_them_or_on_the_replica_count(shape):
     dice = random.Random(0)
     trained = []
     state = None
-    reference = slot_loader(0, 3, None, *shape)
+    reference = micro_batch_loader(0, 3, None, *shape)
     for replicas in (3, 1, 5, 2):
         loaders = {}
         for _ in range(20):
             alive = dice.sample(range(replicas), dice.randint(1, replicas))
             loaders = {
-                replica: loaders.get(replica) or slot_loader(replica, replicas, state, *shape) for replica in alive
+                replica: loaders.get(replica) or micro_batch_loader(replica, replicas, state, *shape)
+                for replica in alive
             }
             for _ in range(dice.randint(1, 2)):
-                step = [read_slot(loaders[dice.choice(alive)], slot) for slot in range(reference.slots)]
-                assert step == [read_slot(reference, slot) for slot in range(reference.slots)]
+                step = [
+                    read_micro_batch(loaders[dice.choice(alive)], number) for number in range(reference.micro_batches)
+                ]
+                assert step == [read_micro_batch(reference, number) for number in range(reference.micro_batches)]
             trained += itertools.chain(*step)
             state = commit(loaders)
             commit({0: reference})
@@ -128,13 +131,13 @@ def test_slots_do_not_depend_on_who_reads_them_or_on_the_replica_count(shape):
     assert sorted(trained) == [(shard, index) for shard in range(3) for index in range(ends[shard])]
 
 
-def test_a_slot_that_is_taken_over_starts_from_its_loaders_state(monkeypatch):
-    loaders = {replica: slot_loader(replica, 2, None) for replica in range(2)}
+def test_a_micro_batch_that_is_taken_over_starts_from_its_loaders_state(monkeypatch):
+    loaders = {replica: micro_batch_loader(replica, 2, None) for replica in range(2)}
     loaded = []
     for _ in range(7):
         for replica, loader in loaders.items():
-            read_slot(loader, replica)
+            read_micro_batch(loader, replica)
         commit(loaders)
     monkeypatch.setattr(Numbers, "load_state_dict", lambda _, state: loaded.append(state))
-    read_slot(loaders[0], 1)
+    read_micro_batch(loaders[0], 1)
     assert loaded == [7]

@@ -105,10 +105,12 @@ class GradientReducer:
                     parameter.register_post_accumulate_grad_hook(hook)
 
     def _on_gradient(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Runs in autograd's or gloo's threads. Buckets start strictly in `_order`, as they do in the peers."""
         with self._lock:
             self._counts[parameter] = self._counts.pop(parameter, 0) + 1
             may_launch = self._may_launch() if self._may_launch else None
-            if may_launch is None or self._counts[parameter] != self._expected[parameter]:
+            is_final = self._counts[parameter] == self._expected[parameter]
+            if may_launch is None or not is_final:
                 return
             self._ready[parameter] = gradient
             self._follow_current_stream()

@@ -8,7 +8,7 @@
 
 In each training step, every rank joins a quorum, averages its gradients with the same rank of the other replicas, and
 votes, so that either all ranks of a replica apply the step or none does. A replica that is behind receives a peer's
-state. The implementation is in replication/.
+state. sync_step.py has that protocol.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import Checkpoints
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
-from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
+from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
 from slurm_ft.train.runtime.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -139,9 +139,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if closure is not None:
             raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
         self._check_outside_loader("step")
-        if self.sync.outcome is None:
+        if not self.sync.is_concluded:
             self.sync.average()
-        committed = bool(self.sync.outcome)
+        committed = self.sync.phase is Phase.COMMITTED
         if self.sync.applies:
             self.sync.check_averaged()
             self.optim.step()
@@ -151,7 +151,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def average_gradients(self) -> None:
         """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
         self._check_outside_loader("average_gradients")
-        if self.sync.outcome is not None:
+        if self.sync.is_concluded:
             if self.sync.global_batch or self.sync.unscaled:  # the loader or unscale_() has averaged them
                 return
             self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
@@ -255,20 +255,22 @@ def _before_scale(scaler: Any) -> None:
 def _before_unscale(optimizer: Any) -> None:
     """Averages first, so that the scalers of all replicas see the same overflow, and clipping sees the average."""
     if isinstance(optimizer, ReplicatedOptimizer):
-        if optimizer.sync.outcome is None:
+        if not optimizer.sync.is_concluded:
             optimizer.average_gradients()
         optimizer.sync.unscaled = True
 
 
 def _after_scaler_step(optimizer: Any) -> None:
-    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.outcome is not None:  # skipped for an overflow
+    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.is_concluded:  # skipped for an overflow
         optimizer.sync.finish()
 
 
 def _check_only_instance(manager: Manager | None) -> None:
     """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
-    several = RankInfo.from_environ().replicas > 1
-    if any(other.manager is manager or (several and not manager and not other.manager.syncs) for other in _instances):
+    shares_manager = any(other.manager is manager for other in _instances)
+    # One that has voted may belong to an earlier training of this script.
+    has_unused = any(not other.manager.syncs for other in _instances)
+    if shares_manager or (manager is None and has_unused and RankInfo.from_environ().replicas > 1):
         raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
 
 
@@ -291,14 +293,16 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
             "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
         )
     timeouts = default_timeouts(environ)
-    limit, group_limit = (timedelta(seconds=timeouts.get(name, 60.0)) for name in ("timeout", "process_group"))
+    limit = timedelta(seconds=timeouts.get("timeout", 60.0))
+    group_limit = timedelta(seconds=timeouts.get("process_group", 60.0))
+    info = RankInfo.from_environ(environ)
     return Manager(
         pg=GROUPS[device](timeout=group_limit),
-        min_replica_size=RankInfo.from_environ(environ).min_replicas,
+        min_replica_size=info.min_replicas,
         load_state_dict=None,
         state_dict=None,
         init_sync=False,  # see SyncStep._adopt_initial_weights
         hostname=own_address(environ),
-        replica_id=f"replica_{RankInfo.from_environ(environ).replica}",
+        replica_id=f"replica_{info.replica}",
         checkpoint_transport=PeerTransport(limit, host=state_address(environ)),
     )

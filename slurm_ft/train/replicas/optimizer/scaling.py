@@ -32,6 +32,6 @@ class LossScale:
             self._pending = {}
 
     def explains_overflow(self, everywhere: bool) -> bool:
-        """Returns whether a non-finite gradient is the scale's doing. A faulty node drives the scale down to 1, and
+        """Returns whether the loss scale caused the overflow. A faulty node drives the scale down to 1, and
         still overflows when its peers do not."""
         return self.scaler is not None and (everywhere or self.scaler.get_scale() > 1)

@@ -10,12 +10,17 @@ buckets, and reduce during the backward pass.
 A replica jumps if a heal changes its step in the middle of the script's loop. The script may still hold the old step in
 a variable, and derive an EMA decay or a learning rate from it. So the replica contributes no gradient to that step, and
 compares its state with its peers' in the next one. If they differ, it is healed again, now without a jump.
+
+The training thread calls everything here, except `_may_launch`. That runs in autograd's or gloo's threads, under the
+reducer's lock, while the training thread is inside `backward()`.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
+import enum
 import math
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -43,6 +48,46 @@ OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
 
 
+class Phase(enum.Enum):
+    """Where a rank is in the current training step."""
+
+    COMPUTING = enum.auto()
+    """It has not requested a quorum. A vote leads back here, because a GlobalBatchLoader retries a failed step."""
+    REQUESTED = enum.auto()
+    """From the quorum request to the vote. Peers may read the state, so it must not change except by a heal."""
+    COMMITTED = enum.auto()
+    FAILED = enum.auto()
+    """In these two the script has the step back, and may clip the gradients until it calls the optimizer."""
+
+
+class Trust(enum.Enum):
+    """Whether this rank's state is known to equal its peers'."""
+
+    VERIFIED = enum.auto()
+    UNVERIFIED = enum.auto()
+    """It has jumped or taken another replica's initial weights. The next step compares its digest."""
+    STALE = enum.auto()
+    """That comparison has failed, so it must be healed again."""
+
+
+class NonFinite(enum.IntEnum):
+    """Where the last vote found a non-finite gradient that no loss scale explains. Each implies those before it."""
+
+    NOWHERE = 0
+    IN_QUORUM = 1
+    IN_REPLICA = 2
+    IN_RANK = 3
+    """This rank is to be blamed."""
+
+
+@dataclass
+class _Request:
+    """What has happened since the last quorum request."""
+
+    has_waited: bool = False  # the backward pass waits for each quorum at most once
+    is_healed: bool = False
+
+
 class Row(NamedTuple):
     """What a member reports in a sync step. The row of a member that is being healed is all zeros."""
 
@@ -60,13 +105,9 @@ class SyncStep:
     """This rank's side of the protocol.
 
     Attributes:
-        outcome: None until the vote, and then whether the step committed, until `finish`.
         applies: Whether the optimizer is to apply the gradients.
         steady: Whether the current quorum is steady.
         jumped: Whether this replica has jumped in this iteration of the script's loop.
-        nonfinite: Whether this replica's gradient was non-finite at the last vote, without a loss scale to blame.
-        rejected: Whether that was so for any replica.
-        culprit: Whether this rank is to be blamed for it.
         global_batch: Whether a GlobalBatchLoader runs the protocol.
         unscaled: Whether the script has called a GradScaler's `unscale_` in this step.
         stream: The StreamLoader, if there is one.
@@ -78,28 +119,44 @@ class SyncStep:
         self._view = ManagerView(manager)
         self.ddp = DataParallelRanks(state.model)
         self._reducer = GradientReducer(manager, self.ddp, state.device())
-        self.outcome: bool | None = None
-        self.applies = self.steady = self.jumped = self.nonfinite = self.rejected = self.culprit = False
-        self.global_batch = self.unscaled = False
+        self.phase = Phase.COMPUTING
+        self.nonfinite = NonFinite.NOWHERE
+        self.applies = False
+        self.steady = False
+        self.jumped = False
+        self.global_batch = False
+        self.unscaled = False
         self.stream: Any = None
         self.preview: Preview | None = None
         self._step: int | None = None  # what the script sees from the quorum request until `finish`
-        self._requested = self._waited = self._healed = self._unverified = self._stale = self._can_overlap = False
+        self._last_request = _Request()
+        self._trust = Trust.VERIFIED
         self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
-        self._steady_steps = self._commits = self._overlap_from = 0
+        self._steady_steps = 0
+        self._commits = 0  # since this rank was started or healed
+        self._can_overlap = False  # whether the model allows a reduction during the backward pass
+        self._overlap_from = 0  # the value of `_commits` from which that is tried again
         self._nonfinite_steps = NonFiniteStreak()
-        self._exact: bool | None = None
-        self._first: bool | None = None
+        self._exact: bool | None = None  # what the agent was last told about the data
+        self._first: bool | None = None  # see is_first
         self._rows: list[Row] = []
         self._used: list[float] = []
         self._summary: State | None = None
         manager.computes_before_quorum = True
         manager.checks_gradients = False
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
-        if manager.joining and (summary := DistributedGroup(state.device()).gather(manager.peer_summary())[0]):
-            self.preview = Preview(state, summary)
+        if manager.joining:
+            # All ranks must preview the same step, and their peers may be one step apart.
+            summary = DistributedGroup(state.device()).gather(manager.peer_summary())[0]
+            self.preview = Preview(state, summary) if summary else None
+
+    @property
+    def is_concluded(self) -> bool:
+        """Whether the gradients of this step are final, and only the optimizer's step is missing."""
+        return self.phase in (Phase.COMMITTED, Phase.FAILED)
 
     def active_preview(self) -> Preview | None:
+        """Returns the preview while it is ahead of this rank's state. Loading a checkpoint may overtake it."""
         return self.preview if self.preview and self.preview.step > self.manager.current_step() else None
 
     def current_step(self) -> int:
@@ -113,6 +170,7 @@ class SyncStep:
         return (self.active_preview() or self.state).data
 
     def announce(self, global_batch: bool) -> None:
+        """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
         self.global_batch = global_batch
         exact = global_batch or self.stream is not None
         if exact != self._exact:
@@ -143,27 +201,29 @@ class SyncStep:
 
     def expect_backward(self, last: bool = True) -> None:
         """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
-        allowed = last and self._can_overlap and self._committed_in is not None and not self._requested
-        self._reducer.watch(self._may_launch if allowed and self._commits >= self._overlap_from else None)
+        may_be_steady = self._committed_in is not None and self.phase is not Phase.REQUESTED
+        overlaps = self._can_overlap and self._commits >= self._overlap_from
+        self._reducer.watch(self._may_launch if last and may_be_steady and overlaps else None)
 
     def _may_launch(self, needed: bool) -> bool:
+        """Returns whether a bucket may be reduced now. `needed` means that one is complete, and worth a short wait."""
         self._request()
         future = self._view.quorum_future
-        if needed and not self._waited:
-            self._waited = True
+        if needed and not self._last_request.has_waited:
+            self._last_request.has_waited = True
             on_cpu = self.state.device().type == "cpu"
             with self.manager.waiting():
                 concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
         return future.done() and future.exception() is None and self._is_steady()
 
     def _request(self) -> None:
-        if self._requested:
+        if self.phase is Phase.REQUESTED:
             return
         self.state.loaders.verify()  # before this replica can become a donor, or add to an average
         self._step = self.current_step()
-        self._requested = True
-        self._waited = False
-        self._healed = False
+        self.phase = Phase.REQUESTED
+        self._last_request = _Request()
+        # From the request on, a peer may heal from this rank. It must get the true state of the last commit.
         if self.preview:
             self.preview.undo()
             if not self.manager.current_step():  # so it cannot become a donor
@@ -177,9 +237,9 @@ class SyncStep:
         return bool(quorum.quorum_id == self._committed_in and quorum.max_world_size == quorum.replica_world_size)
 
     def _load_peer_state(self, state: State) -> None:
-        if not self._healed:  # torchft passes it again at the vote
+        if not self._last_request.is_healed:  # torchft passes it again at the vote
             self.state.load_from_peer(state)
-            self._healed = True
+            self._last_request.is_healed = True
             self._commits = 0
             self._overlap_from = 0
 
@@ -191,7 +251,8 @@ class SyncStep:
         self.manager.wait_quorum()
         self.steady = self._is_steady()
         self._steady_steps = self._steady_steps + 1 if self.steady else 0
-        self.nonfinite = self.rejected = self.applies = False
+        self.nonfinite = NonFinite.NOWHERE
+        self.applies = False
         valid = self.steady or self._enter_new_quorum()
         self._reducer.track(self.state.optimized(), reset=not self.steady)
         if not valid:
@@ -199,17 +260,21 @@ class SyncStep:
         return valid
 
     def _enter_new_quorum(self) -> bool:
+        """Returns whether the gradients still belong to the weights and the step."""
+        # torchft would load a peer's state only at the vote, but a GlobalBatchLoader computes with it before.
         if (pending := self._view.pending_state_dict) is not None:
             self._load_peer_state(pending["user"][KEY])
         self.state.reserve(())
         self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass()
-        healed, jumped = self.in_any_rank(self._healed, self._step != self.manager.current_step())
+        healed, jumped = self.in_any_rank(self._last_request.is_healed, self._step != self.manager.current_step())
         self._step = self.manager.current_step()
-        if jumped and not self._healed:  # the previewed peers are gone
+        if jumped and not self._last_request.is_healed:  # the previewed peers are gone
             self.state.load_loop_state(self.state.loop_state())
-        replaced = not self.manager.last_quorum.max_step and self.member[1] > 1 and self._adopt_initial_weights()
+        starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1
+        replaced = starts_with_peers and self._adopt_initial_weights()
         self.jumped |= jumped
-        self._unverified |= jumped or replaced  # an EMA may have copied the replaced weights
+        if jumped or replaced:  # an EMA may have copied the replaced weights
+            self._trust = Trust.UNVERIFIED
         return not (healed or jumped or replaced)
 
     def _adopt_initial_weights(self) -> bool:
@@ -245,16 +310,17 @@ class SyncStep:
         Returns:
             The sum of `flags`.
         """
+        compares_states = self._steady_steps <= 1 and self.member[1] > 1  # the digest costs a pass over the weights
         row = Row(
             batches=batches,
             age=0 if self.jumped else 1 + self._commits,
-            unverified=self._unverified and self.manager.current_step() > 0,
-            digest=self.state.digest() if self._steady_steps <= 1 and self.member[1] > 1 else 0,
+            unverified=self._trust is Trust.UNVERIFIED and self.manager.current_step() > 0,
+            digest=self.state.digest() if compares_states else 0,
             learning_rate=self.state.learning_rate(),
             attachment=attachment,
         )
         sums = self._sum(row, flags)
-        if not self.failed and any(other.edited for other in self._rows):
+        if not self.failed and any(other.edited for other in self._rows):  # the early sums are outdated
             self._overlap_from = self._commits + OVERLAP_PAUSE
             self._reducer.discard()
             sums = self._sum(row, flags)
@@ -265,13 +331,15 @@ class SyncStep:
         return sums
 
     def _sum(self, row: Row, flags: torch.Tensor | None) -> list[float]:
+        """Reduces the remaining buckets, and everything else in one more collective."""
         found = self._reducer.launch_rest()
         table = collectives.own_row(self.manager, row, self.state.device())
-        table[self.member[0], : len(found)] = found
+        table[self.member[0], : len(found)] = found  # `nonfinite` and `edited`, without waiting for the device
         used = [parameter.grad is not None for parameter in self._reducer.parameters]
         parts = [table.view(-1), table.new_tensor(used), table.new_tensor(self._reducer.arrivals())]
         parts.append(table.new_zeros(0) if flags is None else flags.double())
-        work = self.manager.allreduce(total := torch.cat(parts), reduce_op=torch.distributed.ReduceOp.SUM)
+        total = torch.cat(parts)
+        work = self.manager.allreduce(total, reduce_op=torch.distributed.ReduceOp.SUM)
         self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
         work.wait()
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
@@ -286,14 +354,14 @@ class SyncStep:
         return sum(row.batches for row in self._rows)
 
     def _check_states(self) -> None:
+        """Rejects the step if a restarted replica differs from the verified ones. All members reach the same result."""
         own = self._rows[self.member[0]]
         trusted = [row for row in self._rows if row.age and not row.unverified]
         states = {(row.digest, row.learning_rate) for row in trusted}
         unverified = [row for row in self._rows if row.age and row.unverified]
         differing = [row for row in unverified if states and (row.digest, row.learning_rate) not in states]
         if own in unverified:
-            self._unverified = False
-            self._stale = own in differing
+            self._trust = Trust.STALE if own in differing else Trust.VERIFIED
         if differing:
             self.manager.reject("a restarted replica differs from its peers, and is healed again")
         oldest = max(trusted, key=lambda row: row.age, default=own)
@@ -309,8 +377,8 @@ class SyncStep:
         if not nonfinite:
             self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
-            self.rejected = True
-            self.nonfinite = bool(self._rows[self.member[0]].nonfinite)
+            is_own = self._rows[self.member[0]].nonfinite
+            self.nonfinite = NonFinite.IN_REPLICA if is_own else NonFinite.IN_QUORUM
             self.manager.reject("a replica has a non-finite gradient")
 
     def exchange(self, attachment: bytes) -> list[bytes]:
@@ -326,7 +394,7 @@ class SyncStep:
     def vote(self) -> bool:
         """Returns whether the step commits. If so, the gradients are now the average; if not, they are unchanged."""
         committed = bool(self.manager.should_commit())
-        self._requested = False
+        self.phase = Phase.COMPUTING
         self._committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
         self._first = None
@@ -346,26 +414,34 @@ class SyncStep:
         return committed
 
     def _after_failed_vote(self) -> None:
-        seen = self.nonfinite
-        origin = not all_finite(self.ddp.own_extremes)
-        damaged = self.rejected and not all_finite(self.state.weights(), allow_inf=True)
-        flags = self.in_any_rank(seen, self.rejected, origin, self._stale or damaged)
-        self.nonfinite, self.rejected, located, stale = flags
-        self.culprit = self.nonfinite and (origin if located else seen)
-        self._stale = False
-        if stale:  # without its lineage, this state counts as older than the peers' (fencing.py)
+        """Makes the ranks agree on the cause, which each has seen only for its own shards."""
+        was_rejected = self.nonfinite >= NonFinite.IN_QUORUM
+        seen_here = self.nonfinite >= NonFinite.IN_REPLICA
+        began_here = not all_finite(self.ddp.own_extremes)  # known only for DDP over several nodes
+        is_damaged = was_rejected and not all_finite(self.state.weights(), allow_inf=True)
+        is_stale = self._trust is Trust.STALE
+        rejected, seen, located, needs_heal = self.in_any_rank(
+            was_rejected, seen_here, began_here, is_stale or is_damaged
+        )
+        if is_stale:
+            self._trust = Trust.VERIFIED
+        if needs_heal:  # without its lineage, this state counts as older than the peers' (fencing.py)
             self.manager.load_state_dict(self.manager.state_dict())
-        if self.culprit:
+        if not seen:
+            self.nonfinite = NonFinite.IN_QUORUM if rejected else NonFinite.NOWHERE
+            return
+        is_culprit = began_here if located else seen_here
+        self.nonfinite = NonFinite.IN_RANK if is_culprit else NonFinite.IN_REPLICA
+        if is_culprit:
             warn_nonfinite(self._step)
-        if self.nonfinite:
-            self._nonfinite_steps.extend(self._step)
+        self._nonfinite_steps.extend(self._step)
 
     def report_nonfinite(self) -> None:
         report_nonfinite(self._step)
 
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
-        self.outcome = committed
+        self.phase = Phase.COMMITTED if committed else Phase.FAILED
         self.state.end_step(committed)
         if not self.applies:  # a GradScaler needs gradients, and must find no overflow in them
             self.clear_gradients()
@@ -380,10 +456,12 @@ class SyncStep:
         self.reduce(valid, len(attachment))
         attachments = self.exchange(attachment)
         committed = self.vote()
-        if not committed and self.culprit:
+        if self.nonfinite is NonFinite.IN_RANK:
             self.report_nonfinite()
         if self.stream:
-            self.stream.end_step(attachments if committed else [], rewind=not ((committed and valid) or self.nonfinite))
+            was_trained = committed and valid
+            is_bad_batch = self.nonfinite >= NonFinite.IN_REPLICA  # reading it again would fail again
+            self.stream.end_step(attachments if committed else [], rewind=not (was_trained or is_bad_batch))
         self.conclude(committed)
 
     def check_averaged(self) -> None:
@@ -394,11 +472,11 @@ class SyncStep:
 
     def finish(self) -> None:
         """Ends the step after the optimizer has applied it, or the script has skipped that."""
-        if self.outcome:
+        if self.phase is Phase.COMMITTED:
             self.manager.offer_state(self._summary)
         if not self.applies:
             self.clear_gradients()
-        self.outcome = None
+        self.phase = Phase.COMPUTING
         self._step = None
         self.jumped = False
         self.unscaled = False

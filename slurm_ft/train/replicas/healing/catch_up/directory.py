@@ -40,7 +40,7 @@ class PeerStatus:
         steps_left: Training steps until it requests the next quorum; 0 or less during a sync step.
         waiting_seconds: How long it has waited for a quorum; 0 if it does not wait.
         offered: The sync step of the state that can be prefetched, if any.
-        snapshots: For each requested snapshot, by training step, whether it was taken.
+        copies: For each requested copy of the local state, by training step, whether it was taken.
         saving: Whether it is about to synchronize for a requested checkpoint.
         healing: Whether the current quorum heals it.
         receiving: Whether it has recently received state.
@@ -58,7 +58,7 @@ class PeerStatus:
     steps_left: int
     waiting_seconds: float
     offered: int | None
-    snapshots: dict[str, bool]
+    copies: dict[str, bool]
     saving: bool
     healing: bool
     receiving: bool

@@ -2,7 +2,7 @@
 
 The shared part changes only in sync steps, and must be equal in all replicas. The local part (the trained weights and
 the inner optimizer's state) changes in every training step. It differs between replicas anyway, so any consistent
-snapshot of it will do.
+copy of it will do.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class Interval:
         inner = self.sync.inner_optimizer
         return list(inner) if isinstance(inner, Iterable) else [inner]
 
-    def snapshot_tensors(self) -> dict[str, torch.Tensor]:
-        """Returns the tensors that a snapshot covers. DiLoCo's weights are not among them: see `reset_weights`."""
+    def tensors_to_copy(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors that a joining peer copies. DiLoCo's weights are not among them: see `reset_weights`."""
         tensors = TrainingState([], self.optimizers).optimizer_tensors()
         if self.averages_weights:
             tensors |= {f"model.{name}": value for name, value in self.sync.model.named_parameters()}
@@ -53,7 +53,7 @@ class Interval:
 
     def local_tensors(self) -> list[torch.Tensor]:
         weights = [local_shard(parameter) for part in self._parts for parameter in part.module.parameters()]
-        return [*self.snapshot_tensors().values(), *weights]
+        return [*self.tensors_to_copy().values(), *weights]
 
     def reset_weights(self) -> None:
         """Sets DiLoCo's weights to the shared ones after a heal. The donor contributes its local work itself."""

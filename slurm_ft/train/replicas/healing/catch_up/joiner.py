@@ -1,4 +1,4 @@
-"""The side of a rank that starts while its peers train: what it fetches, and when it requests its first quorum."""
+"""Prefetches a donor's state and schedules the first quorum request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Prefetch
-from slurm_ft.train.replicas.healing.catch_up.provider import snapshot_name
+from slurm_ft.train.replicas.healing.catch_up.provider import copy_name
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.collectives import StoreGroup
@@ -34,7 +34,7 @@ MAX_LAG = 10.0
 """Seconds that peers may wait for a replica that continues its interval from the keeper. Beyond that it skips ahead."""
 NOTICE = 1.0
 """Seconds by which a request precedes the training step that it must not miss."""
-SNAPSHOT_TRIES = 3
+COPY_TRIES = 3
 AGREEMENT_TIMEOUT = timedelta(days=1)  # the agent stops all ranks of a replica when one fails
 
 
@@ -55,7 +55,10 @@ class JoiningManager(Protocol):
 
 
 class Joiner:
-    """All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal."""
+    """All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal.
+
+    The training thread makes them, except `on_quorum`, which runs in torchft's quorum thread.
+    """
 
     def __init__(self, manager: JoiningManager, directory: Directory) -> None:
         self._owner: JoiningManager = weakref.proxy(manager)
@@ -91,8 +94,10 @@ class Joiner:
 
     def _can_prefetch(self) -> bool:
         """The ranks of a donor make their offers independently, so reading the state must not be a collective."""
-        if self._view.transport is not self._transport or self._view.ranks_per_replica == 1:
-            return self._view.transport is self._transport
+        if self._view.transport is not self._transport:  # the program has chosen another one
+            return False
+        if self._view.ranks_per_replica == 1:
+            return True
         from torch.distributed.tensor.debug import CommDebugMode
 
         with CommDebugMode() as collectives:
@@ -102,7 +107,10 @@ class Joiner:
     def before_first_quorum(self) -> None:
         """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""
         peer = self.leading_peer()
-        if peer is None or not self._is_behind(peer) or self.peer_interval < MIN_OVERLAP or not self._can_prefetch():
+        if peer is None:
+            return
+        is_worthwhile = self._is_behind(peer) and self.peer_interval >= MIN_OVERLAP
+        if not is_worthwhile or not self._can_prefetch():
             return
         prefetch = self._start_prefetch()
         if self._owner.computes_before_quorum:  # an earlier request would get the quorum of the pass that is under way
@@ -113,7 +121,7 @@ class Joiner:
         peer = self.leading_peer()
         if peer is None:
             return
-        lag = interval.steps_left - 1 - max(peer.steps_left, 0)
+        lag = interval.steps_left - 1 - max(peer.steps_left, 0)  # training steps for which the peers would wait
         if self._is_behind(peer):
             interval.sync.skip_to_sync()  # the heal discards this replica's work
         elif lag * peer.step_seconds > MAX_LAG and not _all_replicas_required():
@@ -161,42 +169,44 @@ class Joiner:
             self._transport.before_receive = self._prefetch.finish
         elif self._prefetch:
             self._prefetch.finish(cancel=True)
-            self._prefetch = self._transport.before_receive = None
+            self._prefetch = None
+            self._transport.before_receive = None
 
     def _fetch_local_state(self, interval: Interval) -> bool:
-        """Loads one peer's snapshot of one training step into all ranks. Returns whether that succeeded."""
+        """Loads one peer's copy of one training step into all ranks. Returns whether that succeeded."""
         self._owner.before_prefetch()
-        for _ in range(SNAPSHOT_TRIES):
-            choice = self._ranks.broadcast(self._choose_snapshot)
+        for _ in range(COPY_TRIES):
+            choice = self._ranks.broadcast(self._choose_copy)
             if choice is None:
                 return False
-            if self._ranks.all(self._fetch_snapshot(interval, *choice)):
+            if self._ranks.all(self._fetch_copy(interval, *choice)):
                 return True
-        logger.warning("got no snapshot of a peer's optimizer state; the peers will wait for the whole transfer")
+        logger.warning("got no copy of a peer's optimizer state; the peers will wait for the whole transfer")
         return False
 
-    def _choose_snapshot(self) -> tuple[int, int] | None:
+    def _choose_copy(self) -> tuple[int, int] | None:
+        """Returns a donor, and a training step far enough ahead for the request to reach all its ranks in time."""
         peers = self._poll()
         if not peers or any(map(_is_blocked, peers)):
             return None
         donor = min(peers, key=lambda peer: peer.steps_left)  # the one that is ahead can spare the time for the copy
         return donor.replica, donor.training_steps + 1 + math.ceil(NOTICE / max(donor.step_seconds, 0.001))
 
-    def _fetch_snapshot(self, interval: Interval, replica: int, training_steps: int) -> bool:
+    def _fetch_copy(self, interval: Interval, replica: int, training_steps: int) -> bool:
         donor: PeerStatus | None = None
 
         def decided(_: PeerStatus) -> bool:
             nonlocal donor
-            donor = self._directory.ask(replica, snapshot=training_steps)
+            donor = self._directory.ask(replica, copy=training_steps)
             return donor is None or not donor.training or donor.training_steps >= training_steps
 
-        if not self._wait_until(decided) or donor is None or not donor.snapshots.get(str(training_steps)):
+        if not self._wait_until(decided) or donor is None or not donor.copies.get(str(training_steps)):
             return False
-        own = interval.snapshot_tensors()
+        own = interval.tensors_to_copy()
         try:
-            received = self._transport.prefetch([donor.address], snapshot_name(training_steps), 0, own)
+            received = self._transport.prefetch([donor.address], copy_name(training_steps), 0, own)
         except (TransportError, TimeoutError) as error:
-            logger.warning("cannot fetch the snapshot of replica %d: %s", replica, error)
+            logger.warning("cannot fetch the copy of replica %d: %s", replica, error)
             return False
         finally:
             self._transport.forget_chunks()
@@ -218,7 +228,9 @@ def _is_due(peer: PeerStatus) -> bool:
     peers, so that it does not wait for a transfer."""
     if peer.saving:
         return False
-    return peer.waiting_seconds > 0 or (peer.steps_left > 0 and (peer.steps_left - 1) * peer.step_seconds <= NOTICE)
+    has_requested = peer.waiting_seconds > 0
+    is_in_last_steps = peer.steps_left > 0 and (peer.steps_left - 1) * peer.step_seconds <= NOTICE
+    return has_requested or is_in_last_steps
 
 
 def _is_blocked(peer: PeerStatus) -> bool:

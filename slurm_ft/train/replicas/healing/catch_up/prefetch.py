@@ -20,7 +20,8 @@ POLL_INTERVAL = 0.1
 class Prefetch:
     """Follows the offers of the replicas `donors`, and starts over when they commit. Unchanged chunks are kept.
 
-    `own` is this rank's state if it receives in place.
+    `own` is this rank's state if it receives in place. The thread then writes to it, so the rank must not compute or
+    serve with it before `finish`.
     """
 
     def __init__(self, directory: Directory, donors: list[int], own: Any) -> None:

@@ -1,4 +1,4 @@
-"""The side of a training rank: reports its status, and offers its state while a peer is joining."""
+"""Reports a training rank's status, and offers its state while a peer is joining."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ logger = logging.getLogger(__name__)
 
 STATE = "state"
 """The name of the offer that joining peers prefetch."""
-SNAPSHOT_MEMORY = 0.7
-"""The share of a node's available memory that the snapshots of its ranks may take."""
+COPY_MEMORY = 0.7
+"""The share of a node's available memory that the copies of its ranks may take."""
 
 
-def snapshot_name(training_steps: int | str) -> str:
-    return f"snapshot {training_steps}"
+def copy_name(training_steps: int | str) -> str:
+    return f"copy {training_steps}"
 
 
 class TrainingManager(Protocol):
@@ -60,8 +60,8 @@ class Provider:
         self._step_times: deque[float] = deque(maxlen=9)
         self._wanted_at = -inf
         self._offered: int | None = None
-        self._requested: dict[int, float] = {}  # when each snapshot was last asked for, by training step
-        self._snapshots: dict[str, bool] = {}
+        self._requested: dict[int, float] = {}  # when each copy was last asked for, by training step
+        self._copies: dict[str, bool] = {}
         self._memory = 0
         self._transport.answer_queries(self._status)
         directory.publish()
@@ -76,10 +76,11 @@ class Provider:
         return self.step_seconds * (interval.sync.interval if interval else 1)
 
     def _status(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Runs in a thread of the transport, without a lock: it may mix two steps, which only costs a joiner time."""
         now = time.monotonic()
         if request.get("prefetch"):
             self._wanted_at = now
-        if (training_steps := request.get("snapshot")) is not None:
+        if (training_steps := request.get("copy")) is not None:
             if training_steps not in self._requested:  # measure before any rank of this node has allocated its share
                 self._memory = available_memory()
             self._requested[training_steps] = now
@@ -98,7 +99,7 @@ class Provider:
                 steps_left=manager.interval.steps_left if manager.interval else 1,
                 waiting_seconds=0.0 if waiting_since is None else time.monotonic() - waiting_since,
                 offered=self._offered,
-                snapshots=dict(self._snapshots),
+                copies=dict(self._copies),
                 saving=manager.saving,
                 healing=self._being_healed,
                 receiving=self._transport.receiving,
@@ -109,35 +110,35 @@ class Provider:
         return dataclasses.asdict(status)
 
     def count_step(self) -> None:
-        """Records the end of a training step, and takes a snapshot if a peer has asked for one of this step."""
+        """Records the end of a training step, and copies the local state if a peer has asked for one of this step."""
         now = time.monotonic()
         upcoming = self._training_steps + 1
         self._step_times.append(now - self._stepped_at)
         self._stepped_at = now
         self.started = True
         for training_steps, asked_at in list(self._requested.items()):
-            if not self._is_wanted(snapshot_name(training_steps), asked_at):
-                self._transport.withdraw(snapshot_name(training_steps))
-                self._snapshots.pop(str(training_steps), None)
+            if not self._is_wanted(copy_name(training_steps), asked_at):
+                self._transport.withdraw(copy_name(training_steps))
+                self._copies.pop(str(training_steps), None)
                 del self._requested[training_steps]
         if upcoming in self._requested:
-            self._snapshots[str(upcoming)] = self._take_snapshot(upcoming)
+            self._copies[str(upcoming)] = self._take_copy(upcoming)
         self._training_steps = upcoming
 
     def _is_wanted(self, offer: str, asked_at: float) -> bool:
         return time.monotonic() - max(asked_at, self._transport.offer_read_at(offer)) < self._transport.stall
 
-    def _take_snapshot(self, training_steps: int) -> bool:
+    def _take_copy(self, training_steps: int) -> bool:
         assert self._owner.interval is not None
-        tensors = self._owner.interval.snapshot_tensors()
+        tensors = self._owner.interval.tensors_to_copy()
         # Other joiners may have asked too. torchft also clones the shared weights for the offer and for the heal.
         needed = len(self._requested) * sum(tensor.nbytes for tensor in tensors.values())
         needed = (needed + 2 * self._owner.interval.shared_bytes) * int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
-        if needed > SNAPSHOT_MEMORY * self._memory:
-            logger.warning("no snapshot for a joining peer: it needs %.1f GB of host memory", needed / 1e9)
+        if needed > COPY_MEMORY * self._memory:
+            logger.warning("no copy for a joining peer: it needs %.1f GB of host memory", needed / 1e9)
             return False
         return self._try_offer(
-            snapshot_name(training_steps),
+            copy_name(training_steps),
             0,
             lambda: {name: value.to("cpu", copy=True) for name, value in tensors.items()},
         )
@@ -152,7 +153,8 @@ class Provider:
 
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
-        if self._offered is None and self._wanted_at > -inf and not self._owner.catching_up:
+        was_requested = self._wanted_at > -inf
+        if was_requested and self._offered is None and not self._owner.catching_up:
             step = self._owner.current_step()
             state = ManagerView(self._owner).full_state_dict
             if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):
@@ -164,6 +166,7 @@ class Provider:
         self._being_healed = heal
 
     def on_vote(self) -> None:
+        """Withdraws the offer, because the optimizer is about to change the tensors that it serves."""
         self._being_healed = False
         if self._offered is not None:
             self._offered = None

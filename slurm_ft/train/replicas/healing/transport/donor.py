@@ -54,7 +54,8 @@ class ServedState:
     def digest(self, chunk: int, buffers: list[memoryview]) -> bytes:
         cached = self.digests.get(chunk)
         if cached is None:
-            cached = self.digests[chunk] = digest(buffers)
+            cached = digest(buffers)
+            self.digests[chunk] = cached
         return cached
 
 
@@ -76,7 +77,7 @@ class Donor:
         self._timeout = timeout
         self._stall = stall
         self._host = host
-        self._changed = threading.Condition()
+        self._changed = threading.Condition()  # guards what is served and who reads it; never held while sending
         self._served: ServedState | None = None
         self._offers: dict[str, ServedState] = {}
         self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
@@ -97,7 +98,7 @@ class Donor:
             self._changed.notify_all()
 
     def disallow(self) -> None:
-        """Stops serving. Returns when all receivers have finished or were disconnected."""
+        """Stops serving. Returns when all receivers have finished or were disconnected, so the tensors may change."""
         with self._changed:
             served = self._served
             self._served = None

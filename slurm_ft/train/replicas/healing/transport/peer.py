@@ -112,7 +112,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.stall = stall
         self._chunk_bytes = chunk_bytes
         self.local_tensors: Callable[[], list[Any]] = list
-        self.has_local_state = self.trusted = False
+        self.has_local_state = False
+        self.trusted = False
         self.before_receive: Callable[[], None] | None = None
         self.overlap = 0.0
         self._running: Fetch | None = None
@@ -120,7 +121,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.into = into
         self.torn = False
         self.asked_while_torn = False
-        self.bytes_received = self.bytes_put = 0
+        self.bytes_received = 0
+        self.bytes_put = 0
         self._partial: PartialState | None = None
         self._donor = Donor(self._key, timeout.total_seconds(), stall, host)
 
@@ -191,11 +193,13 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         began = time.monotonic()
         addresses = [parse_address(donor) for donor in donors]
         expose = functools.partial(expose_memory, self._backend, self._node)
-        fetch = self._running = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
+        fetch = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
+        self._running = fetch
         try:
             return fetch.run(own, self._connections, self.trusted)
         finally:
-            self.torn = self.torn or (own is not None and fetch.wrote)
+            # Only a complete heal clears this: a prefetch leaves a mix of steps, even if it succeeds.
+            self.torn |= own is not None and fetch.wrote
             self._partial = fetch.partial
             self._running = None
             self.bytes_received = fetch.bytes_received
@@ -225,7 +229,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         fetch = self._running
         return fetch is not None and fetch.started
 
-    # -- outside the quorum (slurm_ft/train/catch_up)
+    # -- outside the quorum (catch_up/)
 
     def offer(self, name: str, step: int, state: Any) -> None:
         """Serves a state in place, without its local tensors, until `withdraw(name)`."""

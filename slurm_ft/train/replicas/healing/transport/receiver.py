@@ -93,7 +93,8 @@ class Fetch:
         self._request = request
         self.sources: set[Address] = set()
         """The donors that have delivered chunks."""
-        self.started = self._ending = False
+        self.started = False
+        self._ending = False  # the first donor is done, so an optional one is no longer waited for
         self._depth = PIPELINE_DEPTH
         self._deadline = deadline
         self._stall = stall
@@ -101,9 +102,13 @@ class Fetch:
         self._exposed: ExposedMemory | None = None
         self._opening = threading.Lock()
         self.partial = partial
-        self.bytes_received = self.bytes_put = 0
+        self.bytes_received = 0
+        self.bytes_put = 0
         self.wrote = False
-        self._lock = threading.Lock()
+        """Whether the target tensors may have changed. It is set before the first byte arrives."""
+        self._lock = threading.Lock()  # guards the byte counts
+        # A chunk is in this queue, requested by exactly one thread, or in `partial.chunks`. So no two threads write
+        # the same memory.
         self._missing: deque[int] = deque()
         self._checksums: dict[int, bytes] = {}
         self._failure: Exception | None = None
@@ -190,8 +195,9 @@ class Fetch:
                         self.sources.add(donor)
                 except TransportError as error:
                     failures += 1
-                    # An optional donor may not have made its offer yet.
-                    if self._ending if optional else failures >= MAX_TRIES or not isinstance(error, PeerGone):
+                    is_lost = failures >= MAX_TRIES or not isinstance(error, PeerGone)
+                    gives_up = self._ending if optional else is_lost  # an optional donor may make its offer later
+                    if gives_up:
                         raise
                     time.sleep(RETRY_DELAY)
                 finally:
@@ -228,7 +234,8 @@ class Fetch:
             while self._failure is None:
                 while len(requested) < self._depth and self._missing:
                     with contextlib.suppress(IndexError):  # another thread was faster
-                        requested.append(chunk := self._missing.popleft())
+                        chunk = self._missing.popleft()
+                        requested.append(chunk)
                         if chunk in self.partial.unverified:
                             self._checksums[chunk] = digest(data.buffers(chunk))
                         connection.send([wire.GET.pack(chunk, self._checksums.get(chunk, wire.NO_CHECKSUM))])

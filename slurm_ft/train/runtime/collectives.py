@@ -119,21 +119,21 @@ class StoreGroup(ReplicaGroup):
     ) -> None:
         self.rank = rank
         self.size = size
-        self._store = store
+        self._shared_store = store
         self._prefix = prefix
         self._codec = codec
-        self._timeout = timeout
+        self._wait_timeout = timeout
         self._exchanges = itertools.count()
 
     def gather(self, value: T) -> list[T]:
         keys = self._next_keys()
-        self._store.set(keys[self.rank], self._codec.dumps(value))
+        self._shared_store.set(keys[self.rank], self._codec.dumps(value))
         return self._read(keys)
 
     def broadcast(self, compute: Callable[[], T]) -> T:
         key = self._next_keys()[0]
         if self.rank == 0:
-            self._store.set(key, self._codec.dumps(compute()))
+            self._shared_store.set(key, self._codec.dumps(compute()))
         result: T = self._read([key])[0]
         return result
 
@@ -142,9 +142,9 @@ class StoreGroup(ReplicaGroup):
         return [f"{self._prefix}{exchange}/{rank}" for rank in range(self.size)]
 
     def _read(self, keys: list[str]) -> list[Any]:
-        if self._timeout is not None:
-            self._store.wait(keys, self._timeout)
-        return [self._codec.loads(data) for data in self._store.multi_get(keys)]
+        if self._wait_timeout is not None:
+            self._shared_store.wait(keys, self._wait_timeout)
+        return [self._codec.loads(data) for data in self._shared_store.multi_get(keys)]
 
 
 _substitute: ReplicaGroup | None = None

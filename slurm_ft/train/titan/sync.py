@@ -60,7 +60,7 @@ class SyncManager(ft.Manager):
         training_step: Callable[[], int],
     ) -> None:
         self._parts = parts
-        self._loader = loader
+        self._data_loader = loader
         self._device = device
         self._contribution = contribution
         self._training_step = training_step
@@ -90,7 +90,7 @@ class SyncManager(ft.Manager):
             _unflatten(total[:-1] / total[-1], buffers)
         members = {replica: Contribution.decode(message) for replica, message in messages.items()}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
-        self._loader.commit({replica: member.position for replica, member in members.items()})
+        self._data_loader.commit({replica: member.position for replica, member in members.items()})
         self.data_ended = any(member.data_ended for member in members.values())
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind, get_int
 
 MAX_RESUMES = 2
@@ -76,12 +77,15 @@ class JitIndex:
                 self.current[event.replica] = event
         elif kind is Kind.RUN_ENDED and data.get("code") == 0:
             self.current.clear()
-        elif (saved := self.current.get(event.replica)) is not None:
-            superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
-            set_aside = (kind is Kind.PHASE and data.get("source") == "disk") or (
-                kind is Kind.PROGRESS
-                and data.get("attempt") != saved.data.get("attempt")
-                and (get_int(data, "step") or 0) < saved.data["step"]
-            )
-            if superseded or set_aside:
+        elif notes.topic(event) is notes.Topic.RANK_WARNING:  # rank 0 says so when it gives a checkpoint up
+            key, _ = notes.warning_of(event)
+            self.current = {
+                replica: saved
+                for replica, saved in self.current.items()
+                if key != f"jit_set_aside:{replica}:{saved.data['step']}"
+            }
+        elif event.replica in self.current:
+            is_superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
+            is_passed_over = kind is Kind.PHASE and data.get("source") == "disk"
+            if is_superseded or is_passed_over:
                 del self.current[event.replica]

@@ -17,11 +17,11 @@ __all__ = [
 
 _MODULES = {
     "GlobalBatchLoader": "data.global_batch",
-    "LastSave": "recovery.resume",
+    "LastSave": "recovery.last_save",
     "ReplicatedOptimizer": "replicas.optimizer.replicated",
     "StepSampler": "data.sampler",
     "StreamLoader": "data.stream",
-    "last_save": "recovery.resume",
+    "last_save": "recovery.last_save",
     "on_save": "recovery.save",
     "save_requested": "recovery.save",
     "saved": "recovery.save",
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from slurm_ft.train.data.sampler import StepSampler
     from slurm_ft.train.data.stream import StreamLoader
     from slurm_ft.train.kept import keep
-    from slurm_ft.train.recovery.resume import LastSave, last_save
+    from slurm_ft.train.recovery.last_save import LastSave, last_save
     from slurm_ft.train.recovery.save import on_save, save_requested, saved
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 else:

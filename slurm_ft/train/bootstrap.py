@@ -189,7 +189,7 @@ def _succeed() -> None:
     """Holds a program that has succeeded until its layout is confirmed, and reports the success."""
     if replica_use := sys.modules.get("slurm_ft.train.runtime.replica_use"):
         replica_use.before_success()
-    for callback in getattr(sys.modules.get("slurm_ft.train.runtime.attachment"), "on_success", ()):
+    for callback in list(getattr(sys.modules.get("slurm_ft.train.runtime.attachment"), "on_success", ())):
         callback()
 
 

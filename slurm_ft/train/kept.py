@@ -20,7 +20,7 @@ import functools
 import logging
 import os
 import sys
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeGuard
 
 import torch
@@ -32,22 +32,25 @@ from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
-from slurm_ft.train.recovery.jit.catalog import open_catalog
+from slurm_ft.train.recovery.candidate import LIVE, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.loop_recovery import LoopRecovery
 from slurm_ft.train.recovery.memory import selection
 from slurm_ft.train.recovery.memory.handover import Handover
 from slurm_ft.train.recovery.memory.live_store import LiveStore
-from slurm_ft.train.recovery.memory.selection import JIT, LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule, SnapshotSchedule, SnapshotStore
-from slurm_ft.train.runtime import automatic, collectives, managers, protection
+from slurm_ft.train.recovery.opening import open_training
+from slurm_ft.train.recovery.resume import Resume
+from slurm_ft.train.runtime import attachment, automatic, collectives, managers, protection
 from slurm_ft.train.runtime.keeper_request import request_keeper
-from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.timeouts import default_timeouts
-from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.codec import UnsupportedValue
+from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import digest
-from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import Stateful, wait_for_gpu
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.world import phase, seeds
@@ -56,8 +59,6 @@ logger = logging.getLogger(__name__)
 
 FAILURES = (OSError, KeeperRefused, UnsupportedValue, InvalidState, native.NativeError)
 """Errors after which training continues without the keeper."""
-SETTLED = "settled"
-PENDING = "pending"
 NO_KEEPER = "no other rank has a copy of a rank's state, and the run has no keeper"
 USE_KEEPER = "pass --keeper snapshot"
 MORE_CHECKPOINTS = "write checkpoints more often, with --save-every"
@@ -137,28 +138,34 @@ def keep(
         raise UsageError(f"this process already keeps a state as {key}", "name each one with keep(name=...)")
     sources = parallelism.find_sources(modules, optimizers, parts, tensors)
     schedule = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1")))
-    jit = None
+    wrappers = None
     if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
         modes = frozenset({SNAPSHOT})
     uses_torchft = manager is not None or sync is not None or managers.has_manager()
-    if mode != "off" and not uses_torchft and automatic.applies(collectives.replica().size):
+    ranks = collectives.replica().size
+    is_journaled = mode != "off" and not uses_torchft and automatic.applies(ranks)
+    # A single rank has no survivors, but can write its state after an exception, at a stop and at the end.
+    writes_alone = ranks == 1 and not modes and "torchft" not in sys.modules
+    if is_journaled:
         if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
             environ = with_keeper(environ)
             modes = frozenset({SNAPSHOT})
             schedule = schedule if every else AgreedSchedule()
-        elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
-            catalog = open_catalog(name)
-            jit = JitStore(sources, catalog, wrappers, strict=True) if catalog else None
+        elif LIVE not in modes:
+            wrappers = parallelism.replicating_wrappers(sources)
+    has_jit = wrappers is not None and (bool(wrappers) or writes_alone)
     why = parallelism.unsupported(sources) if modes and parallelism.uses_deepspeed(sources) else ""
     if why:
         warn("no_snapshots", f"snapshots are off: {why}")
     modes = modes if environ.get(env.KEEPER) and not why else frozenset()
-    kept = Kept(sources, modes, schedule, environ, name, jit)
+    training = open_training(name, _settings(sources)) if is_journaled and (modes or has_jit) else None
+    jit = JitStore(sources, Catalog(training.folder), wrappers or [], strict=True) if training and has_jit else None
+    kept = Kept(sources, modes, schedule, environ, name, training, jit)
     if (modes or jit) and not uses_torchft:  # a peer's state has no generators
         seeds.restores_state()
     if why:
         protection.update(kept.owner, reason=f"snapshots are off: {why}", remedy=MORE_CHECKPOINTS)
-    elif jit is not None:
+    elif jit is not None and wrappers:
         watch_jit(jit, kept.owner)
     elif not modes and not uses_torchft:
         protection.update(kept.owner, reason=NO_KEEPER, remedy=USE_KEEPER)
@@ -175,12 +182,23 @@ def watch_jit(jit: JitStore, owner: Hashable) -> None:
     jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER))
 
 
+def _settings(sources: TrainingState) -> list[Any]:
+    """Returns what tells the trainings of a sweep apart."""
+    defaults = [getattr(optimizer, "defaults", {}) for optimizer in sources.optimizers]
+    return [digest(sources.signatures()), [(each.get("lr"), each.get("weight_decay")) for each in defaults]]
+
+
 def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:
     return isinstance(optimizer, Iterable) and not isinstance(optimizer, torch.optim.Optimizer)
 
 
 def _key(environ: Mapping[str, str], name: str) -> str:
     return ".".join(filter(None, (f"{environ.get(env.REPLICA, '0')}-{environ.get('RANK', '0')}", name)))
+
+
+def _entry_name(name: str, training: Training | None) -> str:
+    """Each training has its own entries in the keeper, so that none can restore another's."""
+    return f"{name}-{training.number}" if training and training.number else name
 
 
 def with_keeper(environ: Mapping[str, str]) -> Mapping[str, str]:
@@ -202,6 +220,7 @@ class Kept:
         schedule: SnapshotSchedule,
         environ: Mapping[str, str],
         name: str,
+        training: Training | None = None,
         jit: JitStore | None = None,
         owner: Hashable = None,
     ) -> None:
@@ -210,10 +229,18 @@ class Kept:
         self._sources = sources
         self._key = _key(environ, name)
         self._environ = environ
-        self._name = name
+        self._entry_name = _entry_name(name, training)
         self._schedule = schedule
         self._jit = jit
-        self._epoch_started = False
+        self._training = training
+        self._epochs = Epochs(sources.position)
+        self._resume = Resume(training)
+        self._recovery: LoopRecovery | None = None
+        if training is not None and owner is None:  # an adapter does this part by itself
+            self._recovery = LoopRecovery(training, self._resume, sources, jit, self._epochs)
+            attachment.on_success.append(self._finish)
+        self.is_from_neighbor = False
+        """Whether the restored snapshot has come from another node."""
         self.in_flight: Callable[[], bool] = bool
         """Returns whether an all-reduce is running, whose result would be lost with the process."""
         self._client: KeeperClient | None = None
@@ -229,6 +256,7 @@ class Kept:
         if modes:
             _in_use.add(self._key)
             self._connect(modes, schedule)
+            self._drop_predecessor(name)
 
     def _connect(self, modes: frozenset[str], schedule: SnapshotSchedule) -> None:
         path = self._environ[env.KEEPER]
@@ -238,11 +266,23 @@ class Kept:
             self._disable(f"cannot connect to the keeper at {path}: {error.strerror or error}")
             return
         common = (self._sources, digest(self._sources.signatures()), self._reasons)
+        entry = _key(self._environ, self._entry_name)
         if LIVE in modes:
-            self._live = LiveStore(self._client, f"{self._key}.{LIVE}", *common)
+            self._live = LiveStore(self._client, f"{entry}.{LIVE}", *common)
         if SNAPSHOT in modes:
-            self._snapshots = SnapshotStore(self._client, f"{self._key}.{SNAPSHOT}", *common, schedule)
+            self._snapshots = SnapshotStore(self._client, f"{entry}.{SNAPSHOT}", *common, schedule)
             self._handover.open()
+
+    def _drop_predecessor(self, name: str) -> None:
+        """Frees the memory of the previous training of this name, which was kept in case its script failed later."""
+        training = self._training
+        if training is None or self._client is None:
+            return
+        earlier = [other for other in training.others if other.notes.get("keeper_name") == name]
+        training.note(keeper_name=name)
+        for mode in (LIVE, SNAPSHOT) if earlier and training.is_new else ():
+            with contextlib.suppress(*FAILURES):
+                self._client.drop(f"{_key(self._environ, _entry_name(name, earlier[-1]))}.{mode}")
 
     @property
     def active(self) -> bool:
@@ -285,65 +325,77 @@ class Kept:
         Returns:
             What was restored. If the source is `none`, the training state is unchanged.
         """
-        jit = self._jit
-        checkpoint = jit and collectives.replica().broadcast(lambda: jit.catalog.choose(newer_than + 1))
-        restored = self._restore_from_keeper(checkpoint.step if checkpoint else newer_than)
-        if jit and checkpoint and restored.source == NONE:
-            jit.restore(checkpoint)
-            return Restored(JIT, checkpoint.step)
-        if restored.source == NONE and automatic.script_keeps_state:
-            seeds.restored_nothing(restored.step)
-        return restored
+        recovery = self._recovery
+        on_disk = recovery.candidates() if recovery else []
+        on_disk = list(filter(None, [self._resume.choose(on_disk, not_before=newer_than + 1)]))
+        resumed = self.restore_from_memory(on_disk, not_before=newer_than + 1)
+        if resumed is None and recovery and on_disk:
+            resumed = on_disk[0]
+            recovery.restore(resumed)
+        if recovery:
+            recovery.resumed = resumed
+        self.count = resumed.step if resumed else max(newer_than, 0)
+        if resumed:
+            return self.report(resumed)
+        if not (recovery and self.count and recovery.restore_beside(self.count)):
+            seeds.restored_nothing(self.count)
+        return Restored(NONE, self.count, why="; ".join(self._reasons))
 
-    def _restore_from_keeper(self, newer_than: int) -> Restored:
-        if not self.active and not self._reasons:
-            self.count = max(newer_than, 0)
-            return Restored(NONE, self.count)  # no rank of this run keeps anything
+    def report(self, resumed: Candidate) -> Restored:
+        """Tells the agent of a state that has been restored. For slurm-ft's own front ends."""
+        self._resume.report(resumed, self.is_from_neighbor)
+        return Restored(resumed.source, resumed.step, resumed.status == PENDING, "; ".join(self._reasons))
+
+    def restore_from_memory(self, rivals: Sequence[Candidate], not_before: int = 0) -> Candidate | None:
+        """Restores the keeper's state and returns it, unless one of `rivals` is better. For slurm-ft's own front ends.
+
+        Args:
+            rivals: The states on disk, which the caller restores by itself.
+            not_before: The lowest training step to accept.
+        """
+        self.count = max([0, *(rival.step for rival in rivals)])
+        if not self.active and not self._reasons:  # no rank of this run keeps anything
+            return None
         wait_for_gpu()  # a pending copy to the host would overwrite what is restored
-        candidates = self._find_candidates()
-        chosen = selection.choose(selection.exchange(candidates, self._environ, self._name), newer_than)
-        restored = (
-            self._restore_from(selection.local_candidate(candidates, chosen))
-            if chosen
-            else self._not_restored(candidates, newer_than)
-        )
-        self.count = restored.step
+        own = self._find_candidates()
+        common = selection.in_all_ranks(own, self._environ, self._entry_name)
+        chosen = self._resume.choose([*rivals, *common], not_before)
+        if chosen in common:
+            assert chosen is not None
+            self._restore_from(chosen)
+        else:
+            chosen = None
+            if own and not self._reasons:
+                self._reasons.append("the ranks have no newer state in common")
+            logger.info("slurm-ft: no state restored from memory: %s", "; ".join(self._reasons))
         if self._snapshots is not None:
-            if restored.source == NONE:
+            if chosen is None:
                 self._snapshots.invalidate()
             self._snapshots.available = []
-        if self._live is not None and restored.source != LIVE:
+        if self._live is not None and not (chosen and chosen.source == LIVE):
             try:
                 self._live.move_to_keeper()
             except FAILURES as error:
                 self._disable(str(error))
-        return restored
+        return chosen
 
     def _find_candidates(self) -> list[Candidate]:
         candidates: list[Candidate] = []
         try:
             for store in (self._live, self._snapshots):
-                candidates += store.find() if store is not None else []
+                candidates += store.candidates() if store is not None else []
         except FAILURES as error:
             self._disable(str(error))
             return []
         return candidates
 
-    def _not_restored(self, candidates: list[Candidate], newer_than: int) -> Restored:
-        reason = (
-            "; ".join(self._reasons) if self._reasons or not candidates else "the ranks have no newer state in common"
-        )
-        logger.info("slurm-ft: no state restored from memory: %s", reason)
-        return Restored(NONE, max(newer_than, 0), why=reason)
-
-    def _restore_from(self, candidate: Candidate) -> Restored:
+    def _restore_from(self, candidate: Candidate) -> None:
         store = self._live if candidate.source == LIVE else self._snapshots
         assert store is not None
+        self._resume.begin(candidate)
         self._sources.load_record(store.restore(candidate)["sources"])
-        source = NEIGHBOR if store.neighbor else candidate.source
-        report_phase("healed", source=source, step=candidate.step)
-        logger.info("slurm-ft: resuming from %s memory at step %d", source, candidate.step)
-        return Restored(candidate.source, candidate.step, candidate.status == PENDING, "; ".join(self._reasons))
+        self.is_from_neighbor = bool(store.neighbor)
+        self.count = candidate.step
 
     @contextlib.contextmanager
     def step(self) -> Iterator[None]:
@@ -355,6 +407,8 @@ class Kept:
             yield
             self.count += 1
             return
+        if self._recovery:
+            self._recovery.before_update()
         with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
             self.begin()
             yield
@@ -363,7 +417,7 @@ class Kept:
     @property
     def epoch(self) -> int:
         """The number of the pass over the data that `batches` is making or will resume, counting from 0."""
-        return self._sources.position.epoch
+        return self._epochs.current()
 
     def batches(self, loader: Iterable[Any], epoch: int | None = None, skip: int = 0) -> Iterator[Any]:
         """Iterates over one epoch. After `restore`, the first call continues behind the last batch that was trained.
@@ -376,19 +430,9 @@ class Kept:
         Raises:
             UsageError: `epoch` is not the restored epoch.
         """
-        position = self._sources.position
-        if position.restored and epoch not in (None, position.epoch):
-            raise UsageError(f"training resumes in epoch {position.epoch}, not {epoch}", "start from kept.epoch")
-        position.epoch = position.epoch + self._epoch_started if epoch is None else epoch
-        self._epoch_started = True
-        if not position.restored:
-            position.start_epoch([loader], skip)
-            return position.track(data_position.skip([loader], loader.__iter__, skip) if skip else iter(loader))
-        rng = random_states()
-        batches = position.track(position.rewind([loader], loader.__iter__))
-        next(batches, None)
-        load_random_states(rng)
-        return batches
+        if self._recovery:
+            self._recovery.check_data(loader)
+        return self._epochs.batches(loader, epoch, skip)
 
     def begin(self) -> None:
         """Marks the state as being written, until the next `commit`. Repeated calls are harmless."""
@@ -407,6 +451,8 @@ class Kept:
             snapshot: Take a snapshot even if none is due.
         """
         self.count = step
+        if self._recovery:
+            self._resume.note_update()
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
         consistent = not torn and not self.in_flight()
         move = self._handover.due(step) if consistent and not pending else ""
@@ -430,6 +476,24 @@ class Kept:
         except FAILURES as error:
             self._disable(str(error))
 
+    def _finish(self) -> None:
+        """Runs when a script that has not called `close` succeeds. Its command may go on, and fail later."""
+        self._end_training(is_finished=True)
+
+    def _end_training(self, is_finished: bool) -> None:
+        recovery = self._recovery
+        self._recovery = None
+        if recovery is not None and self._training is not None:
+            attachment.on_success.remove(self._finish)
+            if is_finished:
+                recovery.finish(self.count)
+            else:
+                self._training.release()
+            recovery.close()
+        if self._jit is not None:
+            self._jit.close()
+            self._jit = None
+
     def close(self, drop: bool = True) -> None:
         """Stops keeping the state. The tensors stay valid.
 
@@ -437,11 +501,8 @@ class Kept:
             drop: Whether the keeper frees its memory. With False, a later process can still restore the state.
         """
         phase.training_has_ended()
-        if self._jit is not None and sys.exc_info()[0] is None:  # in a `finally`, the checkpoint is yet to be written
-            self._jit.close()
-            if drop:
-                self._jit.catalog.note(finished=self.count)
-            self._jit = None
+        if sys.exc_info()[0] is None:  # in a `finally`, the just-in-time checkpoint is yet to be written
+            self._end_training(drop)
         stores = [store for store in (self._live, self._snapshots) if store is not None]
         self._live = self._snapshots = None
         protection.withdraw(self.owner)

@@ -15,11 +15,11 @@ transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
 from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
-from slurm_ft.train.adapters import session  # noqa: E402
+from slurm_ft.train.adapters import protector  # noqa: E402
 from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
 from slurm_ft.train.recovery import saver  # noqa: E402
-from slurm_ft.train.recovery.jit import catalog, trigger  # noqa: E402
+from slurm_ft.train.recovery.jit import trigger  # noqa: E402
 from slurm_ft.train.runtime import (  # noqa: E402
     automatic,
     collectives,
@@ -49,6 +49,8 @@ class Script:
         self.actions = {}
         self.steps = []
         self.logged = {}
+        self.attempts = 0
+        self.out = "out"
 
     def before_step(self, step):
         self.actions.pop(step, int)()
@@ -60,15 +62,16 @@ class Script:
         self.monkeypatch.setattr(saver, "_saver", None)
         self.monkeypatch.setattr(protection, "_reporter", protection.Reporter())
         self.monkeypatch.setattr(progress, "on_step", protection._reporter.on_step)
-        catalog._opened.clear()
+        self.attempts += 1
+        self.monkeypatch.setenv("SLURM_FT_ATTEMPT", str(self.attempts))
         torch.manual_seed(0)
         try:
-            return self.train(self.folder / "out", **options).weight.tolist()
+            return self.train(self.folder / self.out, **options).weight.tolist()
         except Killed:
             for write in trigger._writers:
                 write(lambda: None, False)
-            while session._failed:
-                session._failed.pop().close()
+            while protector._failed:
+                protector._failed.pop().close()
 
     def undisturbed(self):
         with self.monkeypatch.context() as patch:
@@ -109,8 +112,10 @@ class Script:
 
 
 class Net(torch.nn.Linear):
+    noise = 0.0
+
     def forward(self, x):
-        return {"loss": super().forward(x).square().mean()}
+        return {"loss": super().forward(torch.nn.functional.dropout(x, self.noise)).square().mean()}
 
 
 class TrainerScript(Script):
@@ -121,12 +126,12 @@ class TrainerScript(Script):
         monkeypatch.setattr(self.module.Trainer, "train", self.module.Trainer.train)
         trainer_adapter.install(self.module)
 
-    def train(self, folder, **options):
+    def train(self, folder, resume=None, **options):
         script = self
 
         class Watch(transformers.TrainerCallback):
             def on_step_begin(self, args, state, control, **kwargs):
-                if not any(each.replaying for each in script.sessions):
+                if not any(each.replaying for each in script.protectors):
                     script.before_step(state.global_step + 1)
 
             def on_log(self, args, state, control, logs, **kwargs):
@@ -136,7 +141,7 @@ class TrainerScript(Script):
         defaults = {"max_steps": STEPS, "save_steps": SAVE_EVERY, "logging_steps": 2, "learning_rate": 0.1}
         args = transformers.TrainingArguments(str(folder), use_cpu=True, report_to=[], **defaults | options)
         trainer = self.module.Trainer(Net(4, 1), args, train_dataset=DATA, callbacks=[Watch()])
-        trainer.train()
+        trainer.train(resume)
         return trainer.model
 
 
@@ -148,7 +153,7 @@ class LightningScript(Script):
         monkeypatch.setattr(pl.strategies.Strategy, "setup_optimizers", pl.strategies.Strategy.setup_optimizers)
         lightning_adapter.install(pl)
 
-    def train(self, folder):
+    def train(self, folder, **options):
         script = self
 
         class Model(self.pl.LightningModule):
@@ -158,7 +163,7 @@ class LightningScript(Script):
 
             def training_step(self, batch, index):
                 loss = self.net(**batch)["loss"]
-                if not any(each.replaying for each in script.sessions):
+                if not any(each.replaying for each in script.protectors):
                     script.before_step(self.global_step + 1)
                     script.logged[self.global_step + 1] = (loss / 2).item()
                 self.log("train_loss", loss / 2)
@@ -168,7 +173,8 @@ class LightningScript(Script):
                 return torch.optim.AdamW(self.parameters(), 0.1)
 
         checkpoints = self.pl.callbacks.ModelCheckpoint(folder, every_n_train_steps=SAVE_EVERY)
-        trainer = self.pl.Trainer(max_steps=STEPS, logger=False, callbacks=checkpoints, enable_progress_bar=False)
+        options = {"logger": False, "enable_progress_bar": False} | options
+        trainer = self.pl.Trainer(max_steps=STEPS, callbacks=checkpoints, **options)
         model = Model()
         trainer.fit(model, torch.utils.data.DataLoader(DATA, 8))
         return model.net
@@ -185,7 +191,7 @@ SCRIPTS = {
 def script(request, monkeypatch, tmp_path):
     script = SCRIPTS[request.param](monkeypatch, tmp_path)
     channel = SimpleNamespace(send=lambda kind, **fields: script.packets.append((kind, fields)), flush=int)
-    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "SLURM_FT_KEEPER", "SLURM_FT_ADAPTERS"):
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "SLURM_FT_KEEPER", "SLURM_FT_ADAPTERS", "SLURM_FT_SUBMISSION"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path / "jit"))
     monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
@@ -196,22 +202,21 @@ def script(request, monkeypatch, tmp_path):
         (automatic, "replica_size", 1),
         (automatic, "script_keeps_state", False),
         (registry, "_warnings", {}),
-        (catalog, "_opened", []),
     ):
         monkeypatch.setattr(owner, name, value)
-    script.sessions = []
-    open_session = session.open_session
+    script.protectors = []
+    open_protector = protector.open_protector
 
     def record(*arguments):
-        opened = open_session(*arguments)
-        script.sessions = [opened] if opened else []
+        opened = open_protector(*arguments)
+        script.protectors = [opened] if opened else []
         return opened
 
-    monkeypatch.setattr(session, "open_session", record)
+    monkeypatch.setattr(protector, "open_protector", record)
     handler = signal.getsignal(signal.SIGTERM)
     yield script
-    while session._failed:
-        session._failed.pop().close()
+    while protector._failed:
+        protector._failed.pop().close()
     assert signal.getsignal(signal.SIGTERM) is handler
 
 
@@ -321,7 +326,7 @@ def test_hook_that_changes_between_attempts_ends_the_replay(script, change):
 @for_scripts("trainer")
 def test_final_checkpoint_is_not_trained_further(script):
     rename_parameter(script)
-    first, second = (script.attempt() for _ in range(2))  # from one line, which identifies the training
+    first, second = map(type(script).attempt, [script] * 2)  # from one line, which identifies the training
     assert first == second
     assert script.steps == []
 

@@ -12,10 +12,13 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.data import DataLoader  # noqa: E402
 
-from slurm_ft.train.adapters import checkpoint_files, session  # noqa: E402
+from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
+from slurm_ft.train.recovery import journal, resume  # noqa: E402
+from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
 from slurm_ft.train.recovery.jit import catalog, shares, trigger  # noqa: E402
 from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.recovery.loop_recovery import LoopRecovery  # noqa: E402
 from slurm_ft.train.runtime import progress  # noqa: E402
 from slurm_ft.train.state import data_position, rank_state  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
@@ -25,7 +28,6 @@ from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
 @pytest.fixture(autouse=True)
 def isolated(monkeypatch, tmp_path):
     monkeypatch.setattr(registry, "_warnings", {})
-    monkeypatch.setattr(catalog, "_opened", [])
     monkeypatch.setattr(shares, "SHARE_BYTES", 4096)
     monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path))
 
@@ -52,7 +54,7 @@ class Training:
         return self.store.write(lambda: None, stop=False)
 
     def restore(self):
-        self.store.restore(self.store.catalog.choose(0))
+        self.store.restore(*self.store.catalog.candidates())
 
 
 @pytest.fixture
@@ -92,14 +94,14 @@ def test_schedule_and_data_position_are_restored(trainings):
     assert second.sources.position.restored.get("fetched") == 5
 
 
-@pytest.mark.parametrize(("ordinary_step", "expected"), [(0, 10), (10, 10), (11, None)])
+@pytest.mark.parametrize(("ordinary_step", "expected"), [(0, ("jit", 10)), (10, ("jit", 10)), (11, ("disk", 11))])
 def test_newest_complete_checkpoint_is_chosen_unless_an_ordinary_one_is_newer(tmp_path, ordinary_step, expected):
     checkpoints = catalog.Catalog(tmp_path)
     for step in (9, 10):
         checkpoints.complete(checkpoints.create(step, 0, "layout"), ranks=1)
     checkpoints.create(12, 0, "layout")  # its writers have died
-    chosen = checkpoints.choose(ordinary_step)
-    assert (chosen and chosen.step) == expected
+    chosen = resume.newest([Candidate("disk", ordinary_step), *checkpoints.candidates()])
+    assert chosen[:2] == expected
 
 
 def test_command_of_the_agent_writes_the_checkpoint_once(monkeypatch):
@@ -124,9 +126,12 @@ def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):
     first.write()
     (share,) = tmp_path.glob("step-*/1")
     share.write_bytes(share.read_bytes()[:-4] + b"flip")
+    training = journal.Training(tmp_path)
+    loop = LoopRecovery(training, resume.Resume(training), second.sources, second.store, None)
     with pytest.raises(RuntimeError, match="corrupt"):
-        second.restore()
-    assert second.store.catalog.choose(0) is None and list(tmp_path.glob("set-aside/step-1*"))
+        loop.restore(*loop.candidates())
+    loop.close()
+    assert loop.candidates() == [] and list(tmp_path.glob("set-aside/step-1*"))
 
 
 def interrupt_update(training):
@@ -146,7 +151,7 @@ def test_invalid_state_is_not_offered(trainings, damage, message):
     damage(trainings[0])
     with pytest.raises(InvalidState, match=message):
         trainings[0].write()
-    assert trainings[1].store.catalog.choose(0) is None
+    assert trainings[1].store.catalog.candidates() == []
 
 
 def test_survivors_divide_the_shares_and_take_over_those_of_a_dead_writer(tmp_path, monkeypatch):
@@ -173,30 +178,6 @@ def test_own_state_that_an_update_changes_is_not_copied_to_other_ranks():
     assert rank_state.advance(ranks, 0, ranks[0] | {"groups": b"y"}, True)[1] == ranks[1] | {"groups": b"y"}
     with pytest.raises(InvalidState, match="cursor"):
         rank_state.advance(ranks, 0, ranks[0] | {"extra.cursor": b"1"}, True)
-
-
-def attempts(*scripts):
-    """Returns the folders that the trainings of each attempt get. All are started from one line."""
-    folders = []
-    for names in scripts:
-        catalog._opened.clear()
-        folders.append([getattr(catalog.open_catalog(name), "folder", None) for name in names])
-    return folders
-
-
-def test_skipped_stage_does_not_shift_the_others():
-    first, second = attempts(["a", "b"], ["b"])
-    assert second == first[1:] != first[:1]
-
-
-def test_only_training_is_found_under_a_new_name():
-    first, second = attempts(["12:00"], ["12:05"])
-    assert first == second != [None]
-
-
-def test_indistinguishable_trainings_are_not_resumed(capsys):
-    assert attempts(["fold", "fold"], ["fold"])[1] == [None]
-    assert "its own output directory" in capsys.readouterr().err
 
 
 class Noisy(torch.utils.data.Dataset):
@@ -250,5 +231,5 @@ def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
 
 def test_replicated_optimizer_gets_a_warning(capsys):
     replicated = pytest.importorskip("slurm_ft.train.replicas.optimizer.replicated")
-    assert session.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])
+    assert protector.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])
     assert "--replicas 1" in capsys.readouterr().err

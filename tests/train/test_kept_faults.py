@@ -17,8 +17,8 @@ from slurm_ft import env
 from slurm_ft.keeper.client import KeeperEntry
 from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.kept import Kept, keep
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.memory import live_store, selection, snapshots
-from slurm_ft.train.recovery.memory.selection import Candidate
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from slurm_ft.train.state.layout import Entry
 from slurm_ft.train.state.training_state import TrainingState, counts_on_host

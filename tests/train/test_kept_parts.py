@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 
 from slurm_ft import native
 from slurm_ft.keeper.memory_format import COPIES, TENSORS
+from slurm_ft.train.recovery import resume
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.memory import selection
 from slurm_ft.train.recovery.memory.live import Live
 from slurm_ft.train.recovery.memory.live_store import overlapping
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
-from slurm_ft.train.recovery.memory.selection import Candidate
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshots import KINDS, Snapshots, checksum, readable, verify_checksum
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
@@ -324,23 +325,24 @@ def test_memory_of_the_other_kind_is_not_adopted() -> None:
 # --- agreement, rate, aliasing -------------------------------------------------------------------------------
 
 
-def test_ranks_choose_the_newest_common_state() -> None:
+def test_ranks_choose_the_newest_common_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    def choose(own: list[Candidate], other: list[Candidate], not_before: int = 0) -> Candidate | None:
+        monkeypatch.setattr(selection, "exchange", lambda *_: [own, other])
+        return resume.newest(selection.in_all_ranks(own, {}), not_before)
+
     first = [
         Candidate("live", 124, "settled"),
         Candidate("snapshot", 120, "settled"),
         Candidate("snapshot", 110, "settled"),
     ]
     second = [Candidate("snapshot", 120, "settled"), Candidate("live", 123, "settled")]
-    assert selection.choose([first, second]) == Candidate("snapshot", 120, "settled")
-    assert selection.choose([first, first]) == first[0]
-    assert selection.choose([first, second], newer_than=120) is None
-    assert selection.choose([first, []]) is None
-    chosen = selection.choose([[Candidate("live", 5, "pending"), Candidate("snapshot", 5, "settled")]])
-    assert chosen is not None and chosen.status == "settled"
-    assert (
-        selection.local_candidate([Candidate("snapshot", 5, "settled"), Candidate("live", 5, "settled")], chosen).source
-        == "live"
-    )
+    assert choose(first, second) == Candidate("snapshot", 120, "settled")
+    assert choose(first, first) == first[0]
+    assert choose(first, second, not_before=121) is None
+    assert choose(first, []) is None
+    around_sync = [Candidate("live", 5, "pending"), Candidate("snapshot", 5, "settled")]
+    assert choose(around_sync, around_sync) == around_sync[1]
+    assert choose([Candidate("snapshot", 5), Candidate("live", 5)], [Candidate("snapshot", 5)]) == Candidate("live", 5)
 
 
 def test_ranks_exchange_candidates() -> None:

@@ -1,6 +1,6 @@
 """Adapters that make unmodified Trainer and Lightning scripts fault tolerant.
 
-session.py has what both share. trainer.py and lightning.py map each framework's loop onto it, and the modules of the
+protector.py has what both share. trainer.py and lightning.py map each framework's loop onto it, and the modules of the
 same names in patches/ have the private names that this needs. Importing this package needs only the standard library.
 """
 
@@ -22,8 +22,14 @@ def install() -> None:
     """Installs each adapter when the script imports its framework."""
     automatic.replica_size = int(os.environ.get("WORLD_SIZE", "1"))
     if automatic.enabled():
+        after_import("transformers", _place_resume_marker)
         for module, adapter in ADAPTERS.items():
             after_import(module, functools.partial(_install, adapter))
+
+
+def _place_resume_marker(_: ModuleType) -> None:
+    with applying("trainer"):
+        importlib.import_module(f"{__name__}.resume_marker").place()
 
 
 def _install(adapter: str, framework: ModuleType) -> None:

@@ -19,14 +19,19 @@ import torch
 
 from slurm_ft import env
 from slurm_ft.train.adapters import checkpoint_files as files
-from slurm_ft.train.adapters import session as sessions
+from slurm_ft.train.adapters import lightning_outputs
+from slurm_ft.train.adapters import protector as protectors
 from slurm_ft.train.adapters.lightning_replay import LightningReplay
-from slurm_ft.train.adapters.session import Checkpoint, Session
+from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.patches import lightning as patches
+from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.runtime import collectives
-from slurm_ft.train.state import data_position
+from slurm_ft.train.state import data_position, datasets
 from slurm_ft.train.state.shards import State
 
+LENGTH = ("max_steps", "max_epochs")
+SETTINGS = ("gradient_clip_val", "limit_train_batches")
+OPTIMIZER_SETTINGS = ("lr", "betas", "eps", "momentum", "weight_decay")
 LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
 """Names under which scripts log their training loss. Lightning has no name of its own for it."""
 POSITION = "slurm_ft_position"
@@ -34,24 +39,26 @@ POSITION = "slurm_ft_position"
 
 
 def install(pl: Any) -> None:
-    check_optimizers = functools.partial(sessions.has_replicated_optimizer, "Lightning")
+    check_optimizers = functools.partial(protectors.has_replicated_optimizer, "Lightning")
     patches.wrap_fit(pl, check_optimizers, functools.partial(_fit, pl))
+    lightning_outputs.install(pl)
 
 
-def _fit(pl: Any, trainer: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
+def _fit(pl: Any, trainer: Any, module: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
     _allow_existing_config(pl, trainer)
     tuners = tuple(getattr(pl.callbacks, name, ()) for name in ("LearningRateFinder", "BatchSizeFinder"))
     if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
         return fit(requested)
     # `fit` takes its checkpoint as an argument, so the ranks must agree on one before it connects them.
-    with sessions.before_process_group(trainer.world_size):
-        session = sessions.open_session("lightning", _name(trainer), trainer.world_size)
-        if session is not None:
-            session.check_hooks(patches.missing_hook(pl, trainer))
-            checkpoint = session.choose(functools.partial(_find_checkpoint, session, requested))
-    if session is None:
+    with protectors.before_process_group(trainer.world_size):
+        protector = protectors.open_protector(_framework(trainer, module))
+        if protector is not None:
+            lightning_outputs.keep_directories(protector.training, trainer)
+            protector.check_hooks(patches.missing_hook(pl, trainer))
+            checkpoint = protector.choose(functools.partial(_find_requested, protector, requested))
+    if protector is None:
         return fit(requested)
-    adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, session)
+    adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, protector)
     with adapter.attached(checkpoint):
         return fit(checkpoint and checkpoint.path)
 
@@ -64,21 +71,17 @@ def _allow_existing_config(pl: Any, trainer: Any) -> None:
             callback.overwrite = True
 
 
-def _name(trainer: Any) -> str:
-    """Returns what tells this training from others of the script: where its checkpoints go."""
-    directories = []
-    for callback in _with_directories(trainer):
-        if callback.dirpath is None and trainer.loggers:
-            logger = trainer.loggers[0]
-            version = logger.version if isinstance(logger.version, str) else ""  # a number is new in each attempt
-            directories.append(f"{logger.save_dir}/{logger.name}/{version}")
-        else:
-            directories.append(str(callback.dirpath))
-    return repr((trainer.default_root_dir, [directory.split("version_")[0] for directory in directories]))
-
-
-def _with_directories(trainer: Any) -> list[Any]:
-    return [callback for callback in trainer.checkpoint_callbacks if hasattr(callback, "dirpath")]
+def _framework(trainer: Any, module: Any) -> Framework:
+    hyperparameters = getattr(module, "hparams", {})
+    return Framework(
+        adapter="lightning",
+        world_size=trainer.world_size,
+        name=lightning_outputs.name(trainer),
+        settings={name: value for name, value in hyperparameters.items() if isinstance(value, (int, float))},
+        length=[getattr(trainer, name) for name in LENGTH],
+        is_complete=files.is_lightning_checkpoint,
+        trained=lambda: (trainer.lightning_module, list(trainer.optimizers)),
+    )
 
 
 def _writes_full_checkpoints(callback: Any) -> bool:
@@ -94,14 +97,13 @@ def _total_steps(trainer: Any) -> int:
     return max(0, int(estimate)) if math.isfinite(estimate) else 0
 
 
-def _find_checkpoint(session: Session, requested: Any) -> Checkpoint | None:
-    """Returns the checkpoint that Lightning is to load. The script's own choice has step 0."""
-    own = session.newest_checkpoint(files.is_lightning_checkpoint)
+def _find_requested(protector: Protector, requested: Any) -> Candidate | None:
+    """Returns the checkpoint that the script asks for. Its step is unknown, and counts as 0."""
     torn = requested and os.path.exists(requested) and not files.is_lightning_checkpoint(requested)
-    if torn and session.catalog.notes.get("started"):
+    if torn and protector.training.notes.get("started"):
         files.set_torn_aside(Path(requested))
-        return own
-    return own or (Checkpoint(0, str(requested)) if requested else None)
+        return None
+    return Candidate(DISK, 0, path=str(requested)) if requested else None
 
 
 class LightningAdapter:
@@ -110,18 +112,20 @@ class LightningAdapter:
     The hooks call `begin`, `end_step` and `finish` earlier or later than a callback can, in order with their commits.
     """
 
-    def __init__(self, pl: Any, trainer: Any, session: Session) -> None:
+    def __init__(self, pl: Any, trainer: Any, protector: Protector) -> None:
         self._pl = pl
         self._trainer = trainer
-        self.session = session
+        self.protector = protector
         self.replay = LightningReplay(pl, trainer, self)
         self.step = 0
         """The last training step that has ended."""
         self.must_skip_data = False
         """Whether Lightning is about to read an epoch from its start, although it has resumed within that epoch."""
-        self._defaulted = [callback for callback in _with_directories(trainer) if callback.dirpath is None]
+        self._defaulted = lightning_outputs.without_directory(trainer)
         self._position = (0, 0)
+        self._rewritten: set[str] = set()
         self._sigterm: Any = None
+        self._loaded_path: str | None = None
         self._has_begun = False
         self._is_training = False
         self._is_finished = False
@@ -131,20 +135,21 @@ class LightningAdapter:
         return self._pl.Callback, ()
 
     @contextlib.contextmanager
-    def attached(self, checkpoint: Checkpoint | None) -> Iterator[None]:
+    def attached(self, checkpoint: Candidate | None) -> Iterator[None]:
         """Wraps a training that loads `checkpoint`."""
         trainer = self._trainer
         # A logger gives each attempt a new directory, in which ModelCheckpoint would forget the best model.
-        directories = self.session.catalog.notes.get("directories", ())
+        directories = self.protector.training.notes.get("directories", ())
         for callback, directory in zip(self._defaulted, directories, strict=False):
             callback.dirpath = directory
         with contextlib.ExitStack() as stack:
-            stack.enter_context(patches.observing_saves(self._pl, trainer, self.session))
+            stack.enter_context(patches.observing_saves(self._pl, trainer, self))
+            stack.enter_context(patches.ignoring_files(self._pl, self._is_rewritten))
             if checkpoint and checkpoint.step:
                 self.must_skip_data = True
                 stack.enter_context(patches.trusting(trainer, checkpoint.path))
                 stack.enter_context(patches.before_batches(self._pl, self._skip_data))
-            if self.session.hooked:
+            if self.protector.hooked:
                 stack.enter_context(self.replay.hooks.attached())
             trainer.callbacks = [*trainer.callbacks, self]
             try:
@@ -156,7 +161,8 @@ class LightningAdapter:
 
     def on_fit_start(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
         self._sigterm = signal.getsignal(signal.SIGTERM)
-        self.session.catalog.note(directories=[str(callback.dirpath) for callback in self._defaulted])
+        self.protector.training.note(directories=[str(callback.dirpath) for callback in self._defaulted])
+        lightning_outputs.continue_logs(self.protector.training, trainer)
         # Follow ModelCheckpoint, even if Lightning has sorted the callbacks again.
         trainer.callbacks = [*(callback for callback in trainer.callbacks if callback is not self), self]
 
@@ -167,8 +173,10 @@ class LightningAdapter:
         self._is_training = True
         self.replay.check_start()
         if not self._has_begun:
-            self.session.start_without_hooks(trainer.global_step)
+            self.protector.start_without_hooks(trainer.global_step)
             self.begin()
+        self.protector.compare(self._conditions)
+        self.protector.verify(self._loaded_path)
 
     def on_before_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         self.replay.check_update()
@@ -181,15 +189,15 @@ class LightningAdapter:
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *args: Any, **kwargs: Any) -> None:
         if self.replay.hooks.is_ending_batch:
             return
-        if trainer.global_step > self.step or self.session.replaying:
+        if trainer.global_step > self.step or self.protector.replaying:
             self.replay.check_step()
         self.end_step(outputs)
 
     def on_validation_start(self, *args: Any, **kwargs: Any) -> None:
-        self.session.change_phase("eval")
+        self.protector.change_phase("eval")
 
     def on_validation_end(self, *args: Any, **kwargs: Any) -> None:
-        self.session.change_phase("train")
+        self.protector.change_phase("train")
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
         checkpoint[POSITION] = self._position
@@ -205,12 +213,40 @@ class LightningAdapter:
     # The parts of a training
 
     def begin(self) -> None:
-        """Follows the start of the session."""
+        """Follows the start of the protector."""
         self._has_begun = True
+        self._loaded_path = str(self._trainer.ckpt_path or "") or None
+        if self._loaded_path and self.protector.checkpoints.has(os.path.abspath(self._loaded_path)):
+            patches.forget_checkpoint_path(self._trainer)
         self.step = self._trainer.global_step
-        self.session.catalog.note(started=True)
-        self.session.describe_checkpoints(any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks)))
+        self._rewritten = self.protector.checkpoints.begun_since(self.step)
+        self.protector.training.note(started=True)
+        self.protector.describe_checkpoints(any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks)))
         self._restore_sigterm()
+
+    def _conditions(self) -> dict[str, str]:
+        """Returns what a restart must not change. The data loaders exist only when training starts."""
+        trainer = self._trainer
+        conditions = {name: str(getattr(trainer, name, None)) for name in (*LENGTH, *SETTINGS)}
+        for optimizer in trainer.optimizers[:1]:
+            defaults = getattr(optimizer, "defaults", {})
+            conditions |= {name: str(defaults[name]) for name in OPTIMIZER_SETTINGS if name in defaults}
+        loader = trainer.train_dataloader
+        if hasattr(loader, "dataset") and not trainer.reload_dataloaders_every_n_epochs:
+            is_first = not self.protector.training.notes.get("order")
+            conditions |= datasets.describe(loader.dataset, with_attributes=is_first)
+            conditions["batch_size"] = str(getattr(loader, "batch_size", None))
+        return conditions
+
+    def _is_rewritten(self, path: str) -> bool:
+        """An earlier attempt has written this file in a step that is repeated. It is replaced, and gets no `-v1`."""
+        return os.path.abspath(path) in self._rewritten
+
+    def before_save(self, path: str) -> bool:
+        """Returns whether the file must be written."""
+        self._rewritten.discard(os.path.abspath(path))
+        self.protector.before_save(self._trainer.global_step, path)
+        return not self.protector.is_loaded(path)
 
     def _restore_sigterm(self) -> None:
         """Lightning's handler starts a collective, and then exits with code 0 as if training had finished."""
@@ -226,26 +262,26 @@ class LightningAdapter:
         self.must_skip_data = False
         epoch, batches = self._position
         if epoch == trainer.current_epoch and not data_position.is_stateful(loader.flattened):
-            with self.session.phase("restore"):
+            with self.protector.phase("restore"):
                 data_position.skip(loader.flattened, functools.partial(iter, loader), batches)
 
     def end_step(self, outputs: Any) -> None:
         """Follows a batch. Ignores one that only accumulates gradients, and the replay of a step."""
-        session = self.session
+        protector = self.protector
         if self._trainer.global_step <= self.step:
             return
         self.step = self._trainer.global_step
-        if session.total_steps is None:
-            session.total_steps = _total_steps(self._trainer)
+        if protector.total_steps is None:
+            protector.total_steps = _total_steps(self._trainer)
         own_loss = self._own_loss(outputs)
         logged_loss = self._logged_loss()
-        session.report(self.step, own_loss if logged_loss is None else logged_loss, own_loss)
-        if session.is_requested(self.step):
-            session.begin_answer(exists=session.is_saved(self.step))
-            if session.answering:
-                with session.surviving_write_errors():
+        protector.report(self.step, own_loss if logged_loss is None else logged_loss, own_loss)
+        if protector.is_requested(self.step):
+            protector.begin_answer(exists=protector.is_saved(self.step))
+            if protector.answering:
+                with protector.surviving_write_errors():
                     self._save()
-            session.answer(self.step, session.write_error())
+            protector.answer(self.step, protector.write_error())
 
     def _logged_loss(self) -> float | None:
         metrics = self._trainer.callback_metrics
@@ -269,9 +305,11 @@ class LightningAdapter:
             return
         self._is_finished = True
         trainer = self._trainer
-        is_saved = self.session.is_saved(trainer.global_step)
+        is_saved = self.protector.is_saved(trainer.global_step)
         resumable = is_saved and not (self.replay.has_end_hooks() or trainer.should_stop)
-        self.session.finish(trainer.global_step, write=not all(collectives.replica().gather(resumable)))
+        monitoring = [callback for callback in trainer.checkpoint_callbacks if getattr(callback, "monitor", None)]
+        self.protector.needs([getattr(callback, "best_model_path", None) for callback in monitoring])
+        self.protector.finish(trainer.global_step, collectives.replica().all(resumable))
 
 
 def _number(value: Any) -> float | None:

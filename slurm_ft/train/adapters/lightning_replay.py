@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from slurm_ft.train.adapters.session import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Session
+from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Protector
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.pending_checkpoint import describe
@@ -31,7 +31,7 @@ class LightningReplay:
         self._pl = pl
         self._trainer = trainer
         self.adapter = adapter
-        self.session: Session = adapter.session
+        self.protector: Protector = adapter.protector
         self.hooks = patches.Hooks(pl, trainer, self)
         self.position = data_position.DataPosition()
         self.averaging: list[Any] = []
@@ -44,20 +44,20 @@ class LightningReplay:
     def start(self) -> bool:
         """Precedes the sanity check and the `on_train_start` hooks. Returns whether the hooks are in use."""
         trainer = self._trainer
-        session = self.session
+        protector = self.protector
         try:
             self._find_sources()
         except (AttributeError, TypeError) as error:
-            return session.check_hooks(f"the state of Lightning is not where it was expected ({describe(error)})")
-        if not session.check_hooks(""):
+            return protector.check_hooks(f"the state of Lightning is not where it was expected ({describe(error)})")
+        if not protector.check_hooks(""):
             return False
         owners = trainer.lightning_module, *trainer.callbacks
         has_hooks = any(self._overrides(owner, "on_train_batch_end") for owner in owners)
         self._exchange = any(collectives.replica().gather(bool(has_hooks or self.averaging)))
-        session.start(self._sources, trainer.global_step, self._unsupported())
+        protector.start(self._sources, trainer.global_step, self._unsupported())
         self.adapter.begin()
         self._first_step = trainer.global_step
-        if session.replaying:
+        if protector.replaying:
             self._loop.restart_epoch(self._before_batch)
         self._step = trainer.global_step
         return True
@@ -160,61 +160,61 @@ class LightningReplay:
                 position.rewind(loop.loaders, start, ahead)
         elif is_first_after_resume and not data_position.is_stateful(loop.loaders):
             # Lightning would repeat the epoch's data.
-            with loop.repositioning() as (start, _), self.session.phase("restore"):
+            with loop.repositioning() as (start, _), self.protector.phase("restore"):
                 position.start_epoch(loop.loaders, loop.batches_done)
                 data_position.skip(loop.loaders, start, loop.batches_done)
         self._before_batch = loop.state_dict()
 
     def check_start(self) -> None:
         if patches.RUN_STAGE not in self.hooks.called:
-            self.session.check_hooks(f"the training loop of lightning does not use {patches.RUN_STAGE} as expected")
+            self.protector.check_hooks(f"the training loop of lightning does not use {patches.RUN_STAGE} as expected")
 
     def check_update(self) -> None:
         """Checks the hooks before the updates of the first two steps. After one, a dead rank would block its commit."""
-        if self.session.replaying:
-            self.session.check_hooks("the training loop of lightning repeats the last update")
+        if self.protector.replaying:
+            self.protector.check_hooks("the training loop of lightning repeats the last update")
         elif self._checks == 0:
             self._checks = 1
-            self.session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+            self.protector.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
         elif self._checks == 1 and self.adapter.step > self._first_step:
             self._checks = 2
-            self.session.check_calls(patches.AFTER_UPDATE, self.hooks.called)
+            self.protector.check_calls(patches.AFTER_UPDATE, self.hooks.called)
 
     def check_step(self) -> None:
         """Follows a training step, whose update `check_update` should have seen."""
         if self._checks == 0:
-            self.session.check_hooks("the training loop of lightning does not call on_before_optimizer_step")
+            self.protector.check_hooks("the training loop of lightning does not call on_before_optimizer_step")
 
     def end_batch(self, outputs: Any, hooks: patches.BatchEndHooks) -> None:
         """Runs the `on_train_batch_end` hooks, except those that had finished before the failure."""
-        session = self.session
+        protector = self.protector
         trainer = self._trainer
-        replayed = session.replaying
+        replayed = protector.replaying
         if trainer.global_step == self._step and not replayed:  # gradients are being accumulated
             for hook in hooks:
                 hook()
             return
         if replayed:
-            session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+            protector.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
         else:
             self.check_step()
-        session.reach(trainer.global_step, UPDATED, self._exchange)
-        if not session.replaying:
-            session.begin_hooks()
+        protector.reach(trainer.global_step, UPDATED, self._exchange)
+        if not protector.replaying:
+            protector.begin_hooks()
             hooks.callbacks()
-        session.reach(trainer.global_step, CALLBACKS_DONE, self._exchange)
-        if not session.replaying:
+        protector.reach(trainer.global_step, CALLBACKS_DONE, self._exchange)
+        if not protector.replaying:
             hooks.checkpoints()
-            session.begin_hooks()
+            protector.begin_hooks()
             hooks.module()
-        session.reach(trainer.global_step, STEP_DONE)
+        protector.reach(trainer.global_step, STEP_DONE)
         self._step = trainer.global_step
         self.adapter.end_step(outputs)
 
     @contextlib.contextmanager
     def swapping(self, callback: Any) -> Iterator[None]:
         """Wraps the exchange of trained and averaged weights before and after a validation."""
-        jit = self.session.jit
+        jit = self.protector.jit
         modules = self._sources.modules
         index = 1 + self.averaging.index(callback)
         with jit.rearranging() if jit else contextlib.nullcontext():

@@ -16,11 +16,22 @@ from typing import Any
 from transformers import TrainerCallback
 
 from slurm_ft.train.adapters import checkpoint_files as files
-from slurm_ft.train.adapters import session as sessions
-from slurm_ft.train.adapters.session import Checkpoint, Session
+from slurm_ft.train.adapters import directories, resume_marker
+from slurm_ft.train.adapters import protector as protectors
+from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.adapters.trainer_replay import TrainerReplay
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.state import datasets
+
+LENGTH = ("max_steps", "num_train_epochs")
+SETTINGS = (
+    "per_device_train_batch_size", "gradient_accumulation_steps", "learning_rate", "lr_scheduler_type", "warmup_steps",
+    "warmup_ratio", "optim", "weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon", "max_grad_norm",
+    "label_smoothing_factor",
+)  # fmt: skip
+"""The TrainingArguments with which a restart would train another model."""
 
 
 def install(module: Any) -> None:
@@ -29,42 +40,77 @@ def install(module: Any) -> None:
 
 
 def _train(module: Any, trainer: Any, requested: Any, train: Callable[[Any], Any]) -> Any:
-    if sessions.has_replicated_optimizer("Trainer", [trainer.optimizer]):
+    if protectors.has_replicated_optimizer("Trainer", [trainer.optimizer]):
         return train(requested)
-    session = sessions.open_session("trainer", os.path.abspath(trainer.args.output_dir), trainer.args.world_size)
-    if session is None:
+    protector = protectors.open_protector(_framework(trainer))
+    if protector is None:
         return train(requested)
     patches.accept_indexed_cpu()
-    adapter = TrainerAdapter(module, trainer, session)
+    _keep_directories(protector, trainer.args)
+    adapter = TrainerAdapter(module, trainer, protector)
     adapter.replay.check_hooks()
-    find = functools.partial(_find_checkpoint, session, trainer.args.output_dir, requested)
-    checkpoint = session.choose(find, always=patches.loads_own_state(trainer))
+    protector.compare(functools.partial(_conditions, protector, trainer))
+    find = functools.partial(_find_requested, protector, trainer.args.output_dir, requested)
+    checkpoint = protector.choose(find, always=patches.loads_own_state(trainer))
+    path = checkpoint and (checkpoint.path or requested)
     try:
-        with adapter.attached(checkpoint):
-            return train(checkpoint and (checkpoint.path or requested))
+        with adapter.attached(checkpoint, path):
+            return train(path)
     except BaseException:
-        session.fail()
+        protector.fail()
         raise
 
 
-def _find_checkpoint(session: Session, output_dir: str, requested: Any) -> Checkpoint | None:
-    """Returns the newer of the run's checkpoint and the one that the script asks for. An empty path means that the
-    script's argument is passed on, so that Trainer reports what is wrong with it."""
+def _arguments(args: Any, names: tuple[str, ...]) -> dict[str, str]:
+    values = {name: vars(args)[name] for name in names if name in vars(args)}
+    return {name: str(getattr(value, "value", value)) for name, value in values.items()}  # some are enums
+
+
+def _framework(trainer: Any) -> Framework:
+    args = trainer.args
+    return Framework(
+        adapter="trainer",
+        world_size=args.world_size,
+        name=os.path.abspath(args.output_dir),
+        settings=[_arguments(args, SETTINGS), args.seed, args.data_seed],
+        length=_arguments(args, LENGTH),
+        is_complete=lambda path: files.trainer_step(path) is not None,
+        trained=lambda: (trainer.model, [trainer.optimizer]),
+    )
+
+
+def _conditions(protector: Protector, trainer: Any) -> dict[str, str]:
+    data = datasets.describe(trainer.train_dataset, with_attributes=not protector.training.notes.get("order"))
+    return _arguments(trainer.args, (*SETTINGS, *LENGTH)) | data
+
+
+def _keep_directories(protector: Protector, args: Any) -> None:
+    names = (resume_marker.ROLE, "logging_dir")
+    own = {name: str(vars(args)[name]) for name in names if vars(args).get(name)}
+    vars(args).update(directories.keep_first(protector.training, own))
+
+
+def _find_requested(protector: Protector, output_dir: str, requested: Any) -> Candidate | None:
+    """Returns the checkpoint that the script asks for. An empty path means that the script's argument is passed on, so
+    that Trainer reports what is wrong with it. Also clears the directory of what is not a checkpoint."""
+    is_new = protector.training.is_new
+    placeholders = resume_marker.remove(output_dir)
     folders = files.trainer_checkpoints(output_dir)
     torn = list(itertools.takewhile(lambda folder: files.trainer_step(folder) is None, folders))
     last = next(iter(folders[len(torn) :]), None)
-    if session.catalog.is_new and not (requested and last):
+    if is_new and not (requested and last):
         torn = []  # they belong to another run, and the script must not silently start over without them
     for folder in torn:
         files.set_torn_aside(folder)
+    removed = [folder.resolve() for folder in (*torn, *placeholders)]
     path = requested
-    if requested is True or (requested and Path(requested).resolve() in map(Path.resolve, torn)):
+    if requested is True or (requested and Path(requested).resolve() in removed):
         path = last
-        requested = not torn
+        requested = not removed
     step = files.trainer_step(path) if path else None
-    asked = Checkpoint(step, str(path)) if step is not None else Checkpoint(0, "") if requested else None
-    own = session.newest_checkpoint(lambda path: files.trainer_step(path) is not None)
-    return max(filter(None, (asked, own)), key=lambda checkpoint: checkpoint.step, default=None)
+    if step is not None:
+        return Candidate(DISK, step, path=str(path))
+    return Candidate(DISK, 0) if requested else None
 
 
 class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
@@ -74,45 +120,54 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     callbacks and with the commits of the state.
     """
 
-    def __init__(self, module: Any, trainer: Any, session: Session) -> None:
+    def __init__(self, module: Any, trainer: Any, protector: Protector) -> None:
         self._trainer = trainer
-        self.session = session
+        self.protector = protector
         self.replay = TrainerReplay(module, trainer, self)
         self._cleanup = contextlib.ExitStack()
-        self._resumed_from: Checkpoint | None = None
+        self._resumed_from: Candidate | None = None
+        self._loaded_path: str | None = None
+        self._is_verified = False
         self._last_step = 0
         self._unreported: tuple[int, float | None] | None = None  # a step and its own loss, until Trainer logs it
         self._has_request = False
         self._only_model = trainer.args.save_only_model
         self._is_finished = False
 
-    def attached(self, checkpoint: Checkpoint | None) -> contextlib.ExitStack:
-        """Returns the context of a training that loads `checkpoint`."""
+    def attached(self, checkpoint: Candidate | None, path: Any) -> contextlib.ExitStack:
+        """Returns the context of a training that loads `checkpoint`. `path` is the argument that Trainer gets."""
         trainer = self._trainer
         self._resumed_from = checkpoint
+        self._loaded_path = str(path) if isinstance(path, (str, os.PathLike)) else None
         trainer.add_callback(self)
         self._cleanup.callback(trainer.pop_callback, self)
         self._cleanup.callback(setattr, trainer.args, "save_only_model", self._only_model)
-        if self.session.hooked:
+        if self.protector.hooked:
             self._cleanup.enter_context(self.replay.hooks.attached())
         return self._cleanup
 
     # Trainer's callbacks
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        session = self.session
+        protector = self.protector
         if not self.replay.hooks.event:
             self.replay.start(None)
-        if not session.hooked:
-            session.start_without_hooks(state.global_step)
-        session.total_steps = state.max_steps
+        if not protector.hooked:
+            protector.start_without_hooks(state.global_step)
+        self.verify()
+        protector.total_steps = state.max_steps
         self._describe_checkpoints(args, state)
-        self._last_step = state.global_step + session.replaying
+        self._last_step = state.global_step + protector.replaying
         if self._resumed_from and self._last_step < self._resumed_from.step:
             warn("not_resumed", f"{type(self._trainer).__name__} ignores the checkpoint {self._resumed_from.path}")
-        if not session.replaying and 0 < state.max_steps <= state.global_step:  # Trainer would make one more update
+        if not protector.replaying and 0 < state.max_steps <= state.global_step:  # Trainer would make one more update
             self._cleanup.enter_context(patches.without_batches(self._trainer))
             control.should_training_stop = True
+
+    def verify(self) -> None:
+        if not self._is_verified:
+            self._is_verified = True
+            self.protector.verify(self._loaded_path)
 
     def _describe_checkpoints(self, args: Any, state: Any) -> None:
         interval = ""
@@ -120,10 +175,10 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             interval = f"{state.save_steps} steps"
         elif args.save_strategy == "epoch":
             interval = "epoch"
-        self.session.describe_checkpoints(args.save_strategy != "no" and not self._only_model, interval)
+        self.protector.describe_checkpoints(args.save_strategy != "no" and not self._only_model, interval)
 
     def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
-        self.session.change_phase("train")
+        self.protector.change_phase("train")
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if 0 < state.max_steps <= state.global_step and control.should_training_stop:  # despite `without_batches`
@@ -144,11 +199,14 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         self._announce_phase(control)
 
     def on_prediction_step(self, *args: Any, **kwargs: Any) -> None:
-        self.session.change_phase("eval")
+        self.protector.change_phase("eval")
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         may_save = control.should_save or args.save_strategy == "best"
-        self.session.change_phase("checkpoint" if may_save else "train")
+        if may_save and self._trainer.is_in_train:
+            self._announce_checkpoint()
+        else:
+            self.protector.change_phase("train")
 
     def on_save(self, *args: Any, **kwargs: Any) -> None:
         if self.replay.hooks.event != "on_save":
@@ -168,7 +226,7 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             self._unreported = step, own_loss
             if not control.should_log:
                 self._report(None)
-            if self.session.is_requested(step):
+            if self.protector.is_requested(step):
                 self._request_checkpoint(control)
         self._announce_phase(control)
 
@@ -176,36 +234,45 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         step, own_loss = self._unreported or (None, None)
         self._unreported = None
         if step is not None or logged_loss is not None:
-            self.session.report(step, logged_loss, own_loss, self._trainer.state.num_input_tokens_seen or None)
+            self.protector.report(step, logged_loss, own_loss, self._trainer.state.num_input_tokens_seen or None)
 
     def _request_checkpoint(self, control: Any) -> None:
         """With save_strategy="best", an evaluation may cancel the checkpoint. The next step then asks again."""
         args = self._trainer.args
         may_be_best = control.should_evaluate and args.save_strategy == "best"
-        self.session.begin_answer(exists=control.should_save or may_be_best)
+        self.protector.begin_answer(exists=control.should_save or may_be_best)
         self._has_request = True
         control.should_save = True
         args.save_only_model = False  # training must be able to resume from it
 
     def _announce_phase(self, control: Any) -> None:
         if control.should_evaluate:
-            self.session.change_phase("eval")
+            self.protector.change_phase("eval")
         elif control.should_save:
-            self.session.change_phase("checkpoint")
+            self._announce_checkpoint()
+
+    def _announce_checkpoint(self) -> None:
+        self.protector.change_phase("checkpoint")
+        self.protector.before_save(self._trainer.state.global_step, self.checkpoint_path())
+
+    def checkpoint_path(self) -> str:
+        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self._trainer.state.global_step}")
 
     def end_save(self) -> bool:
         """Follows the writing of a checkpoint. Returns whether it has succeeded."""
         args = self._trainer.args
-        session = self.session
+        protector = self.protector
         step = self._trainer.state.global_step
-        error = session.write_error() if self._has_request else ""
-        session.change_phase("train")
+        error = protector.write_error() if self._has_request else ""
+        protector.change_phase("train")
         if not error and not args.save_only_model:
-            session.saved(step, os.path.join(args.output_dir, f"checkpoint-{step}"))
+            protector.saved(step, self.checkpoint_path())
+        if args.load_best_model_at_end:
+            protector.needs([self._trainer.state.best_model_checkpoint])
         if self._has_request:
             self._has_request = False
             args.save_only_model = self._only_model
-            session.answer(step, error)
+            protector.answer(step, error)
         return not error
 
     def finish(self) -> None:
@@ -215,5 +282,5 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         self._is_finished = True
         self._report(None)
         state = self._trainer.state
-        resumable = self.session.is_saved(state.global_step) and state.global_step >= state.max_steps
-        self.session.finish(state.global_step, write=not resumable)
+        is_saved = self.protector.is_saved(state.global_step) and state.global_step >= state.max_steps
+        self.protector.finish(state.global_step, is_saved)

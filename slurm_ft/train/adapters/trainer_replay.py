@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from transformers import trainer_callback
 
-from slurm_ft.train.adapters.session import STEP_DONE, UPDATED, Part, Session
+from slurm_ft.train.adapters.protector import STEP_DONE, UPDATED, Part, Protector
 from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.patches.registry import warn
@@ -34,13 +34,14 @@ class TrainerReplay:
         self._module = module
         self._trainer = trainer
         self.adapter = adapter
-        self.session: Session = adapter.session
+        self.protector: Protector = adapter.protector
         self.hooks = patches.Hooks(module, trainer, self)
         self._position = DataPosition()
         self._loss: Any = 0.0
         self._logged = 0
         self._epoch_step = 0
         self._updates = 0
+        self._loaded_best: str | None = None
         self._updates_in_backward = False
         self._replayed: tuple[int, float] | None = None  # the step and the epoch at which the replay must arrive
         self.logged_values: State = {}
@@ -51,10 +52,10 @@ class TrainerReplay:
         trainer = self._trainer
         if patches.has_own_loop(self._module, trainer):
             problem = f"{type(trainer).__name__} has its own training loop"
-            self.session.check_hooks(problem, "use Trainer's loop, or write checkpoints more often with --save-every")
+            self.protector.check_hooks(problem, "use Trainer's loop, or write checkpoints more often with --save-every")
         else:
             handler = getattr(trainer, "callback_handler", None)
-            self.session.check_hooks(patches.missing_hook(self._module, type(handler)))
+            self.protector.check_hooks(patches.missing_hook(self._module, type(handler)))
 
     # State
 
@@ -64,19 +65,21 @@ class TrainerReplay:
         `running` is None if the hooks have not found the loop.
         """
         trainer = self._trainer
-        session = self.session
-        if running is None or not session.hooked:
-            return session.check_hooks("the training loop of transformers does not begin as expected")
+        protector = self.protector
+        if running is None or not protector.hooked:
+            return protector.check_hooks("the training loop of transformers does not begin as expected")
         try:
             sources = self._find_sources(running)
             unsupported = _unsupported(trainer)
         except (AttributeError, TypeError) as error:
-            return session.check_hooks(f"the state of Trainer is not where it was expected ({describe(error)})")
-        if not session.check_hooks(""):
+            return protector.check_hooks(f"the state of Trainer is not where it was expected ({describe(error)})")
+        if not protector.check_hooks(""):
             return False
         self._position = sources.position
-        session.start(sources, trainer.state.global_step, unsupported)
-        if session.replaying:
+        self._loaded_best = trainer.state.best_model_checkpoint
+        protector.start(sources, trainer.state.global_step, unsupported)
+        self.adapter.verify()
+        if protector.replaying:
             self._replayed = trainer.state.global_step, trainer.state.epoch
             trainer.state.global_step -= 1
             if patches.loads_own_state(trainer):
@@ -107,6 +110,7 @@ class TrainerReplay:
             "stopped_early": trainer.control.should_training_stop
             and trainer.state.global_step < trainer.state.max_steps,
             "step": (self._epoch_step, self.logged_values),
+            "logged": self._logged,
         }
 
     def _load_counters(self, saved: State) -> None:
@@ -116,6 +120,9 @@ class TrainerReplay:
         vars(control).update(saved["flags"])
         control.should_training_stop = saved["stopped_early"] or state.global_step >= state.max_steps
         self._epoch_step, self.logged_values = saved["step"]
+        # An ordinary checkpoint also has the entries that the replay logs again.
+        self._logged = saved.get("logged", len(state.log_history))
+        del state.log_history[self._logged :]
 
     def _load_history(self, history: list[State]) -> None:
         self._trainer.state.log_history = history
@@ -131,18 +138,25 @@ class TrainerReplay:
         position = self._position
         position.epoch = epoch
         self._epoch_step = skipped // self._trainer.args.gradient_accumulation_steps
-        if not self.session.replaying:
+        if not self.protector.replaying:
             position.start_epoch([loader], skipped)
             return position.track(iter(loader))
         micro_batches = position.restored["fetched"] - skipped
         batches = position.track(position.rewind([loader], loader.__iter__))
         return itertools.chain([next(batches)] * max(1, micro_batches), batches)  # the replay does not use them
 
+    def skips_checkpoint(self) -> bool:
+        """Returns whether the checkpoint that is due exists already. If so, does the rest of what saving it does."""
+        if not self.protector.is_loaded(self.adapter.checkpoint_path()):
+            return False
+        self._trainer.state.best_model_checkpoint = self._loaded_best
+        return True
+
     def forward_backward(self, compute: Callable[[], Any]) -> Any:
-        if self.session.replaying:
+        if self.protector.replaying:
             return torch.zeros((), device=self._trainer.args.device)
         if self._updates_in_backward and self._trainer.accelerator.sync_gradients:
-            self.session.begin_update()
+            self.protector.begin_update()
         loss = compute()
         if isinstance(loss, torch.Tensor):
             self._loss = self._loss + loss.detach()
@@ -152,32 +166,34 @@ class TrainerReplay:
         """Checks the hooks before the first two updates. After an update, a dead rank would block its commit."""
         self._updates += 1
         if self._updates == 1:
-            self.session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+            self.protector.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
         elif self._updates == 2:
-            self.session.check_calls([patches.STEP_END], self.hooks.called)
-        self.session.begin_update()
+            self.protector.check_calls([patches.STEP_END], self.hooks.called)
+        self.protector.begin_update()
 
     def end_unhooked_step(self) -> None:
-        if not self._updates or self.session.replaying:
-            self.session.check_calls([*patches.BEFORE_UPDATE, patches.STEP_END], self.hooks.called)
+        if not self._updates or self.protector.replaying:
+            self.protector.check_calls([*patches.BEFORE_UPDATE, patches.STEP_END], self.hooks.called)
 
     def end_step(self, callbacks: Callable[[], None]) -> None:
         """Wraps the `on_step_end` callbacks, which may change weights or wait in a collective."""
         state = self._trainer.state
-        session = self.session
+        protector = self.protector
         if not self._updates:
-            session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
-        if session.replaying:
+            protector.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+        if protector.replaying:
             has_arrived = (state.global_step, state.epoch) == self._replayed
-            session.check_hooks("" if has_arrived else "the training loop of transformers resumes at another position")
+            protector.check_hooks(
+                "" if has_arrived else "the training loop of transformers resumes at another position"
+            )
         step = state.global_step
         self._epoch_step += 1
         self._logged = len(state.log_history)
-        session.reach(step, UPDATED)
-        if not session.replaying:
-            session.begin_hooks()
+        protector.reach(step, UPDATED)
+        if not protector.replaying:
+            protector.begin_hooks()
             callbacks()
-        session.reach(step, STEP_DONE)
+        protector.reach(step, STEP_DONE)
         self.adapter.end_step(self._trainer.control, float(self._loss))
         self._loss = 0.0
 

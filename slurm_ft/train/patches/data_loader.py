@@ -72,6 +72,20 @@ def generators(loaders: Sequence[Any]) -> list[torch.Generator]:
     return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
 
 
+def sampler_seeds(loaders: Sequence[Any]) -> list[dict[str, int]]:
+    """Returns the seeds from which samplers derive each epoch's order. A script may take them from the clock."""
+    owners = [getattr(owner, "__dict__", {}) for owner in _with_samplers(loaders)]
+    return [
+        {name: owner[name] for name in ("seed", "initial_seed") if type(owner.get(name)) is int} for owner in owners
+    ]
+
+
+def load_sampler_seeds(loaders: Sequence[Any], saved: Sequence[dict[str, int]]) -> None:
+    for owner, own, seeds in zip(_with_samplers(loaders), sampler_seeds(loaders), saved, strict=False):
+        for name in own.keys() & seeds.keys():
+            setattr(owner, name, seeds[name])
+
+
 def _with_samplers(owners: Sequence[Any]) -> Iterator[Any]:
     """Yields each owner and the samplers that are nested in it."""
     for owner in owners:

@@ -18,7 +18,7 @@ import torch
 
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, require, wrap, wrapped
+from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, replace, require, wrap, wrapped
 from slurm_ft.util import private
 
 State = dict[str, Any]
@@ -60,8 +60,8 @@ class BatchEndHooks(NamedTuple):
     module: Callable[[], None]
 
 
-def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[[Any, Any, Any], Any]) -> None:
-    """Routes Trainer.fit through `fit(trainer, ckpt_path, original)`, where `original` takes the checkpoint."""
+def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[..., Any]) -> None:
+    """Routes Trainer.fit through `fit(trainer, model, ckpt_path, original)`. `original` takes the checkpoint."""
     running: list[Any] = []
 
     @wrap(pl.Trainer, "fit")
@@ -79,7 +79,8 @@ def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[[Any
 
         running.append(trainer)
         try:
-            return fit(trainer, args[index] if is_positional else kwargs.get("ckpt_path"), run)
+            model = args[0] if args else kwargs.get("model")
+            return fit(trainer, model, args[index] if is_positional else kwargs.get("ckpt_path"), run)
         finally:
             running.clear()
 
@@ -99,21 +100,44 @@ def routed(target: Any, name: str, wrapper: Any, owner: Any = None) -> contextli
     return wrapped(owner or type(target), name, route)
 
 
-def observing_saves(pl: Any, trainer: Any, session: Any) -> contextlib.AbstractContextManager[None]:
-    """Tells the session of each checkpoint. No callback receives the path, so this wraps the public method."""
+def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractContextManager[None]:
+    """Tells the protector of each checkpoint. No callback receives the path, so this wraps the public method."""
+    protector = adapter.protector
 
     def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
-        with session.phase("checkpoint"), collecting_errors(pl.strategies.Strategy, "save_checkpoint") as errors:
-            original(filepath, *args, **kwargs)
-        if errors:  # raised only now, behind the barrier at which the other ranks wait
+        # Ranks may name different files, such as in directories with the time. Rank 0's is the one that is written.
+        path = trainer.strategy.broadcast(str(filepath))
+        with protector.phase("checkpoint"), collecting_errors(pl.strategies.Strategy, "save_checkpoint") as errors:
+            if adapter.before_save(path):
+                original(filepath, *args, **kwargs)
+        has_failed = trainer.strategy.reduce_boolean_decision(bool(errors), all=False)
+        if errors:  # raised only now, behind the collectives in which the other ranks wait
             raise errors[0]
         weights_only = args[0] if args else kwargs.get("weights_only")
-        if not weights_only:
+        if not weights_only and not has_failed:
             if trainer.is_global_zero:
-                private.forbid_foreign_writes(Path(filepath))  # so that `trusting` applies to it
-            session.saved(trainer.global_step, str(filepath))
+                private.forbid_foreign_writes(Path(path))  # so that `trusting` applies to it
+            protector.saved(trainer.global_step, path)
 
     return routed(trainer, "save_checkpoint", save)
+
+
+def ignoring_files(pl: Any, is_ignored: Callable[[str], bool]) -> contextlib.AbstractContextManager[None]:
+    """Makes ModelCheckpoint reuse the names of these files. `is_ignored` must be equal in all ranks."""
+
+    def file_exists(original: Any, callback: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+        exists = original(callback, filepath, *args, **kwargs)  # a collective
+        return exists and not is_ignored(str(filepath))
+
+    owner = pl.callbacks.ModelCheckpoint
+    return wrapped(owner, "file_exists", file_exists) if hasattr(owner, "file_exists") else contextlib.nullcontext()
+
+
+def forget_checkpoint_path(trainer: Any) -> None:
+    """ModelCheckpoint never deletes the checkpoint that training has resumed from, although it is one of its own."""
+    connector = getattr(trainer, "_checkpoint_connector", None)
+    if hasattr(connector, "_ckpt_path"):
+        replace(connector, "_ckpt_path", None)
 
 
 def trusting(trainer: Any, path: str) -> contextlib.AbstractContextManager[None]:
@@ -277,13 +301,13 @@ class EpochTotals:
 
 
 class Hooks:
-    """After the session has given up the hooks, they pass each call on unchanged."""
+    """After the protector has given up the hooks, they pass each call on unchanged."""
 
     def __init__(self, pl: Any, trainer: Any, replay: Any) -> None:
         self._pl = pl
         self._trainer = trainer
         self._replay = replay
-        self._session = replay.session
+        self._protector = replay.protector
         self._batch_end_callbacks: Callable[..., None] | None = None
         self.called: set[str] = set()
         """The hooks that the loop has called as expected."""
@@ -330,17 +354,17 @@ class Hooks:
             try:
                 return original(*args, **kwargs)
             except BaseException:
-                self._session.fail()  # before Lightning's teardown moves the model
+                self._protector.fail()  # before Lightning's teardown moves the model
                 raise
 
     def _callback_hook(self, original: Any, hook_name: str, *args: Any, **kwargs: Any) -> None:
         if hook_name == "on_train_batch_start":
             self.called.add(CALLBACK_HOOKS)
         elif hook_name == "on_validation_start":
-            self._session.change_phase("eval")  # it waits for a snapshot, before any callback swaps the weights
+            self._protector.change_phase("eval")  # it waits for a snapshot, before any callback swaps the weights
         elif hook_name == "on_train_end":
             self._replay.adapter.finish()
-        module_hook_follows = self._session.hooked and MODULE_HOOKS in self.called
+        module_hook_follows = self._protector.hooked and MODULE_HOOKS in self.called
         if hook_name == "on_train_batch_end" and module_hook_follows:
             self._batch_end_callbacks = functools.partial(original, hook_name, *args, **kwargs)
         else:
@@ -352,14 +376,14 @@ class Hooks:
             self.called.add(MODULE_HOOKS)
         if hook_name == "on_train_batch_end" and self._batch_end_callbacks:
             return self._end_batch(self._batch_end_callbacks, call, args[0] if args else kwargs.get("outputs"))
-        if self._session.replaying and hook_name == "optimizer_step":
+        if self._protector.replaying and hook_name == "optimizer_step":
             return self._optimizer_step(None, *args[2:])
-        if self._session.replaying and hook_name == "on_before_zero_grad":  # scripts update moving averages there
+        if self._protector.replaying and hook_name == "on_before_zero_grad":  # scripts update moving averages there
             return None
         result = call()
         if hook_name == "on_before_optimizer_step":  # the forward and backward pass run inside optimizer.step()
             self.called.add(UPDATE)
-            self._session.begin_update()
+            self._protector.begin_update()
         return result
 
     def _end_batch(self, callbacks: Callable[..., None], module: Callable[[], None], outputs: Any) -> None:
@@ -375,7 +399,7 @@ class Hooks:
 
     def _optimizer_step(self, original: Any, optimizer: Any, closure: Any, *args: Any, **kwargs: Any) -> Any:
         self.called.add(OPTIMIZER_STEP)
-        if not self._session.replaying:
+        if not self._protector.replaying:
             return original(optimizer, closure, *args, **kwargs)
         with torch.set_grad_enabled(not deepspeed.is_engine(self._trainer.model)):
             result = closure()
@@ -384,11 +408,11 @@ class Hooks:
 
     def _backward(self, original: Any, closure_loss: Any, *args: Any, **kwargs: Any) -> Any:
         """DeepSpeed would add the gradients of the replay to those of the next step."""
-        skip = self._session.replaying and deepspeed.is_engine(self._trainer.model)
+        skip = self._protector.replaying and deepspeed.is_engine(self._trainer.model)
         return closure_loss if skip else original(closure_loss, *args, **kwargs)
 
     def _unless_replaying(self, original: Any, *args: Any, **kwargs: Any) -> None:
-        if not self._session.replaying:
+        if not self._protector.replaying:
             original(*args, **kwargs)
 
     def _advance(self, original: Any, *args: Any, **kwargs: Any) -> Any:
@@ -396,9 +420,9 @@ class Hooks:
         if self._batch_end_callbacks:  # the loop has not called the module's hook
             self._batch_end_callbacks()
             self._batch_end_callbacks = None
-        if self._session.hooked:
+        if self._protector.hooked:
             self._replay.begin_batch()
-        if not self._session.replaying:
+        if not self._protector.replaying:
             return original(*args, **kwargs)
         # The replay's metrics come from the updated weights, so they are not the metrics of that step.
         with routed(self._trainer._logger_connector, "update_train_step_metrics", lambda _: None):

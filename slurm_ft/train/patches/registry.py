@@ -351,6 +351,12 @@ PATCHES = {
         reason="Reports progress, saves on request and resumes. If the loops have the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),
+    "csv_logs": Patch(
+        package="lightning",
+        target="CSVLogger's ExperimentWriter",
+        reason="Keeps the rows of earlier attempts, and writes each row at once.",
+        without="a restart deletes metrics.csv",
+    ),
     "offline_resume": Patch(
         package="wandb",
         target="wandb.init",

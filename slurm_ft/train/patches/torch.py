@@ -55,6 +55,16 @@ def on_load(torch: Any, callback: Callable[[Any], None]) -> None:
 
 
 @applying("save_tracking")
+def with_saved_object(torch: Any, callback: Callable[[Any], None]) -> None:
+    """Passes the object of each torch.save() to `callback`, before it is written. Only the first call has an effect."""
+
+    @wrap(torch, "save")
+    def save(original: Any, obj: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(obj)
+        return original(obj, *args, **kwargs)
+
+
+@applying("save_tracking")
 def before_save(torch: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before each torch.save()."""
     call_before(torch, "save", callback)

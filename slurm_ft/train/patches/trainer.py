@@ -151,7 +151,7 @@ class Hooks:
         self._module = module
         self._trainer = trainer
         self._replay = replay
-        self._session = replay.session
+        self._protector = replay.protector
         self._during_replay = contextlib.ExitStack()
         self._loop: frames.LocalVariables | None = None
         self._epoch = 0
@@ -215,7 +215,7 @@ class Hooks:
         if event == "on_pre_optimizer_step":
             self.called.add(UPDATE)
         # `on_step_end` may depend on the events that begin its epoch and its step.
-        if self._session.replaying and event not in ("on_epoch_begin", "on_step_begin"):
+        if self._protector.replaying and event not in ("on_epoch_begin", "on_step_begin"):
             return control
         return dispatch(control)
 
@@ -229,7 +229,7 @@ class Hooks:
         if loop is None or not is_started:
             return
         loop.set(train_dataloader=EpochLoader(loop.get("train_dataloader"), self._batches))
-        if self._session.replaying:
+        if self._protector.replaying:
             self._begin_replay(loop)
         self._epoch = loop.get("epochs_trained")
 
@@ -238,7 +238,7 @@ class Hooks:
         stack = self._during_replay
         epoch, batches = self._replay.replayed_position()
         # The loop skips batches only if it has a checkpoint. It finds no RNG states to load in this folder.
-        folder = str(self._session.catalog.folder)
+        folder = str(self._protector.training.folder)
         loop.set(epochs_trained=epoch, steps_trained_in_current_epoch=batches, resume_from_checkpoint=folder)
         trainer.control.should_training_stop = False
         for name in ("ignore_data_skip", "eval_on_start"):
@@ -253,7 +253,7 @@ class Hooks:
         if type(dataloader) is not EpochLoader:
             return original(dataloader, num_batches, *args, **kwargs)
         loader = dataloader.loader
-        if not self._session.replaying:
+        if not self._protector.replaying:
             loader = original(loader, num_batches, *args, **kwargs)
         return EpochLoader(loader, self._batches, num_batches)
 
@@ -274,7 +274,7 @@ class Hooks:
 
     def _logged_value(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         values = self._replay.logged_values
-        if self._session.replaying:
+        if self._protector.replaying:
             return values.get(original.__name__)
         value = original(*args, **kwargs)
         values[original.__name__] = value.to_local() if hasattr(value, "to_local") else value
@@ -283,7 +283,9 @@ class Hooks:
     def _save_checkpoint(self, original: Any, *args: Any, **kwargs: Any) -> None:
         """Lets training continue if a requested checkpoint cannot be written."""
         trainer = self._trainer
-        if not self._session.answering or not hasattr(trainer, "_save_optimizer_and_scheduler"):
+        if self._replay.skips_checkpoint():
+            return
+        if not self._protector.answering or not hasattr(trainer, "_save_optimizer_and_scheduler"):
             original(*args, **kwargs)
             return
 
@@ -293,7 +295,7 @@ class Hooks:
             original(*args, **kwargs)
 
         with (
-            self._session.surviving_write_errors(),
+            self._protector.surviving_write_errors(),
             collecting_errors(trainer, "save_model") as errors,
             wrapped(trainer, "_save_optimizer_and_scheduler", save_optimizer),
         ):

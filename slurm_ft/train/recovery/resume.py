@@ -1,89 +1,160 @@
-"""Finds the checkpoint from which a program resumes."""
+"""Decides which state a training resumes from. `keep`, the adapters and `titan` all decide here.
+
+    stores      offer candidates: memory/ (live state, snapshots), jit/, disk.py, and titan's checkpoints
+    `choose`    takes the newest one
+    stores      restore it, and verify what they have loaded
+    `report`    says "healed", once the data and the settings have turned out to be the same
+
+A state that turns out to be unusable may already have overwritten the model. So the rank exits, and the next attempt
+chooses again.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-import json
-import os
 import sys
-from collections.abc import Mapping
-from dataclasses import astuple, dataclass
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import NoReturn
 
-from slurm_ft import env
-from slurm_ft.train.patches.torch_internals import default_store
-from slurm_ft.train.runtime import progress, protection
-from slurm_ft.util.storage import retry
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.jit.catalog import Catalog
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.runtime import collectives, refusal
+from slurm_ft.train.runtime.progress import report_phase
 
-_lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
+PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
+"""Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
+MAX_RESUMES = 2
+"""Resumes without a new update after which a state is given up. One failure may be a coincidence."""
+DESCRIPTIONS = {JIT: "the just-in-time checkpoint", SNAPSHOT: "the snapshot", LIVE: "live memory"}
 
 
-@dataclass(frozen=True)
-class LastSave:
-    """A complete checkpoint of a run.
+def newest(candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | None:
+    """Returns the best candidate that has at least `not_before` updates."""
+    eligible = (candidate for candidate in candidates if candidate.step >= not_before)
+    return max(eligible, key=_merit, default=None)
 
-    Attributes:
-        step: The training step at which it was written.
-        path: Its location, or "" if the program did not report one.
-        t: When it was written, in seconds since the epoch.
+
+def _merit(candidate: Candidate) -> tuple[int, bool, int]:
+    return candidate.step, candidate.status == SETTLED, PREFERENCE.index(candidate.source)
+
+
+def describe(candidate: Candidate) -> str:
+    if candidate.source == DISK:
+        return candidate.path or f"the checkpoint of step {candidate.step}"
+    return f"{DESCRIPTIONS[candidate.source]} of step {candidate.step}"
+
+
+class Resume:
+    """The resume of one training in one attempt. All ranks make the same calls, and so come to the same result.
+
+    `training` is None where the journal does not apply, as with torchft, whose replicas heal from each other.
     """
 
-    step: int
-    path: str
-    t: float
+    def __init__(self, training: Training | None) -> None:
+        self._training = training
+        self._changes: list[str] = []
+        self.is_automatic = training is not None and training.has_started_in_this_submission
+        """Whether the training has begun before, and the user has not resubmitted the run since."""
+        self.conditions: dict[str, str] = training.conditions if training else {}
+        """What identifies the data and the settings: as last recorded, until `compare` has seen this attempt's."""
 
+    # Choosing
 
-def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
-    """Finds the checkpoint to resume from.
-
-    Args:
-        run: A run folder. Defaults to the run of this rank.
-
-    Returns:
-        The newest complete checkpoint whose path, if it has one, still exists. None if there is no such checkpoint.
-    """
-    folder = run or os.environ.get("SLURM_FT_RUN")
-    if not folder:
+    def choose(self, candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | None:
+        """Returns the newest candidate from which training has not failed repeatedly."""
+        remaining = list(candidates)
+        while chosen := newest(remaining, not_before):
+            # The script or its framework chooses to load an ordinary checkpoint, so there is nothing to fall back to.
+            if chosen.source == DISK or not self.keeps_failing(chosen):
+                return chosen
+            self._skip(chosen, f"training failed {MAX_RESUMES} times after resuming from it")
+            remaining.remove(chosen)
         return None
-    if not run:
-        protection.update(resumes=True)
-    newest = _newest_save(folder)
-    return newest if run or progress.latest or next(_lookups) > 0 else _same_in_all_ranks(newest)
+
+    def keeps_failing(self, candidate: Candidate) -> bool:
+        return self._resumes(candidate) >= MAX_RESUMES
+
+    def _resumes(self, candidate: Candidate) -> int:
+        counts = self._training.notes.get("resumes", {}) if self._training else {}
+        return int(counts.get(_key(candidate), 0))
+
+    def _skip(self, candidate: Candidate, why: str) -> None:
+        if candidate.source != JIT:
+            warn("snapshot_dropped", f"dropped {describe(candidate)}: {why}")
+        elif self._training and self._training.is_writer:
+            Catalog(self._training.folder).set_aside(candidate, why)
+
+    # Restoring
+
+    def begin(self, candidate: Candidate) -> None:
+        """Precedes the restore, so that a crash during it counts too."""
+        if self._training:
+            counts = self._training.notes.get("resumes", {})
+            self._training.note(resumes=counts | {_key(candidate): self._resumes(candidate) + 1})
+
+    def confirm(self) -> None:
+        """Records that the resumed state has not made the training fail."""
+        if self._training and self._training.notes.get("resumes"):
+            self._training.note(resumes={})
+
+    def note_update(self) -> None:
+        """Follows each update after the resumed one."""
+        self.confirm()
+        if self._training and self._training.is_finished:  # a resubmission has extended it
+            self._training.note(finished=None)
+
+    def reject(self, candidate: Candidate, why: str) -> NoReturn:
+        """Gives up a restore that has begun. A collective, in which all ranks raise."""
+        collectives.replica().broadcast(lambda: self._skip(candidate, why))
+        raise RuntimeError(f"cannot use {describe(candidate)}: {why}; the next attempt skips it")
+
+    def refuse(self, cause: str, hint: str) -> NoReturn:
+        """Stops the replica for good. The state is not at fault, so it stays available for a resubmission."""
+        self.confirm()
+        refusal.refuse(cause, hint)
+
+    # Verifying
+
+    def compare(self, conditions: Mapping[str, str]) -> None:
+        """Takes this attempt's data and settings, as rank 0 sees them. Only what both attempts know is compared."""
+        recorded = self.conditions
+        changed = [name for name, value in conditions.items() if recorded.get(name, value) != value]
+        self._changes = [_describe_change(name, recorded[name], conditions[name]) for name in changed]
+        self.conditions = dict(conditions)
+
+    def require_same_conditions(self, resumed: Candidate | None) -> None:
+        """Stops an automatic restart that would continue `resumed` with other data or settings."""
+        training = self._training
+        if training is None:
+            return
+        if resumed and self._changes:
+            changes = "; ".join(self._changes[:3])
+            if self.is_automatic:
+                self.refuse(
+                    f"the restarted script differs from the one that trained {resumed.step} steps: {changes}",
+                    "undo that, or resubmit the run to accept it: the state is saved",
+                )
+            warn("changed_conditions", f"resuming from step {resumed.step} with changes: {changes}")
+        if resumed and resumed.source != DISK and "started_in" not in training.notes:
+            warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
+        self._changes = []
+        training.note_start(self.conditions)
+
+    def report(self, resumed: Candidate | None, from_neighbor: bool = False) -> None:
+        """Follows the verification. Tells the log and the agent where the state has come from."""
+        if resumed is None:
+            return
+        if collectives.replica().rank == 0:
+            print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)
+        report_phase("healed", source=NEIGHBOR if from_neighbor else resumed.source, step=resumed.step)
 
 
-def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
-    """Returns the checkpoint that the first rank found, because a peer may complete another while this replica
-    starts."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is None or not distributed.is_available() or not distributed.is_initialized():
-        return newest
-    with contextlib.suppress(RuntimeError):
-        store = default_store()
-        key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
-        agreed = json.loads(store.compare_set(key, "", json.dumps(newest and astuple(newest))))
-        return LastSave(*agreed) if agreed else None
-    return newest
+def _key(candidate: Candidate) -> str:
+    """Ranks may have the same step in different kinds of memory, and must count it alike."""
+    return candidate.path or f"memory-{candidate.step}"
 
 
-def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
-    try:
-        saves = json.loads(retry((Path(folder) / "saved.json").read_text, "utf-8"))["saves"]
-        replica = os.environ.get("SLURM_FT_REPLICA", "")
-        known = [
-            _parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])
-        ]
-    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
-        return None  # other errors propagate: None would make the program start over
-    for save in reversed(known):
-        if not save.path or retry(Path(save.path).exists):
-            return save
-        print(f"slurm-ft: the checkpoint of step {save.step} no longer exists: {save.path}", file=sys.stderr)
-    return None
-
-
-def _parse_entry(item: Mapping[str, Any], replica: str) -> LastSave:
-    """Parses an entry of `saved.json`. If replicas train independently, returns the checkpoint of `replica`."""
-    step, path = item.get("parts", {}).get(replica) or (item["step"], item["path"])
-    return LastSave(int(step), str(path), float(item["t"]))
+def _describe_change(name: str, before: str, now: str) -> str:
+    is_digest = before.startswith("#")
+    return f"{name} has changed" if is_digest else f"{name} was {before} and is {now}"

@@ -59,6 +59,7 @@ class DataPosition:
         self._start = {
             "rng": random_states(),
             "generators": [generator.get_state() for generator in data_loader.generators(loaders)],
+            "seeds": data_loader.sampler_seeds(loaders),
             "epochs": [data_loader.accelerate_epoch(loader) for loader in loaders],
             "workers": [data_loader.has_workers(loader) for loader in loaders],
         }
@@ -69,7 +70,7 @@ class DataPosition:
         if self.fetched and is_stateful(self._loaders):  # copied, because a loader may return objects that it changes
             mark["loaders"] = tensor_bytes.pack(*tensor_bytes.split([each.state_dict() for each in self._loaders]))
         batch = next_batch()
-        self.fetched = self.fetched + 1
+        self.fetched += 1
         self._marks = [*self._marks[-1:], mark]
         self._digest = _digest(batch)
         if self._expected not in (None, self._digest):
@@ -88,6 +89,19 @@ class DataPosition:
             except StopIteration:
                 return
 
+    def finish_epoch(self, loader: Any) -> None:
+        """Takes a loader behind the end of the restored epoch. Changes the RNG states."""
+        start = self.restored["start"]
+        has_own_state = start["generators"] or start["epochs"] != [None] or is_stateful([loader])
+        if has_own_state:  # the next epoch's order depends on this one
+            for _ in self.rewind([loader], loader.__iter__):
+                pass
+        else:
+            data_loader.load_sampler_seeds([loader], start.get("seeds", ()))
+            data_loader.set_workers(loader, getattr(loader, "persistent_workers", False))
+        self.restored = {}
+        self._expected = None
+
     def rewind(self, loaders: Sequence[Any], start: Callable[[], Iterator[Any]], ahead: int = 0) -> Iterator[Any]:
         """Returns an iterator whose next batch is the last one from before the restart. Changes the RNG states.
 
@@ -99,6 +113,7 @@ class DataPosition:
 
         def reset() -> None:
             load_random_states(state["start"]["rng"])
+            data_loader.load_sampler_seeds(loaders, state["start"].get("seeds", ()))
             for generator, saved in zip(data_loader.generators(loaders), state["start"]["generators"], strict=False):
                 generator.set_state(saved)
             for loader, epoch in zip(loaders, state["start"]["epochs"], strict=True):

@@ -56,7 +56,8 @@ def _sums(tensor: torch.Tensor) -> torch.Tensor:
     values = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     total = torch.zeros(2 * len(PRECISIONS), dtype=torch.int64, device=tensor.device)
     for chunk in values.reshape(-1).split(CHUNK_ELEMENTS):
-        patterns = [chunk.to(precision).view(torch.int16) for precision in PRECISIONS]
+        # Adding zero turns -0.0 into 0.0.
+        patterns = [(chunk.to(precision) + 0).view(torch.int16) for precision in PRECISIONS]
         total += torch.stack([x for bits in patterns for x in (bits.sum(dtype=torch.int64), bits.count_nonzero())])
     return total
 

@@ -1,4 +1,4 @@
-"""Captures the small state of a rank: RNG states, data position, buffers, hyperparameters and `extra`."""
+"""Captures the small state of a rank: RNG states, data position, buffers, flags, hyperparameters and `extra`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ Items = dict[str, bytes]
 RNG = "rng"
 GROUPS = "groups"
 DATA = "data"
+TRAINABLE = "trainable"
+MODES = "modes"
 ERROR = "error"
 EXTRA = "extra."
 LARGE = "large."
@@ -53,6 +55,8 @@ class RankState:
         sources = self._sources
         values = {RNG: random_states(), GROUPS: sources.hyperparameters(), DATA: sources.position.state_dict()}
         items = {name: tensor_bytes.pack(*tensor_bytes.split(value)) for name, value in values.items()}
+        items[TRAINABLE] = sources.trainable().encode()
+        items[MODES] = sources.modes().encode()
         for name, part in sources.extra.items():
             data, tensors = tensor_bytes.split(part.state_dict())
             if sum(tensor.nbytes for tensor in tensors if tensor.is_floating_point()) > MAX_BYTES:
@@ -68,12 +72,16 @@ class RankState:
         offset = 0
         for name, view in views.items():
             items[name] = raw[offset : offset + len(view)]
-            offset = offset + len(view)
+            offset += len(view)
         return items
 
     def large(self, items: Items) -> dict[str, Any]:
         """Returns the current state of the `extra` objects that `items` omits."""
         return {name: part.state_dict() for name, part in self._sources.extra.items() if LARGE + name in items}
+
+    def restore(self, items: Items) -> None:
+        self._sources.position.load_state_dict(tensor_bytes.unpack(items[DATA]))
+        self.load(items)
 
     def load(self, items: Items) -> None:
         """Loads everything but the data position, which can be restored only once."""
@@ -83,7 +91,9 @@ class RankState:
                 part.load_state_dict(tensor_bytes.unpack(items[EXTRA + name]))
         for name, buffer in self._buffers().items():
             tensor_bytes.fill(buffer, items[name])
-        load_random_states(tensor_bytes.unpack(items[RNG]))
+        self._sources.load_flags(items.get(TRAINABLE, b"").decode(), items.get(MODES, b"").decode())
+        if RNG in items:
+            load_random_states(tensor_bytes.unpack(items[RNG]))
 
 
 def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], strict: bool) -> list[Items]:

@@ -7,6 +7,7 @@ since then. For LocalSGD it includes only that number.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -146,6 +147,32 @@ class TrainingState:
         for module in self.modules:
             refresh_fsdp_shards(module)
 
+    @functools.cached_property
+    def _flag_owners(self) -> tuple[list[torch.nn.Parameter], list[torch.nn.Module]]:
+        """Listed once, because the flags are read at every step, and FSDP swaps a module's parameters meanwhile."""
+        parameters = [parameter for module in self.modules for parameter in module.parameters()]
+        return parameters, [inner for module in self.modules for inner in module.modules()]
+
+    def trainable(self) -> str:
+        """Returns each parameter's `requires_grad`, which a training changes when it freezes or unfreezes layers."""
+        parameters = self._flag_owners[0]
+        if self.frozen and any(p.requires_grad and id(p) in self.frozen for p in parameters):
+            raise UnsupportedValue("the script has unfrozen weights of PEFT's base model")
+        return _bits(parameter.requires_grad for parameter in parameters)
+
+    def modes(self) -> str:
+        """Returns each module's `training`."""
+        return _bits(module.training for module in self._flag_owners[1])
+
+    def load_flags(self, trainable: str, modes: str) -> None:
+        """Loads the results of `trainable` and `modes`. Those of an earlier release are empty."""
+        parameters, modules = self._flag_owners
+        for parameter, flag in zip(parameters, trainable if len(trainable) == len(parameters) else "", strict=False):
+            if parameter.requires_grad != (flag == "1"):
+                parameter.requires_grad_(flag == "1")
+        for module, flag in zip(modules, modes if len(modes) == len(modules) else "", strict=False):
+            module.training = flag == "1"
+
     def hyperparameters(self) -> list[list[State]]:
         return [
             [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
@@ -191,6 +218,7 @@ class TrainingState:
         return {
             "rng": random_states(),
             "groups": self.hyperparameters(),
+            "flags": [self.trainable(), self.modes()],
             "data": self.position.state_dict(),
             "extra": self.extra_state(),
             **self.deferred_state(),
@@ -204,10 +232,15 @@ class TrainingState:
             names = sorted(set(record["extra"]) ^ set(self.extra))
             raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")
         self.load_hyperparameters(record["groups"])
+        self.load_flags(*record["flags"])
         self.load_deferred_state(record)
         self.position.load_state_dict(record.get("data", {}))
         self.load_extra_state(record["extra"])
         load_random_states(record["rng"])
+
+
+def _bits(flags: Iterable[bool]) -> str:
+    return "".join("1" if flag else "0" for flag in flags)
 
 
 def set_storage(tensor: torch.Tensor, view: torch.Tensor, copy: bool) -> None:

@@ -8,6 +8,7 @@ from slurm_ft.train.kept import keep
 from slurm_ft.train.patches.torch import prepend_step_post_hook
 from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
+from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state.training_state import in_flight
 from slurm_ft.train.titan.replica import Replica
 
@@ -36,15 +37,16 @@ class KeptState:
     def restore(self, saved_step: int) -> bool:
         """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
-        restored = self.kept.restore(newer_than=max(saved_step - 1, -1))
-        if restored.source != "none":
+        resumed = self.kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
+        if resumed is not None:
+            restored = self.kept.report(resumed)
             trainer.set_schedules(trainer.step)
             self.pending = restored.pending
             if restored.pending:
                 trainer.step -= 1  # the loop counts it again
         if self.kept.active:
             self._watch()
-        return restored.source != "none"
+        return resumed is not None
 
     def _watch(self) -> None:
         trainer = self._trainer

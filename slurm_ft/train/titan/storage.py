@@ -26,8 +26,8 @@ from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import stamp
+from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.recovery.resume import last_save
 from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.recovery.saver import saver as request_saver
 from slurm_ft.train.recovery.stamp import Stamp

@@ -12,20 +12,21 @@ from __future__ import annotations
 import contextlib
 import errno
 import pickle
+import secrets
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.patches.ddp import GradientOrder, abort_nccl, allows_uneven_inputs, collective_timeout
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.jit import shares, trigger
-from slurm_ft.train.recovery.jit.catalog import Catalog, JitCheckpoint
+from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.runtime import collectives
-from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
@@ -50,12 +51,19 @@ class Commit(NamedTuple):
     step: int
     stage: int
     own: rank_state.Items
-    ranks: torch.Tensor
+    ranks: torch.Tensor | None
     sample: bytes
 
 
 class JitStore:
-    """The just-in-time checkpoints of one training. With `strict`, `extra` objects may differ between ranks."""
+    """The just-in-time checkpoints of one training. With `strict`, `extra` objects may differ between ranks.
+
+    The training thread and the writing threads share the tensors. While `_writing` is not zero, the training thread
+    changes none. While it may be changing some, `_busy` tells a writer how long to wait. `_commit` is None from the
+    beginning of an update until its end, so a writer that stops waiting never writes a half-made update.
+
+    Creating a store is a collective.
+    """
 
     def __init__(self, sources: TrainingState, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
         self._sources = sources
@@ -77,7 +85,7 @@ class JitStore:
         self._commit: Commit | None = None
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
-        self._resumed: JitCheckpoint | None = None
+        self._token = collectives.replica().broadcast(lambda: secrets.token_hex(4))  # keeps attempts' shares apart
         self.on_off: list[Callable[[str], None]] = []
         """Called with the reason when it turns out that no checkpoint can be written."""
 
@@ -127,12 +135,12 @@ class JitStore:
     def _invalidate(self) -> None:
         """Marks the tensors as changing. Waits while a checkpoint is being written."""
         with self._changed:
-            self._enter(UPDATE_TIMEOUT)
+            self._block_writer(UPDATE_TIMEOUT)
             self._commit = None
 
     def begin_hooks(self) -> None:
         """Precedes code that may change tensors, but may also wait in a collective without having changed any."""
-        self._enter(HOOK_TIMEOUT)
+        self._block_writer(HOOK_TIMEOUT)
 
     def commit(self, step: int, stage: int = 0) -> None:
         if self._ranks is None:  # no update since the start or resume
@@ -144,13 +152,26 @@ class JitStore:
         # Sampling waits for the device, which proves that the update is complete.
         self._commit = Commit(step, stage, own, self._ranks, self._sample())
         self.leave()
-        self._confirm_resume()
 
     def exchange_again(self) -> None:
         """Follows a commit after code that may have changed a rank's own state. A collective."""
         if self._commit is not None:
             self._ranks = self._exchange(pickle.dumps(self._commit.own))
             self._commit = self._commit._replace(ranks=self._ranks)
+
+    def last_commit(self, check_weights: bool = False) -> Commit | None:
+        """With `check_weights`, returns None if the parameters have changed since."""
+        commit = self._commit
+        return None if commit is None or (check_weights and commit.sample != self._sample()) else commit
+
+    def committed_ranks(self) -> list[rank_state.Items]:
+        """Returns the small state of all ranks at the end of the last `update`."""
+        assert self._commit is not None
+        return _unpack_ranks(self._commit)
+
+    @property
+    def gradient_orders(self) -> list[list[int]]:
+        return [order.indexes for order in self._orders]
 
     @contextlib.contextmanager
     def rearranging(self) -> Iterator[None]:
@@ -176,31 +197,26 @@ class JitStore:
             self._changed.notify_all()
 
     def close(self) -> None:
-        self._enter(0.0)
+        self._block_writer(0.0)
         self._closed.set()
-        self._confirm_resume()
         trigger.disarm(self.write)
         for order in self._orders:
             order.stop()
 
-    def _enter(self, patience: float) -> None:
+    def _block_writer(self, timeout: float) -> None:
+        """Waits for running writes, and makes later ones wait up to `timeout` seconds for `leave`."""
         with self._changed:
             self._changed.wait_for(lambda: not self._writing)
-            self._busy = patience
+            self._busy = timeout
 
     @contextlib.contextmanager
-    def _section(self, patience: float) -> Iterator[None]:
-        self._enter(patience)
+    def _section(self, timeout: float) -> Iterator[None]:
+        self._block_writer(timeout)
         try:
             yield
         except BaseException:
             self.leave()
             raise
-
-    def _confirm_resume(self) -> None:
-        if self._resumed is not None:
-            self.catalog.count_resumes(self._resumed, 0)
-            self._resumed = None
 
     def _sample(self) -> bytes:
         return tensor_bytes.sample([t for module in self._sources.modules for t in self._sampled[id(module)]])
@@ -215,7 +231,7 @@ class JitStore:
                 self._changed.wait(EXCHANGE_TIMEOUT)
                 waited += EXCHANGE_TIMEOUT
                 tick()
-            self._writing = self._writing + 1
+            self._writing += 1
             commit = self._commit
         try:
             if self._ranks is None:
@@ -228,7 +244,8 @@ class JitStore:
                 return commit.step, self._write(commit, tick)
         finally:
             with self._changed:
-                self._writing -= not stop
+                if not stop:  # otherwise training stays blocked, because its collectives are aborted
+                    self._writing -= 1
                 self._changed.notify_all()
 
     def _write_if_stalled(self) -> None:
@@ -247,8 +264,7 @@ class JitStore:
         sources = self._sources
         if digest(sources.signatures()) != self._digest:
             raise InvalidState("the model or the optimizer's parameter groups have changed since training started")
-        exchanged = [pickle.loads(payload) for payload in collectives.unpack(commit.ranks)]
-        ranks = rank_state.advance(exchanged, self._rank, commit.own, self._strict)
+        ranks = rank_state.advance(_unpack_ranks(commit), self._rank, commit.own, self._strict)
         data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
         tensors = (self._pinned or sources.tensors()) | {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
@@ -261,7 +277,7 @@ class JitStore:
             "on_cpu": {name for name, tensor in tensors.items() if tensor.is_cpu} - paged,
             "deferred": data,
             "ranks": ranks,
-            "orders": [order.indexes for order in self._orders],
+            "orders": self.gradient_orders,
         }
 
         def content(name: str) -> memoryview:
@@ -273,14 +289,17 @@ class JitStore:
             return share
 
         self._check_unchanged(commit)
-        checkpoint = self.catalog.create(commit.step, commit.stage, digest(e.signature for e in layout.entries))
+        layout_digest = digest(entry.signature for entry in layout.entries)
+        checkpoint = self.catalog.create(commit.step, commit.stage, f"{self._token}-{layout_digest[:8]}")
+        folder = Path(checkpoint.path)
         names = [shares.RECORD, *map(str, range(shares.count(layout)))]
+        # Each survivor begins at another share, so they rarely compete for one.
         first = len(names) * self._rank // len(ranks)
         try:
-            shares.write_all(checkpoint.folder, names[first:] + names[:first], content, tick)
+            shares.write_all(folder, names[first:] + names[:first], content, tick)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):  # leave the space to the script's own files
-                shutil.rmtree(checkpoint.folder, ignore_errors=True)
+                shutil.rmtree(folder, ignore_errors=True)
             raise
         self.catalog.complete(checkpoint, len(ranks))
         return layout.size
@@ -291,28 +310,17 @@ class JitStore:
 
     # After a restart
 
-    def restore(self, checkpoint: JitCheckpoint) -> None:
-        """Loads a checkpoint in all ranks. If it is unusable, sets it aside and raises, so that the ranks restart."""
-        self.catalog.count_resumes(checkpoint, self.catalog.resumes(checkpoint) + 1)
-        try:
-            self._restore(checkpoint)
-        except InvalidState as error:
-            self.catalog.reject(checkpoint, str(error))
-        self._resumed = checkpoint
-        if self._rank == 0:
-            print(f"slurm-ft: resuming from the just-in-time checkpoint of step {checkpoint.step}", file=sys.stderr)
-        report_phase("healed", source="jit", step=checkpoint.step)
-
-    def _restore(self, checkpoint: JitCheckpoint) -> None:
-        data = collectives.replica().broadcast(lambda: shares.read(checkpoint.folder / shares.RECORD))
+    def restore(self, checkpoint: Candidate) -> None:
+        """Loads a checkpoint in all ranks. Raises InvalidState in all if it is unusable, or fails its checksums."""
+        folder = Path(checkpoint.path)
+        data = collectives.replica().broadcast(lambda: shares.read(folder / shares.RECORD))
         if data is None:
             raise InvalidState("its record is missing or corrupt")
         record = pickle.loads(data)
         sources = self._sources
         if record["digest"] != self._digest:
             raise InvalidState("it belongs to another model or optimizer")
-        for order, indexes in zip(self._orders, record["orders"], strict=False):
-            order.replay(indexes)
+        self.replay_gradient_orders(record["orders"])
         layout = MemoryLayout.from_bytes(*record["layout"])
         own = sources.tensors()
         tensors = {}
@@ -323,7 +331,7 @@ class JitStore:
             if tensor is None or (tensor.dtype, tensor.shape, tensor.stride()) != (dtype, entry.shape, entry.stride):
                 tensor = torch.empty_strided(entry.shape, entry.stride, dtype=dtype, device=device)
             tensors[entry.name] = tensor
-        shares.read_all(checkpoint.folder, layout, tensors, collectives.device_for(self._device))
+        shares.read_all(folder, layout, tensors, collectives.device_for(self._device))
         for entry in layout.entries:
             if entry.name.startswith("optimizer."):
                 sources.add_optimizer_tensor(entry, tensors[entry.name], to_device=entry.name not in record["on_cpu"])
@@ -335,9 +343,16 @@ class JitStore:
         sources.load_deferred_state(deferred)
         for name in large.keys() & sources.extra.keys():
             sources.extra[name].load_state_dict(large[name])
-        items = record["ranks"][self._rank]
-        sources.position.load_state_dict(tensor_bytes.unpack(items[rank_state.DATA]))
-        self._state.load(items)
+        self._state.restore(record["ranks"][self._rank])
+
+    def replay_gradient_orders(self, orders: list[list[int]]) -> None:
+        for order, indexes in zip(self._orders, orders, strict=False):
+            order.replay(indexes)
+
+
+def _unpack_ranks(commit: Commit) -> list[rank_state.Items]:
+    assert commit.ranks is not None
+    return [pickle.loads(payload) for payload in collectives.unpack(commit.ranks)]
 
 
 def _check_plain(tensors: dict[str, torch.Tensor]) -> None:

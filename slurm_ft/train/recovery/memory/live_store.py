@@ -10,8 +10,8 @@ import torch
 
 from slurm_ft import native
 from slurm_ft.keeper.protocol import close_all
+from slurm_ft.train.recovery.candidate import LIVE, Candidate
 from slurm_ft.train.recovery.memory.live import Live
-from slurm_ft.train.recovery.memory.selection import LIVE, Candidate
 from slurm_ft.train.recovery.memory.snapshots import copy
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.state.codec import encode
@@ -34,7 +34,7 @@ class LiveStore(StateStore):
     _lockstep = False
     """Whether the host reads or writes kept tensors in each step, and so must not run ahead of the GPU."""
 
-    def find(self) -> list[Candidate]:
+    def candidates(self) -> list[Candidate]:
         """Returns the previous process's state, if it is consistent. Its memory is reused either way."""
         descriptors = self.claim()
         if not descriptors:

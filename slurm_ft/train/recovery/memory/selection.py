@@ -1,53 +1,21 @@
-"""Selects the kept state from which all ranks of a replica resume."""
+"""Finds the states in memory that all ranks of a replica have. Each rank has only its own shard."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import NamedTuple
 
 from slurm_ft.keeper.client import REPLY_TIMEOUT
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
-LIVE = "live"
-SNAPSHOT = "snapshot"
-JIT = "jit"
-NONE = "none"
-NEIGHBOR = "neighbour"
-"""The source that is reported for a snapshot from another node. Stored events use this spelling."""
 
-
-class Candidate(NamedTuple):
-    """A state from which a rank could resume. `status` is `pending` before the step's sync step, and else `settled`."""
-
-    source: str
-    step: int
-    status: str = ""
-
-
-def choose(candidates: Sequence[Sequence[Candidate]], newer_than: int = -1) -> Candidate | None:
-    """Returns the newest state after step `newer_than` that every rank has, or None. Prefers live state to a snapshot.
-
-    The source may differ between ranks. The result has that of the first rank.
-    """
-    if not candidates:
-        return None
-    common = set.intersection(*({(candidate.step, candidate.status) for candidate in rank} for rank in candidates))
-    eligible = [
-        candidate
-        for candidate in candidates[0]
-        if (candidate.step, candidate.status) in common and candidate.step > newer_than
-    ]
-    return max(
-        eligible, key=lambda candidate: (candidate.step, candidate.status, candidate.source == LIVE), default=None
-    )
-
-
-def local_candidate(candidates: Sequence[Candidate], chosen: Candidate) -> Candidate:
-    """Returns this rank's candidate for the chosen step, preferring live state."""
-    same = [candidate for candidate in candidates if (candidate.step, candidate.status) == (chosen.step, chosen.status)]
-    return min(same, key=lambda candidate: candidate.source != LIVE)
+def in_all_ranks(own: Sequence[Candidate], environ: Mapping[str, str], name: str = "") -> list[Candidate]:
+    """Returns those of this rank's candidates whose step every rank has, in any kind of memory. A collective."""
+    steps = ({(candidate.step, candidate.status) for candidate in rank} for rank in exchange(own, environ, name))
+    common = set.intersection(*steps)
+    return [candidate for candidate in own if (candidate.step, candidate.status) in common]
 
 
 def exchange(candidates: Sequence[Candidate], environ: Mapping[str, str], name: str = "") -> list[list[Candidate]]:

@@ -11,8 +11,8 @@ import torch
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import COPIES
 from slurm_ft.keeper.protocol import close_all
+from slurm_ft.train.recovery.candidate import SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
-from slurm_ft.train.recovery.memory.selection import SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.snapshots import Snapshot, Snapshots, copy, readable
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.runtime import collectives
@@ -108,7 +108,7 @@ class SnapshotStore(StateStore):
         self.snapshots: Snapshots | None = None
         self.available: list[Snapshot] = []
 
-    def find(self) -> list[Candidate]:
+    def candidates(self) -> list[Candidate]:
         """Returns the valid snapshots of the previous process."""
         descriptors = self.claim(include_previous=not self.schedule.single_rank)
         if not descriptors:

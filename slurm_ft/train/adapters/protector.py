@@ -1,11 +1,13 @@
-"""One call of `Trainer.train` or `fit`: reports progress, answers checkpoint requests, and resumes.
+"""Protects one call of `Trainer.train` or `fit`: reports progress, answers checkpoint requests, and resumes.
 
 A failure may interrupt what follows an update: callbacks, logging, evaluation, a checkpoint, the end of an epoch. So a
 resumed loop *replays* the last training step without its update. Where the state was taken, the rank's RNG states and
 counters are loaded once more, and the framework itself does the rest of that step.
 
-Only that needs the framework's private hooks. If they are missing, or the loop does not call them, the session falls
+Only that needs the framework's private hooks. If they are missing, or the loop does not call them, the protector falls
 back to the framework's own checkpoints. No version number takes part in this decision.
+
+All methods run in the training thread, and all ranks call them in the same order.
 """
 
 from __future__ import annotations
@@ -17,24 +19,29 @@ import math
 import os
 import sys
 import traceback
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
 from slurm_ft import env
+from slurm_ft.train.adapters.restoring import Restoration, Trained
 from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.patches.registry import PATCHES, warn
 from slurm_ft.train.patches.versions import describe_supported
-from slurm_ft.train.recovery.jit.catalog import MAX_RESUMES, Catalog, JitCheckpoint, open_catalog
+from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.disk import Record
+from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
-from slurm_ft.train.recovery.memory.selection import NONE, SNAPSHOT
+from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule
+from slurm_ft.train.recovery.opening import open_training
 from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
-from slurm_ft.train.recovery.resume import last_save
 from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
+from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.runtime import automatic, collectives, progress, protection
 from slurm_ft.train.state import parallelism
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
@@ -44,20 +51,36 @@ UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
 OWNER = "adapter"
 """Names the current training in the description of the rank's protection."""
-REMEMBERED_CHECKPOINTS = 20
+CHEAP_WRITE_BYTES = 2 << 30
+"""A final state of this size is written even if the framework has saved it: the next training may overwrite that."""
 ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
 """How long a rank waits for the others to begin a training. Hang detection ends a run that is stuck."""
 
 _store_groups = itertools.count()
-_failed: list[Session] = []
-"""The session that raised. It stays ready to write its state, unless the script recovers and trains again."""
-_old_snapshots: list[str] = []
-"""The names of finished trainings whose snapshots the keeper holds until the next training needs the memory."""
+_failed: list[Protector] = []
+"""The protector that raised. It stays ready to write its state, unless the script recovers and trains again."""
 
 
-class Checkpoint(NamedTuple):
-    step: int
-    path: str
+class Replay(NamedTuple):
+    """The rank's state that is loaded once more when the replayed step has come to `stage`."""
+
+    state: RankState
+    items: Items
+    stage: int
+
+
+class Framework(NamedTuple):
+    """What a protector needs to know of one training of a framework."""
+
+    adapter: str
+    world_size: int
+    name: str
+    settings: Any
+    length: Any
+    """These three are parts of the training's identity (recovery/identity.py)."""
+    is_complete: Callable[[str], bool]
+    """Checks the checkpoint at a path."""
+    trained: Trained
 
 
 class Part(NamedTuple):
@@ -86,17 +109,17 @@ def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
 
 
 def before_process_group(world_size: int) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which a session can be opened although the framework has yet to create its process group."""
+    """Returns a context in which a protector can be opened before the framework has created its process group."""
     needs_store = world_size > 1 and automatic.applies(world_size) and not dist.is_initialized()
     store = replica_store() if needs_store else None
     if store is None:
         return collectives.through(None)
     store.set_timeout(ARRIVAL_TIMEOUT)
-    own_keys = dist.PrefixStore(f"slurm_ft/session/{os.environ.get(env.ATTEMPT)}/{next(_store_groups)}", store)
+    own_keys = dist.PrefixStore(f"slurm_ft/protector/{os.environ.get(env.ATTEMPT)}/{next(_store_groups)}", store)
     return collectives.through(collectives.StoreGroup(own_keys, int(os.environ["RANK"]), world_size))
 
 
-def open_session(adapter: str, name: str, world_size: int) -> Session | None:
+def open_protector(framework: Framework) -> Protector | None:
     """Returns None if the adapter must leave this training alone. A collective."""
     while _failed:
         _failed.pop().close()
@@ -104,30 +127,37 @@ def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     saver = local_saver()
     if saver is None or not automatic.enabled():
         return None
-    if not automatic.applies(world_size) or collectives.replica().size != world_size:
-        why = f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes"
-        turn_off(adapter, why, "let slurm-ft start all processes, with --ranks-per-node")
+    group = collectives.replica()
+    if not automatic.applies(framework.world_size) or group.size != framework.world_size:
+        why = f"the replica has {automatic.replica_size} ranks but the training uses {framework.world_size} processes"
+        turn_off(framework.adapter, why, "let slurm-ft start all processes, with --ranks-per-node")
         return None
-    if any(collectives.replica().gather(saver.used_by_script or automatic.script_keeps_state)):
+    if group.any(saver.used_by_script or automatic.script_keeps_state):
         return None
-    catalog = open_catalog(name)
-    if catalog:
-        seeds.restores_state()
-    return Session(adapter, catalog, saver) if catalog else None
+    training = open_training(framework.name, framework.settings, framework.length)
+    seeds.restores_state()
+    return Protector(framework, training, saver)
 
 
-class Session:
-    def __init__(self, adapter: str, catalog: Catalog, saver: Saver) -> None:
-        self.catalog = catalog
+class Protector:
+    def __init__(self, framework: Framework, training: Training, saver: Saver) -> None:
+        self.training = training
         self._saver = saver
-        self._package = PATCHES[adapter].package
+        self._package = PATCHES[framework.adapter].package
+        self._restoration = Restoration(training, framework.is_complete, framework.trained)
+        self._resume = self._restoration.resume
+        self.checkpoints = self._restoration.checkpoints
         self.hooked = True
         """Whether the framework's private hooks are in use."""
         self.jit: JitStore | None = None
         self._kept: Kept | None = None
-        self._jit_checkpoint: JitCheckpoint | None = None
-        self._replay: tuple[RankState, Items, int] | None = None
-        self._saved: Checkpoint | None = None
+        self._step_state: StepState | None = None
+        self._state_bytes = 0
+        self._resumed: Candidate | None = None
+        self._has_started = False
+        self._replay: Replay | None = None
+        self._loaded_path = ""  # the checkpoint that the replayed step is about to write again
+        self._saved: Candidate | None = None
         self.answering = False
         """Whether the checkpoint that is being written exists only because of a request."""
         self._write_error = ""
@@ -146,17 +176,17 @@ class Session:
         """
         if not self.hooked:
             return False
-        problem = problem or self.catalog.notes.get("hook_problem", "")
+        problem = problem or self.training.notes.get("hook_problem", "")
         problem, remedy = max(collectives.replica().gather((problem, remedy if problem else "")))
         if not problem:
             return True
         self.hooked = False
-        was_resuming = self.replaying or self._jit_checkpoint is not None
+        was_resuming = self.replaying or (self._restoration.jit is not None and not self._has_started)
         self.close()
         remedy = remedy or f"install a tested version of {self._package} ({describe_supported(self._package)})"
         self._use_checkpoints(problem, remedy)
         if was_resuming:
-            collectives.replica().broadcast(lambda: self.catalog.note(hook_problem=problem))
+            collectives.replica().broadcast(lambda: self.training.note(hook_problem=problem))
             raise RuntimeError(f"cannot resume exactly: {problem}; the next attempt uses the last ordinary checkpoint")
         return False
 
@@ -182,58 +212,41 @@ class Session:
 
     # Resuming
 
-    def newest_checkpoint(self, is_complete: Callable[[str], bool]) -> Checkpoint | None:
-        """Returns the newest complete checkpoint that this training has written in this run."""
-        known = [Checkpoint(*entry) for entry in self.catalog.notes.get("checkpoints", ())]
-        if not known and self.catalog.is_only and (inherited := last_save(os.environ[env.RUN])):
-            known = [Checkpoint(inherited.step, inherited.path)]  # from the run that this one continues
-        return next((each for each in reversed(known) if each.path and is_complete(each.path)), None)
+    def choose(self, find_requested: Callable[[], Candidate | None], always: bool = False) -> Candidate | None:
+        """Returns the checkpoint that the framework is to load. `find_requested` returns the script's choice.
 
-    def choose(self, find: Callable[[], Checkpoint | None], always: bool = False) -> Checkpoint | None:
-        """Returns the checkpoint that the framework is to load: `find()`, unless a just-in-time one is as new.
-
-        With `always`, the framework loads it in any case, and the just-in-time checkpoint is applied on top.
+        With `always`, the framework loads one in any case, and a just-in-time checkpoint is applied on top.
         """
+        self._restoration.choose(find_requested, self.hooked, always)
+        return self._restoration.ordinary
 
-        def decide() -> tuple[Checkpoint | None, JitCheckpoint | None]:
-            ordinary = find()
-            jit = self.catalog.choose(ordinary.step if ordinary else 0) if self.hooked else None
-            if ordinary and ordinary.step and not jit:
-                print(f"slurm-ft: resuming from {ordinary.path}", file=sys.stderr)
-            return None if jit and not always else ordinary, jit
-
-        ordinary, self._jit_checkpoint = collectives.replica().broadcast(decide)
-        return ordinary
+    def compare(self, describe_conditions: Callable[[], Mapping[str, str]]) -> None:
+        """Takes what identifies the data and the settings. It must precede `verify`."""
+        self._resume.compare(collectives.replica().broadcast(describe_conditions))
 
     def start_without_hooks(self, step: int) -> None:
         """Starts a training that has only the framework's checkpoints. `step` is the one that it has loaded."""
+        if self._has_started:  # the hooks were given up since
+            return
+        self._has_started = True
         self._saver.register()
-        if step:
-            progress.report_phase("healed", source="disk", step=step)
+        self._restoration.verify_checkpoint(step)
+        self._resumed = self._loaded(step)
         self.set_phase("train")
 
     def start(self, sources: TrainingState, step: int, unsupported: str = "") -> None:
         """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
+        self._has_started = True
         self._saver.register()
-        if why := max(collectives.replica().gather(unsupported or parallelism.unsupported(sources))):
+        why = collectives.replica().first_error(unsupported or parallelism.unsupported(sources))
+        if why:
             self._use_checkpoints(why, MORE_CHECKPOINTS)
-        elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
-            self.jit = JitStore(sources, self.catalog, wrappers, strict=False)
-        checkpoint = self._jit_checkpoint
-        stage = None
-        self._jit_checkpoint = None
-        if checkpoint and not self.jit:
-            self.catalog.reject(checkpoint, "the training state is no longer replicated")
-        if not why and self._restore_snapshot(sources, checkpoint.step if checkpoint else step - 1):
-            stage = STEP_DONE
-        elif checkpoint and self.jit:
-            self.jit.restore(checkpoint)
-            stage = checkpoint.stage
-        elif step:
-            progress.report_phase("healed", source="disk", step=step)
+        else:
+            self._create_stores(sources)
+        stage = self._restore(sources, step)
         if stage is not None:
             state = RankState(sources)
-            self._replay = state, state.capture(), stage
+            self._replay = Replay(state, state.capture(), stage)
         if self.jit and len(sources.optimizers) > 1:
             reason = "between the steps of two optimizers, no just-in-time checkpoint can be written"
             protection.update(OWNER, reason=reason, remedy="use one optimizer")
@@ -243,23 +256,59 @@ class Session:
             protection.update(OWNER, reason=NO_KEEPER, remedy=USE_KEEPER)
         self.set_phase("train" if stage is None else "restore")
 
-    def _restore_snapshot(self, sources: TrainingState, newer_than: int) -> bool:
-        needed = not self.jit or len(sources.optimizers) > 1  # between two optimizers' steps, no survivor is consistent
-        if not needed and collectives.replica().size > 1:
-            return False
-        environ = os.environ if not needed or os.environ.get(env.KEEPER) else with_keeper(os.environ)
-        if not environ.get(env.KEEPER):
-            return False
-        while _old_snapshots:
-            Kept(TrainingState([], []), frozenset({SNAPSHOT}), AgreedSchedule(), environ, _old_snapshots.pop()).close()
-        name = self.catalog.folder.name
-        self._kept = Kept(sources, frozenset({SNAPSHOT}), AgreedSchedule(), environ, name, owner=OWNER)
-        resumes = self.catalog.notes.get("snapshot_resumes", 0)
-        if resumes >= MAX_RESUMES:
-            warn("snapshot_dropped", f"dropped the snapshot: training failed {resumes} times after resuming from it")
-        restored = self._kept.restore(sys.maxsize if resumes >= MAX_RESUMES else newer_than).source != NONE
-        self.catalog.note(snapshot_resumes=resumes + 1 if restored else 0)
-        return restored
+    def _create_stores(self, sources: TrainingState) -> None:
+        wrappers = parallelism.replicating_wrappers(sources)
+        if wrappers is not None:
+            self.jit = JitStore(sources, Catalog(self.training.folder), wrappers, strict=False)
+        self._step_state = StepState(sources, self.jit)
+        self._state_bytes = 3 * sum(tensor.nbytes for tensor in sources.initial_tensors().values())  # as with Adam
+        # Between two optimizers' steps, no survivor is consistent.
+        needs_snapshots = self.jit is None or len(sources.optimizers) > 1
+        if not needs_snapshots and collectives.replica().size > 1:
+            return
+        needs_keeper = needs_snapshots and not os.environ.get(env.KEEPER)
+        environ = with_keeper(os.environ) if needs_keeper else os.environ
+        if environ.get(env.KEEPER):
+            modes = frozenset({SNAPSHOT})
+            self._kept = Kept(sources, modes, AgreedSchedule(), environ, OWNER, self.training, owner=OWNER)
+
+    def _loaded(self, step: int) -> Candidate | None:
+        ordinary = self._restoration.ordinary
+        return Candidate(DISK, step, path=ordinary.path if ordinary else "") if step else None
+
+    def _restore(self, sources: TrainingState, step: int) -> int | None:
+        """Returns the stage from which the restored step must be replayed, or None if there is no replay."""
+        restoration = self._restoration
+        if restoration.jit and not self.jit:
+            self._resume.reject(restoration.jit, "the training state is no longer replicated")
+        on_disk = restoration.jit or self._loaded(step)
+        in_memory = self._kept.restore_from_memory(rivals=[on_disk] if on_disk else []) if self._kept else None
+        resumed = self._resumed = in_memory or on_disk
+        restoration.check_frozen(sources, resumed)
+        if in_memory:
+            return STEP_DONE
+        if resumed and resumed.source == JIT and self.jit:
+            self._resume.begin(resumed)
+            try:
+                self.jit.restore(resumed)
+            except InvalidState as error:
+                self._resume.reject(resumed, str(error))
+            return resumed.stage
+        record = restoration.verify_checkpoint(step)
+        small_state = restoration.small_state(record, self._step_state) if self._step_state else None
+        if not (resumed and small_state and self._step_state):
+            return None
+        self._resume.begin(resumed)
+        self._step_state.restore(small_state)
+        self._loaded_path = resumed.path
+        return int(small_state["stage"])
+
+    def verify(self, loaded_path: str | None) -> None:
+        """Follows the start and `compare`, before any update. `loaded_path` is what the framework has loaded."""
+        self._restoration.note_origin(loaded_path)
+        self._resume.require_same_conditions(self._resumed)
+        self._resume.report(self._resumed, from_neighbor=self._kept is not None and self._kept.is_from_neighbor)
+        self.set_phase(self._phase)
 
     @property
     def replaying(self) -> bool:
@@ -273,8 +322,7 @@ class Session:
         self._wait_for_snapshot()
         if self.jit:
             self.jit.begin()
-        if self.catalog.notes.get("snapshot_resumes"):
-            self.catalog.note(snapshot_resumes=0)
+        self._loaded_path = ""
 
     def reach(self, step: int, stage: int, exchange: bool = False) -> None:
         """Marks the state as consistent, or ends the replay.
@@ -282,18 +330,25 @@ class Session:
         `exchange` is for stages next to hooks that may change a rank's own state. It must be equal in all ranks.
         """
         if self._replay is not None:
-            state, items, last_stage = self._replay
-            if stage >= last_stage:
-                state.load(items)
-                self._replay = None
-                self.set_phase("train")
-            return
+            if stage < self._replay.stage:
+                return
+            self._replay.state.load(self._replay.items)
+            self._replay = None
+            self.set_phase("train")
+        else:
+            self._commit(step, stage, exchange)
+        if self._step_state:
+            self._step_state.mark(step, stage)
+
+    def _commit(self, step: int, stage: int, exchange: bool) -> None:
         if self.jit:
             self.jit.commit(step, stage)
             if exchange:
                 self.jit.exchange_again()
         if self._kept and stage == STEP_DONE:
             self._kept.commit(step)
+        if self._resumed is None or step > self._resumed.step:
+            self._resume.note_update()
 
     def begin_hooks(self) -> None:
         if self.jit:
@@ -346,15 +401,36 @@ class Session:
 
     # The framework's checkpoints
 
+    def is_loaded(self, path: str) -> bool:
+        """Returns True, once, if the replayed step is about to write the checkpoint that it was resumed from.
+
+        The caller then skips the write. It would gain nothing, and a failure during it would tear the only state.
+        """
+        if not self._loaded_path or absolute(path) != self._loaded_path:
+            return False
+        self._loaded_path = ""
+        return True
+
+    def before_save(self, step: int, path: str) -> None:
+        self.checkpoints.begin(step, absolute(path))
+
     def saved(self, step: int, path: str) -> None:
-        """Records that this rank has written its part of a checkpoint from which training can resume."""
-        self._saved = Checkpoint(step, absolute(path))
-        others = [entry for entry in self.catalog.notes.get("checkpoints", ()) if entry[1] != self._saved.path]
-        self.catalog.note(checkpoints=[*others[-REMEMBERED_CHECKPOINTS:], self._saved])
-        if collectives.replica().rank == 0:
-            self.catalog.delete_before(step)
+        """Records that this rank has written its part of a checkpoint from which training can resume. A collective."""
+        saved = self._saved = Candidate(DISK, step, path=absolute(path))
+        group = collectives.replica()
+        fingerprint = self._restoration.fingerprint()
+        ranks = group.gather(self._step_state.pack(step) if self._step_state else None)
+        small_state = list(filter(None, ranks)) if all(ranks) else None
+        record = Record(step, group.size, fingerprint, small_state, self._resume.conditions) if fingerprint else None
+        self.checkpoints.add(step, saved.path, record)
+        if group.rank == 0:
+            Catalog(self.training.folder).delete_before(step)
         if not self.answering and not self._saver.used_by_script:
-            self._saver.begin(step).finish(self._saved.path)
+            self._saver.begin(step).finish(saved.path)
+
+    def needs(self, paths: Sequence[str | None]) -> None:
+        """Names the checkpoints that the script loads at the end, such as the best model."""
+        self.training.note(needs=[absolute(path) for path in paths if path])
 
     def is_requested(self, step: int) -> bool:
         """Follows each training step in all ranks. Returns whether a checkpoint is due, until `answer` is called."""
@@ -379,7 +455,7 @@ class Session:
 
     def write_error(self) -> str:
         """Returns why any rank has failed to write the requested checkpoint, or "". A collective."""
-        error = max(collectives.replica().gather(self._write_error))
+        error = collectives.replica().first_error(self._write_error)
         self._write_error = ""
         return error
 
@@ -395,13 +471,18 @@ class Session:
 
     # The end
 
-    def finish(self, step: int, write: bool) -> None:
-        """Ends the training loop. With `write`, saves the state, because the script has yet to save its result."""
-        if write and self.jit:
+    def finish(self, step: int, is_saved: bool) -> None:
+        """Ends the training loop, and saves the state, because the script has yet to save its result.
+
+        `is_saved` says that training can resume from a checkpoint of this step.
+        """
+        if self.jit and (not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES):
             with self.phase("checkpoint"), contextlib.suppress(Exception):  # training has succeeded regardless
                 self.jit.write(lambda: None, stop=False)
-        self.catalog.note(finished=step)
+        self._resume.confirm()
+        self.training.note(finished=step)
         self.close()
+        training_has_ended()
         self.set_phase("finished")
 
     def fail(self) -> None:
@@ -417,6 +498,7 @@ class Session:
             self.jit.close()
         if self._kept:
             self._kept.close(drop=False)
-            _old_snapshots.append(self.catalog.folder.name)
-        self.jit = self._kept = None
+        self.jit = None
+        self._kept = None
+        self._step_state = None
         protection.withdraw(OWNER)

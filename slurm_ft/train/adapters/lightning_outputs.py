@@ -1,0 +1,92 @@
+"""Where a Lightning training writes: its checkpoints' directories and its logs, which a restart must continue."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.train.adapters import directories
+from slurm_ft.train.patches import csv_logs
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.recovery import journal
+
+ROOT = "default_root_dir"
+FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
+
+
+def install(pl: Any) -> None:
+    with applying("csv_logs"):
+        csv_logs.install(pl, _backups)
+
+
+def _with_directory(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.checkpoint_callbacks if hasattr(callback, "dirpath")]
+
+
+def without_directory(trainer: Any) -> list[Any]:
+    """Returns the checkpoint callbacks that will derive their directory from the logger's."""
+    return [callback for callback in _with_directory(trainer) if callback.dirpath is None]
+
+
+def name(trainer: Any) -> str:
+    """Returns what tells this training from others of the script: where its checkpoints go."""
+    paths = []
+    for callback in _with_directory(trainer):
+        if callback.dirpath is None and trainer.loggers:
+            logger = trainer.loggers[0]
+            version = logger.version if isinstance(logger.version, str) else ""  # a number is new in each attempt
+            paths.append(f"{logger.save_dir}/{logger.name}/{version}")
+        else:
+            paths.append(str(callback.dirpath))
+    return repr((trainer.default_root_dir, [path.split("version_")[0] for path in paths]))
+
+
+def _loggers(trainer: Any, *kinds: str) -> dict[str, Any]:
+    """Returns the loggers of these classes by their role. Remote ones are left alone."""
+    found = {}
+    for index, logger in enumerate(trainer.loggers):
+        if any(kind.__name__ in kinds for kind in type(logger).__mro__) and "://" not in str(logger.save_dir):
+            found[f"logger.{index}"] = logger
+    return found
+
+
+def keep_directories(training: journal.Training, trainer: Any) -> None:
+    """A collective."""
+    explicit = [callback for callback in _with_directory(trainer) if callback.dirpath is not None]
+    callbacks = {f"dirpath.{index}": callback for index, callback in enumerate(explicit)}
+    loggers = _loggers(trainer, *FILE_LOGGERS)
+    recorded = training.notes.get("outputs", {})
+    for role, logger in loggers.items():
+        if role in recorded and not os.path.exists(logger.log_dir):  # otherwise the script is using the new one
+            csv_logs.keep_version(logger, recorded[role])
+    paths = {role: str(callback.dirpath) for role, callback in callbacks.items()}
+    paths |= {role: logger.log_dir for role, logger in loggers.items()}
+    if os.path.realpath(trainer.default_root_dir) != os.getcwd():
+        paths[ROOT] = trainer.default_root_dir  # its default, the working directory, is not the training's own
+    for role, first in directories.keep_first(training, paths).items():
+        if role in callbacks:  # with another `dirpath`, ModelCheckpoint would forget the best model
+            callbacks[role].dirpath = os.path.realpath(first)
+
+
+def continue_logs(training: journal.Training, trainer: Any) -> None:
+    for role, logger in _loggers(trainer, "CSVLogger").items() if trainer.is_global_zero else ():
+        with applying("csv_logs"):
+            csv_logs.continue_file(logger, _backup(training, role), is_restart=not training.is_new)
+        training.note(logging_in=journal.current_attempt())
+
+
+def _backup(training: journal.Training, role: str) -> Path:
+    return training.folder / f"metrics-{role}.csv"
+
+
+def _backups(log_dir: str) -> Iterator[Path]:
+    """Yields a file for the last training that has written to `log_dir`, unless this attempt is done with it."""
+    real = os.path.realpath(log_dir)
+    for training in reversed(journal.trainings()):
+        for role, path in training.notes.get("outputs", {}).items():
+            if role.startswith("logger.") and os.path.realpath(path) == real and training.notes.get("started"):
+                if training.notes.get("logging_in") != journal.current_attempt():
+                    yield _backup(training, role)
+                return

@@ -1,0 +1,26 @@
+"""A state from which a training could resume. Each store offers its own, and resume.py chooses among them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+LIVE = "live"
+SNAPSHOT = "snapshot"
+JIT = "jit"
+DISK = "disk"
+NONE = "none"
+NEIGHBOR = "neighbour"
+"""The source that is reported for a snapshot from another node. Stored events use this spelling."""
+SETTLED = "settled"
+PENDING = "pending"
+
+
+class Candidate(NamedTuple):
+    source: str
+    step: int
+    """The number of completed updates."""
+    status: str = SETTLED
+    """PENDING if the sync step that follows this training step is still to be run."""
+    path: str = ""
+    stage: int = 0
+    """How many of the parts of the training step that follow its update had finished."""

@@ -1,0 +1,155 @@
+"""The ordinary checkpoints of a training, which its framework or its script writes.
+
+Such a checkpoint has the weights and the optimizer, but may lack the rest, and nothing in it says whose it is. So each
+gets a *record* in the training's private folder: a fingerprint, and the small state of every rank. The fingerprint
+shows whether the load has worked and whether the files are still ours.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import pickle
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.state.fingerprint import Fingerprint, differences
+from slurm_ft.util import private
+from slurm_ft.util.storage import retry
+
+REMEMBERED_CHECKPOINTS = 20
+WRITTEN_LAST = ("trainer_state.json", "meta.pt", "latest")
+"""The files with which Trainer, FSDP and DeepSpeed complete a directory."""
+
+
+class Record(NamedTuple):
+    """Stored as a dictionary, so that later releases can add fields."""
+
+    step: int
+    ranks: int
+    fingerprint: Fingerprint
+    small_state: list[dict[str, Any]] | None
+    """Each rank's result of `StepState.pack`, or None if the checkpoint is not from the end of a training step."""
+    conditions: dict[str, str]
+
+    def differences(self, loaded: Fingerprint, ranks: int) -> list[str]:
+        """An optimizer's state may be divided differently among another number of ranks."""
+        compared = {name: sums for name, sums in self.fingerprint.items() if ranks == self.ranks or _is_weight(name)}
+        return differences(compared, loaded)
+
+
+def _is_weight(name: str) -> bool:
+    return name.startswith("model.")
+
+
+class Checkpoints:
+    """All ranks call the methods that change the list of checkpoints. Only rank 0 touches files."""
+
+    def __init__(self, training: Training) -> None:
+        self._training = training
+
+    def _listed(self, key: str) -> list[list[Any]]:
+        return list(self._training.notes.get(key, ()))
+
+    # Saving
+
+    def begin(self, step: int, path: str) -> None:
+        """Precedes any write of a checkpoint. From now on the path belongs to this training alone."""
+        begun = self._listed("begun")
+        if [step, path] in (entry[:2] for entry in begun):
+            return
+        for other in self._training.others:
+            Checkpoints(other)._give_up(path)
+        before = _written_at(path) if self._training.is_writer else None
+        self._training.note(begun=[*begun[-REMEMBERED_CHECKPOINTS:], [step, path, before]])
+
+    def _give_up(self, path: str) -> None:
+        if self.has(path):
+            self._training.note(
+                checkpoints=[entry for entry in self._listed("checkpoints") if entry[1] != path],
+                begun=[entry for entry in self._listed("begun") if entry[1] != path],
+            )
+        if path in self._training.notes.get("needs", ()):
+            self._training.note(overwritten=True)
+
+    def add(self, step: int, path: str, record: Record | None) -> None:
+        """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0."""
+        training = self._training
+        others = [entry for entry in self._listed("checkpoints") if entry[1] != path]
+        if training.is_writer:
+            self._write_record(path, record)
+            for _, forgotten in others[:-REMEMBERED_CHECKPOINTS]:
+                self._write_record(forgotten, None)
+        training.note(checkpoints=[*others[-REMEMBERED_CHECKPOINTS:], [step, path]], rejected=[])
+
+    def _record_file(self, path: str) -> Path:
+        return self._training.folder / f"record-{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
+
+    def _write_record(self, path: str, record: Record | None) -> None:
+        file = self._record_file(path)
+        try:
+            file.unlink(missing_ok=True)  # if the write fails, an outdated record must not condemn the checkpoint
+            if record is not None:
+                private.write(file, pickle.dumps(record._asdict()), sync=True)
+        except OSError as error:
+            warn("jit_folder", f"cannot write {file} ({error.strerror}), so a resume from {path} is unverified")
+
+    # Resuming
+
+    def has(self, path: str) -> bool:
+        return any(entry[1] == path for entry in (*self._listed("checkpoints"), *self._listed("begun")))
+
+    def belongs_to_another(self, path: str) -> bool:
+        return any(Checkpoints(other).has(path) for other in self._training.others)
+
+    def begun_since(self, step: int) -> set[str]:
+        """Returns the paths that the training writes again when it resumes from `step`."""
+        return {path for begun_step, path, _ in self._listed("begun") if begun_step >= step}
+
+    def was_begun(self, step: int, path: str) -> bool:
+        return [step, path] in (entry[:2] for entry in self._listed("begun"))
+
+    def candidates(self, is_complete: Callable[[str], bool], limit: int = 1) -> list[Candidate]:
+        """Returns up to `limit` complete checkpoints, newest first."""
+        recorded = [(step, path) for step, path in reversed(self._listed("checkpoints"))]
+        # The writer may have died just before `add`, and its framework may have deleted all older checkpoints.
+        unrecorded = [(step, path) for step, path, before in self._listed("begun")[-1:] if _written_at(path) != before]
+        rejected = self._training.notes.get("rejected", ())
+        found: dict[str, Candidate] = {}
+        for step, path in (*recorded, *unrecorded):
+            if len(found) < limit and path and path not in (*found, *rejected) and is_complete(path):
+                found[path] = Candidate(DISK, step, path=path)
+        return list(found.values())
+
+    def record(self, path: str) -> Record | None:
+        """Returns None for a checkpoint of an earlier release, or one that this training has not written."""
+
+        def read() -> dict[str, Any]:
+            with open_private(self._record_file(path)) as file:
+                return dict(pickle.load(file))
+
+        with contextlib.suppress(FileNotFoundError):
+            stored = retry(read)
+            return Record(*(stored[field] for field in Record._fields))
+        return None
+
+    @property
+    def has_rejected(self) -> bool:
+        return bool(self._training.notes.get("rejected"))
+
+    def reject(self, path: str | None) -> None:
+        """Makes the next attempt skip a checkpoint. It stays in place, because it may be another run's."""
+        self._training.note(rejected=[path] if path else [])
+
+
+def _written_at(path: str) -> int | None:
+    for file in (*(os.path.join(path, name) for name in WRITTEN_LAST), path):
+        if os.path.isfile(file):
+            return os.stat(file).st_mtime_ns
+    return None

@@ -1,0 +1,89 @@
+"""Reads the newest checkpoint that a program has reported from the index in `saved.json`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import sys
+from collections.abc import Mapping
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.train.patches.torch_internals import default_store
+from slurm_ft.train.runtime import progress, protection
+from slurm_ft.util.storage import retry
+
+_lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
+
+
+@dataclass(frozen=True)
+class LastSave:
+    """A complete checkpoint of a run.
+
+    Attributes:
+        step: The training step at which it was written.
+        path: Its location, or "" if the program did not report one.
+        t: When it was written, in seconds since the epoch.
+    """
+
+    step: int
+    path: str
+    t: float
+
+
+def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
+    """Finds the checkpoint to resume from.
+
+    Args:
+        run: A run folder. Defaults to the run of this rank.
+
+    Returns:
+        The newest complete checkpoint whose path, if it has one, still exists. None if there is no such checkpoint.
+    """
+    folder = run or os.environ.get("SLURM_FT_RUN")
+    if not folder:
+        return None
+    if not run:
+        protection.update(resumes=True)
+    newest = _newest_save(folder)
+    return newest if run or progress.latest or next(_lookups) > 0 else _same_in_all_ranks(newest)
+
+
+def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
+    """Returns the checkpoint that the first rank found, because a peer may complete another while this replica
+    starts."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None or not distributed.is_available() or not distributed.is_initialized():
+        return newest
+    with contextlib.suppress(RuntimeError):
+        store = default_store()
+        key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
+        agreed = json.loads(store.compare_set(key, "", json.dumps(newest and astuple(newest))))
+        return LastSave(*agreed) if agreed else None
+    return newest
+
+
+def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
+    try:
+        saves = json.loads(retry((Path(folder) / "saved.json").read_text, "utf-8"))["saves"]
+        replica = os.environ.get("SLURM_FT_REPLICA", "")
+        known = [
+            _parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])
+        ]
+    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+        return None  # other errors propagate: None would make the program start over
+    for save in reversed(known):
+        if not save.path or retry(Path(save.path).exists):
+            return save
+        print(f"slurm-ft: the checkpoint of step {save.step} no longer exists: {save.path}", file=sys.stderr)
+    return None
+
+
+def _parse_entry(item: Mapping[str, Any], replica: str) -> LastSave:
+    """Parses an entry of `saved.json`. If replicas train independently, returns the checkpoint of `replica`."""
+    step, path = item.get("parts", {}).get(replica) or (item["step"], item["path"])
+    return LastSave(int(step), str(path), float(item["t"]))

@@ -1,0 +1,99 @@
+"""The parts of a `keep` loop's recovery that need the journal: the state on disk, and the checks before an update."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import Any
+
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
+from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.resume import Resume
+from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state import datasets
+from slurm_ft.train.state.epochs import Epochs
+from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.training_state import TrainingState
+
+
+class LoopRecovery:
+    """All ranks call each method. `jit` is None for a state that only the keeper can hold."""
+
+    def __init__(
+        self, training: Training, resume: Resume, sources: TrainingState, jit: JitStore | None, epochs: Epochs
+    ) -> None:
+        self._training = training
+        self._resume = resume
+        self._jit = jit
+        self._own_checkpoints = ScriptCheckpoints(training, sources, jit, epochs) if jit else None
+        self.resumed: Candidate | None = None
+        self._has_seen_data = False
+        self._has_updated = False
+
+    def candidates(self) -> list[Candidate]:
+        """A collective."""
+        return collectives.replica().broadcast(self._jit.catalog.candidates) if self._jit else []
+
+    def restore(self, checkpoint: Candidate) -> None:
+        """A collective."""
+        assert self._jit is not None
+        self._resume.begin(checkpoint)
+        try:
+            self._jit.restore(checkpoint)
+        except InvalidState as error:
+            self._resume.reject(checkpoint, str(error))
+
+    def restore_beside(self, step: int) -> bool:
+        """Restores what the script's own checkpoint of `step` may lack. Returns whether it has. A collective."""
+        self.resumed = Candidate(DISK, step)
+        return self._own_checkpoints is not None and self._own_checkpoints.restore(step)
+
+    def check_data(self, loader: Iterable[Any]) -> None:
+        """Precedes each epoch. It is no collective, so rank 0 checks alone."""
+        training = self._training
+        if not training.is_writer or training.notes.get("data_varies"):
+            return
+        conditions = datasets.describe(getattr(loader, "dataset", None), not training.notes.get("order"))
+        conditions["batch_size"] = str(getattr(loader, "batch_size", None))
+        if not self._has_seen_data:
+            self._resume.compare(conditions)
+            self._resume.require_same_conditions(self.resumed)
+        elif conditions != self._resume.conditions:  # each epoch has its own data, so a difference proves nothing
+            training.note(data_varies=True, conditions={})
+        self._has_seen_data = True
+
+    def before_update(self) -> None:
+        if self._has_updated:
+            return
+        self._has_updated = True
+        resumed = self.resumed
+        is_final = resumed is not None and resumed.step == self._training.notes.get("finished")
+        if resumed and is_final and resumed.source == JIT and self._resume.is_automatic:
+            # The loop has ended with a `break` behind its last step, and the resume has skipped that.
+            self._resume.reject(resumed, "the loop goes on although its training had finished")
+        wrong = self._own_checkpoints.wrong_weights() if self._own_checkpoints else ""
+        if wrong and self._resume.is_automatic:
+            hint = "check that the script loads its own checkpoint, and that no other training writes there"
+            self._resume.refuse(wrong, f"{hint}; or resubmit the run to accept them")
+        elif wrong:
+            warn("changed_weights", wrong)
+        if not self._has_seen_data or not self._training.is_writer:
+            self._resume.require_same_conditions(resumed)
+
+    def finish(self, step: int) -> None:
+        """Saves the final state, because a failure in what follows would otherwise repeat the training."""
+        if self._jit is not None and self._jit.last_commit() is not None:
+            report_phase("checkpoint")
+            with contextlib.suppress(Exception):  # training has succeeded regardless
+                self._jit.write(lambda: None, stop=False)
+            report_phase("train")
+        self._training.note(finished=step)
+
+    def close(self) -> None:
+        self._resume.confirm()
+        if self._own_checkpoints is not None:
+            self._own_checkpoints.close()

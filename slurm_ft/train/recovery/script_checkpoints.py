@@ -1,0 +1,145 @@
+"""Gives the checkpoints that a `keep` loop writes by itself a record (disk.py), and applies it when the loop resumes.
+
+Only the script knows where its checkpoints are, so a record is named after its step. Usually rank 0 saves alone, and no
+collective is possible. Under DDP it needs none, because it has the state of all ranks from the last exchange.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from slurm_ft.train.patches import torch as torch_patches
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.disk import Checkpoints, Record
+from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.step_state import Packed, StepState
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state import fingerprint, rank_state
+from slurm_ft.train.state.epochs import Epochs
+from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.shards import parameters_of
+from slurm_ft.train.state.training_state import TrainingState
+
+MAX_DEPTH = 4
+_listeners: list[Callable[[Any], None]] = []
+
+
+class ScriptCheckpoints:
+    def __init__(self, training: Training, sources: TrainingState, jit: JitStore, epochs: Epochs) -> None:
+        self._checkpoints = Checkpoints(training)
+        self._is_writer = training.is_writer
+        self._sources = sources
+        self._jit = jit
+        self._step_state = StepState(sources, jit)
+        self._recorded_step = 0
+        self._unverified: Record | None = None
+        self._epochs = epochs
+        if self._is_writer:
+            torch_patches.with_saved_object(torch, _notify)
+            _listeners.append(self._before_save)
+
+    def close(self) -> None:
+        with contextlib.suppress(ValueError):
+            _listeners.remove(self._before_save)
+
+    def _fingerprint(self) -> fingerprint.Fingerprint:
+        return fingerprint.of_rank(fingerprint.named_tensors(self._sources.modules, self._sources.optimizers))
+
+    def _settings(self) -> dict[str, str]:
+        return {"optimizer": repr([_numbers(getattr(each, "defaults", {})) for each in self._sources.optimizers])}
+
+    # Saving
+
+    def _before_save(self, saved: Any) -> None:
+        """Runs before each torch.save(), so that no complete checkpoint lacks its record."""
+        commit = self._jit.last_commit()
+        if commit is None or commit.step == self._recorded_step:
+            return
+        trained = (p for optimizer in self._sources.optimizers for p in parameters_of(optimizer) if p.requires_grad)
+        may_be_checkpoint = 2 * _count_elements(saved, MAX_DEPTH) >= sum(p.numel() for p in trained)
+        own = self._step_state.pack(commit.step) if may_be_checkpoint else None
+        if own is None:  # also when the script has swapped in averaged weights
+            return
+        ranks = self._jit.committed_ranks()
+        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(own, ranks), self._settings())
+        self._checkpoints.add(commit.step, _name(commit.step), record)
+        self._recorded_step = commit.step
+
+    def _all_ranks(self, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
+        """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
+        current = rank_state.RankState(self._sources).capture()
+        if current.get(rank_state.DATA) != committed[0][rank_state.DATA]:  # it holds a batch that it has yet to train
+            return None
+        current[rank_state.MODES] = committed[0][rank_state.MODES]  # an evaluation may not have switched back yet
+        try:
+            ranks = rank_state.advance(committed, 0, current, strict=True)
+        except InvalidState:
+            return None
+        if ranks[0][rank_state.RNG] != current[rank_state.RNG]:  # nothing is known of what the others have drawn
+            for items in ranks:
+                del items[rank_state.RNG]
+            ranks[0][rank_state.RNG] = current[rank_state.RNG]
+        return [own | {"items": items, "epoch_ended": self._epochs.has_ended} for items in ranks]
+
+    # Resuming
+
+    def restore(self, step: int) -> bool:
+        """Restores the small state that belongs to the script's checkpoint of `step`, if it can. A collective."""
+        group = collectives.replica()
+        record = self._unverified = group.broadcast(lambda: self._checkpoints.record(_name(step)))
+        if record is None:
+            warn("unverified", f"the script's checkpoint of step {step} has no fingerprint, so it is unverified")
+            return False
+        own = record.small_state[group.rank] if record.small_state and record.ranks == group.size else None
+        is_same = own is not None and record.conditions == self._settings() and self._step_state.fits(own)
+        if not group.all(is_same) or own is None:
+            return False
+        self._step_state.restore(own)
+        self._epochs.offer(own["epoch_ended"])
+        if rank_state.RNG not in own["items"]:
+            warn("rank_rng", "only rank 0's RNG states are restored, because the script drew from them before it saved")
+        return True
+
+    def wrong_weights(self) -> str:
+        """Precedes the first update, by which the script must have loaded its checkpoint. Returns what is wrong."""
+        record = self._unverified
+        self._unverified = None
+        if record is None or not self._is_writer:
+            return ""
+        names = record.differences(self._fingerprint(), record.ranks)
+        if weights := [name for name in names if name.startswith("model.")]:
+            return f"the weights differ from those saved at step {record.step}, in {fingerprint.describe(weights)}"
+        if names:  # a script may save only its model
+            warn("optimizer_state", f"the script has not restored {fingerprint.describe(names)} of step {record.step}")
+        return ""
+
+
+def _name(step: int) -> str:
+    return f"step:{step}"
+
+
+def _numbers(defaults: Mapping[str, Any]) -> list[Any]:
+    return [defaults.get(name) for name in ("lr", "betas", "eps", "momentum", "weight_decay")]
+
+
+def _notify(saved: Any) -> None:
+    if threading.current_thread() is threading.main_thread():  # any other may be at another step than the training
+        for listener in _listeners:
+            listener(saved)
+
+
+def _count_elements(value: Any, depth: int) -> int:
+    if isinstance(value, torch.Tensor):
+        return int(value.numel())
+    if isinstance(value, torch.nn.Module):
+        value = list(value.parameters())
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    is_container = depth > 0 and isinstance(value, (list, tuple))
+    return sum(_count_elements(item, depth - 1) for item in value) if is_container else 0

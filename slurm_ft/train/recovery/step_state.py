@@ -1,0 +1,61 @@
+"""The ranks' small state at the end of a training step, which the record of an ordinary checkpoint holds (disk.py).
+
+With it, that checkpoint resumes as a just-in-time checkpoint does: its tensors come from the framework, and the rest
+from here. That is valid only if the weights have not changed between the end of the step and the checkpoint.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from slurm_ft.train.recovery.jit.store import Commit, JitStore
+from slurm_ft.train.state import rank_state, tensor_bytes
+from slurm_ft.train.state.layout import digest
+from slurm_ft.train.state.training_state import TrainingState
+
+Packed = dict[str, Any]
+
+
+class StepState:
+    """Follows the training steps in one rank. It uses what `jit` captures anyway, if there is one."""
+
+    def __init__(self, sources: TrainingState, jit: JitStore | None) -> None:
+        self._sources = sources
+        self._jit = jit
+        self._state = rank_state.RankState(sources)
+        self._digest = digest(sources.signatures())
+        self._sampled = [
+            p for module in sources.modules for p in tensor_bytes.spread([*sources.parameters(module).values()])
+        ]
+        self._marked: Commit | None = None
+
+    def mark(self, step: int, stage: int) -> None:
+        """Follows each commit of the state."""
+        self._marked = None
+        if self._jit is None or self._jit.last_commit() is None:
+            self._marked = Commit(step, stage, self._state.capture(), None, tensor_bytes.sample(self._sampled))
+
+    def pack(self, step: int) -> Packed | None:
+        """Returns this rank's state at `step`, or None if the training has moved on from there."""
+        commit = self._marked
+        if commit is None:
+            commit = self._jit.last_commit(check_weights=True) if self._jit else None
+        elif commit.sample != tensor_bytes.sample(self._sampled):
+            return None
+        if commit is None or commit.step != step or rank_state.ERROR in commit.own:
+            return None
+        orders = self._jit.gradient_orders if self._jit else []
+        return {"digest": self._digest, "stage": commit.stage, "items": commit.own, "orders": orders}
+
+    def fits(self, packed: Packed) -> bool:
+        """Returns False if the user has changed the model or the callbacks since."""
+        return bool(packed["digest"] == self._digest) and self._state.capture().keys() <= {
+            rank_state.RNG,
+            *packed["items"],
+        }
+
+    def restore(self, packed: Packed) -> None:
+        """A collective."""
+        if self._jit is not None:
+            self._jit.replay_gradient_orders(packed["orders"])
+        self._state.restore(packed["items"])

@@ -1,0 +1,83 @@
+"""Counts the epochs of a `keep` loop, and continues the interrupted one after a restart."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.state import data_position
+from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.rng import load_random_states, random_states
+
+
+class Stage(enum.Enum):
+    BEFORE = enum.auto()
+    """The script has yet to begin `position.epoch`, or to continue it."""
+    WITHIN = enum.auto()
+    AFTER = enum.auto()
+    """The loader is exhausted."""
+
+
+class Epochs:
+    def __init__(self, position: DataPosition) -> None:
+        self._position = position
+        self._stage = Stage.BEFORE
+        self._is_offer = False
+        self._is_taken = False
+
+    @property
+    def has_ended(self) -> bool:
+        return self._stage is Stage.AFTER
+
+    def offer(self, has_ended: bool) -> None:
+        """Declares that the restored position belongs to the script's own checkpoint.
+
+        Such a script may skip the trained batches by itself. So the position applies only if the script asks for the
+        epoch, or for a skip.
+        """
+        self._is_offer = True
+        self._is_taken = False
+        self._stage = Stage.AFTER if has_ended and self._position.restored else Stage.BEFORE
+
+    def current(self) -> int:
+        self._is_taken = True
+        return self._position.epoch + (self._is_offer and self.has_ended)
+
+    def batches(self, loader: Iterable[Any], epoch: int | None, skip: int) -> Iterator[Any]:
+        position = self._position
+        if self._is_offer:
+            self._settle_offer(loader, epoch, skip)
+        if position.restored and epoch not in (None, position.epoch):
+            raise UsageError(f"training resumes in epoch {position.epoch}, not {epoch}", "start from kept.epoch")
+        if epoch is not None:
+            position.epoch = epoch
+        elif self._stage is not Stage.BEFORE:
+            position.epoch += 1
+        self._stage = Stage.WITHIN
+        if not position.restored:
+            position.start_epoch([loader], skip)
+            return self._track(data_position.skip([loader], loader.__iter__, skip) if skip else iter(loader))
+        rng = random_states()
+        batches = self._track(position.rewind([loader], loader.__iter__))
+        next(batches, None)  # the last batch that was trained
+        load_random_states(rng)
+        return batches
+
+    def _settle_offer(self, loader: Iterable[Any], epoch: int | None, skip: int) -> None:
+        position = self._position
+        self._is_offer = False
+        if not position.restored:
+            return
+        begins_next_epoch = self.has_ended or (epoch == position.epoch + 1 and not skip)
+        if begins_next_epoch:
+            rng = random_states()
+            position.finish_epoch(loader)
+            load_random_states(rng)
+        elif epoch not in (None, position.epoch) or not (self._is_taken or skip):
+            position.restored = {}
+
+    def _track(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        yield from self._position.track(iterator)
+        self._stage = Stage.AFTER

@@ -1,0 +1,177 @@
+"""Fingerprints, and what the adapters do when a resume differs from what was saved. In one process."""
+
+import csv
+import os
+import shutil
+
+import pytest
+
+from tests.frameworks import test_hooks
+from tests.frameworks.test_hooks import for_scripts, torch
+
+from slurm_ft.train.recovery.jit import trigger  # isort: skip
+from slurm_ft.train.runtime import refusal  # isort: skip
+from slurm_ft.train.state import datasets, fingerprint  # isort: skip
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+script = test_hooks.script
+WEIGHT = torch.randn(64, 32, generator=torch.Generator().manual_seed(0))
+
+
+class Refused(BaseException):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def refusals_raise(monkeypatch):
+    def refuse(cause, hint):
+        raise Refused(cause)
+
+    monkeypatch.setattr(refusal, "refuse", refuse)
+
+
+def of(*shards):
+    return fingerprint.combine(fingerprint.of_rank({"model.0.weight": shard}) for shard in shards)
+
+
+@pytest.mark.parametrize(
+    "shards",
+    [
+        WEIGHT.chunk(3),
+        [WEIGHT, WEIGHT],
+        [torch.cat([WEIGHT.flatten(), torch.zeros(7)])],
+        [WEIGHT.bfloat16()],
+        [WEIGHT.half().float()],
+    ],
+)
+def test_fingerprint_ignores_sharding_replication_padding_and_casts(shards):
+    assert fingerprint.differences(of(WEIGHT), of(*shards)) == []
+
+
+@pytest.mark.parametrize("scale", [1, 1e-12])
+@pytest.mark.parametrize("change", [lambda w: w * 1.01, torch.zeros_like, lambda w: w[:32]])
+def test_fingerprint_shows_other_values(change, scale):
+    assert fingerprint.differences(of(WEIGHT * scale), of(change(WEIGHT * scale))) == ["model.0.weight"]
+
+
+def test_description_shows_another_split_without_loading_an_example():
+    class Rows(torch.utils.data.Dataset):
+        def __len__(self):
+            return 100
+
+        def __getitem__(self, index):
+            pytest.fail("loaded an example")
+
+    def split(seed):
+        return datasets.describe(
+            torch.utils.data.random_split(Rows(), [80, 20], torch.Generator().manual_seed(seed))[0]
+        )
+
+    assert split(1) == split(1) != split(2)
+
+
+def lose_all_ranks(script, after=test_hooks.FAILS_AFTER, **options):
+    def kill():
+        trigger.disarm(*trigger._writers)
+        raise test_hooks.Killed
+
+    script.actions[after + 1] = kill
+    assert script.attempt(**options) is None
+
+
+def healed(script):
+    return [(each["source"], each["source_step"]) for each in script.sent("progress") if each.get("phase") == "healed"]
+
+
+def spoil(checkpoint):
+    """Replaces the weights, as another run in the same directory would."""
+    if checkpoint.is_dir():
+        safetensors = pytest.importorskip("safetensors.torch")
+        weights = safetensors.load_file(checkpoint / "model.safetensors")
+        safetensors.save_file({name: value + 1 for name, value in weights.items()}, checkpoint / "model.safetensors")
+    else:
+        content = torch.load(checkpoint, weights_only=False)
+        content["state_dict"]["net.weight"] += 1
+        torch.save(content, checkpoint)
+
+
+@for_scripts("trainer", "lightning")
+def test_ordinary_checkpoint_restores_the_rng_states_and_is_not_written_again(script, monkeypatch):
+    monkeypatch.setattr(test_hooks.Net, "noise", 0.5)
+    lose_all_ranks(script)
+    (checkpoint,) = (script.folder / "out").iterdir()
+    os.utime(checkpoint / "optimizer.pt" if checkpoint.is_dir() else checkpoint, (1, 1))
+    times = []
+    script.actions[6] = lambda: times.extend(path.stat().st_mtime for path in [checkpoint, *checkpoint.glob("*")])
+    weights = script.attempt()
+    assert (script.steps, healed(script), min(times)) == ([6, 7, 8, 9, 10], [("disk", 5)], 1)
+    assert weights == script.undisturbed()
+    assert sorted(os.listdir(script.folder / "out")) == sorted(os.listdir(script.folder / "plain"))
+
+
+@for_scripts("trainer", "lightning")
+def test_only_checkpoint_with_other_weights_stops_the_run(script):
+    lose_all_ranks(script)
+    spoil(*(script.folder / "out").iterdir())
+    with pytest.raises(Refused, match="differs from what this training saved there, in the weight"):
+        script.attempt()
+    assert script.steps == healed(script) == []
+
+
+@for_scripts("trainer")
+def test_checkpoint_with_other_weights_falls_back_to_an_older_one(script):
+    lose_all_ranks(script, save_steps=3)
+    spoil(script.folder / "out" / "checkpoint-6")
+    with pytest.raises(RuntimeError, match="differs"):
+        script.attempt(save_steps=3)
+    weights = script.attempt(save_steps=3)
+    assert healed(script) == [("disk", 3)] and weights == script.undisturbed()
+
+
+@for_scripts("trainer", "lightning")
+def test_other_data_stops_a_restart_but_not_a_resubmission(script, monkeypatch):
+    script.fail()
+    monkeypatch.setattr(test_hooks, "DATA", test_hooks.DATA[::-1])
+    with pytest.raises(Refused, match="the training data has changed"):
+        script.attempt()
+    assert healed(script) == []
+    monkeypatch.setenv("SLURM_FT_SUBMISSION", "another")
+    script.attempt()
+    assert script.steps == [8, 9, 10]
+
+
+@for_scripts("trainer")
+def test_restart_ignores_the_last_checkpoint_if_another_run_has_written_it(script):
+    expected = script.undisturbed()
+    lose_all_ranks(script)
+    shutil.copytree(script.folder / "plain" / "checkpoint-10", script.folder / "out" / "checkpoint-10")
+    spoil(script.folder / "out" / "checkpoint-10")
+    assert script.attempt(resume=True) == expected
+
+
+@for_scripts("trainer", "lightning")
+def test_dated_directory_becomes_a_link_to_the_first(script):
+    script.out = "2026-01-02_10-00-00"
+    script.fail()
+    script.out = "2026-01-02_10-00-09"
+    (script.folder / script.out).mkdir()
+    (script.folder / script.out / "new.txt").touch()
+    script.attempt()
+    first = script.folder / "2026-01-02_10-00-00"
+    assert script.steps == [8, 9, 10] and (script.folder / script.out).resolve() == first
+    assert (first / "new.txt").exists() and list(first.glob("*10*"))
+
+
+@for_scripts("lightning")
+@pytest.mark.parametrize("version", ["a", None])
+def test_csv_log_has_each_step_once(script, version, monkeypatch):
+    def logger():
+        created = script.pl.loggers.CSVLogger(script.folder / "logs", version=version)
+        created.log_hyperparams({"deletes": "the file before fit"})
+        return {"logger": created, "log_every_n_steps": 1}
+
+    lose_all_ranks(script, **logger())
+    monkeypatch.setenv("SLURM_FT_ATTEMPT", "2")
+    script.attempt(**logger())
+    file = script.folder / "logs" / "lightning_logs" / (version or "version_0") / "metrics.csv"
+    assert [int(row["step"]) for row in csv.DictReader(file.read_text().splitlines())] == list(range(10))

@@ -21,7 +21,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkpoint_metadata
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter, ReplacingWriter
-from slurm_ft.train.recovery.resume import last_save
+from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.saver import NOT_FINITE
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.manager import Manager

@@ -25,6 +25,7 @@ from slurm_ft.train.replicas import nccl, survivors
 from slurm_ft.train.runtime import (
     attachment,
     checkpoint_guard,
+    dated_directories,
     holdings,
     progress,
     protection,
@@ -52,6 +53,7 @@ def install(channel: progress.Channel) -> None:
     replica_use.watch(channel)
     protection.watch()
     holdings.watch()
+    dated_directories.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     _substitute_torchft_classes()
     adapters.install()

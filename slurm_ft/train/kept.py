@@ -335,11 +335,12 @@ class Kept:
         if recovery:
             recovery.resumed = resumed
         self.count = resumed.step if resumed else max(newer_than, 0)
-        if resumed:
-            return self.report(resumed)
-        if not (recovery and self.count and recovery.restore_beside(self.count)):
+        has_small_state = resumed is not None or bool(recovery and self.count and recovery.restore_beside(self.count))
+        if not has_small_state:
             seeds.restored_nothing(self.count)
-        return Restored(NONE, self.count, why="; ".join(self._reasons))
+        if recovery:
+            recovery.keep_directories()
+        return self.report(resumed) if resumed else Restored(NONE, self.count, why="; ".join(self._reasons))
 
     def report(self, resumed: Candidate) -> Restored:
         """Tells the agent of a state that has been restored. For slurm-ft's own front ends."""
@@ -452,7 +453,7 @@ class Kept:
         """
         self.count = step
         if self._recovery:
-            self._resume.note_update()
+            self._recovery.after_update(step)
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
         consistent = not torn and not self.in_flight()
         move = self._handover.due(step) if consistent and not pending else ""

@@ -5,7 +5,7 @@ from collections import Counter
 
 from tests.same_training.project import GUARD_MESSAGE
 
-MISMATCH = r"(weights|parameters|data|examples)\b.*\b(differ|changed|not match|not the same)"
+MISMATCH = r"cannot continue the training: .*(differs? from|has changed)"
 
 
 def updates(outcome):

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train.adapters import directories
 from slurm_ft.train.patches import csv_logs
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.recovery import journal
+from slurm_ft.train.recovery import directories, journal
 
 ROOT = "default_root_dir"
 FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")

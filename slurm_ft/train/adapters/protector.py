@@ -31,6 +31,7 @@ from slurm_ft.train.patches.registry import PATCHES, warn
 from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.disk import Record
+from slurm_ft.train.recovery.final_shards import FinalShards
 from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
@@ -41,7 +42,6 @@ from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
 from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.runtime import automatic, collectives, progress, protection
 from slurm_ft.train.state import parallelism
-from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
@@ -152,6 +152,7 @@ class Protector:
         self.jit: JitStore | None = None
         self._kept: Kept | None = None
         self._step_state: StepState | None = None
+        self._final_shards: FinalShards | None = None
         self._state_bytes = 0
         self._resumed: Candidate | None = None
         self._has_started = False
@@ -261,6 +262,8 @@ class Protector:
         if wrappers is not None:
             self.jit = JitStore(sources, Catalog(self.training.folder), wrappers, strict=False)
         self._step_state = StepState(sources, self.jit)
+        if self.jit is None:
+            self._final_shards = FinalShards(self.training, sources, self._step_state)
         self._state_bytes = 3 * sum(tensor.nbytes for tensor in sources.initial_tensors().values())  # as with Adam
         # Between two optimizers' steps, no survivor is consistent.
         needs_snapshots = self.jit is None or len(sources.optimizers) > 1
@@ -281,19 +284,17 @@ class Protector:
         restoration = self._restoration
         if restoration.jit and not self.jit:
             self._resume.reject(restoration.jit, "the training state is no longer replicated")
-        on_disk = restoration.jit or self._loaded(step)
+        final = self._final_shards.candidates() if self._final_shards else []
+        on_disk = restoration.jit or self._resume.choose(filter(None, [self._loaded(step), *final]))
         in_memory = self._kept.restore_from_memory(rivals=[on_disk] if on_disk else []) if self._kept else None
         resumed = self._resumed = in_memory or on_disk
         restoration.check_frozen(sources, resumed)
         if in_memory:
             return STEP_DONE
-        if resumed and resumed.source == JIT and self.jit:
-            self._resume.begin(resumed)
-            try:
-                self.jit.restore(resumed)
-            except InvalidState as error:
-                self._resume.reject(resumed, str(error))
-            return resumed.stage
+        if resumed and resumed.source == JIT:
+            store = self.jit or self._final_shards
+            assert store is not None
+            return self._resume.restore(resumed, store.restore)
         record = restoration.verify_checkpoint(step)
         small_state = restoration.small_state(record, self._step_state) if self._step_state else None
         if not (resumed and small_state and self._step_state):
@@ -476,9 +477,12 @@ class Protector:
 
         `is_saved` says that training can resume from a checkpoint of this step.
         """
-        if self.jit and (not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES):
+        if not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES:
             with self.phase("checkpoint"), contextlib.suppress(Exception):  # training has succeeded regardless
-                self.jit.write(lambda: None, stop=False)
+                if self.jit:
+                    self.jit.write(lambda: None, stop=False)
+                elif self._final_shards:
+                    self._final_shards.write(step)
         self._resume.confirm()
         self.training.note(finished=step)
         self.close()
@@ -501,4 +505,5 @@ class Protector:
         self.jit = None
         self._kept = None
         self._step_state = None
+        self._final_shards = None
         protection.withdraw(OWNER)

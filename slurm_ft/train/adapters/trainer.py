@@ -16,12 +16,13 @@ from typing import Any
 from transformers import TrainerCallback
 
 from slurm_ft.train.adapters import checkpoint_files as files
-from slurm_ft.train.adapters import directories, resume_marker
 from slurm_ft.train.adapters import protector as protectors
+from slurm_ft.train.adapters import resume_marker
 from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.adapters.trainer_replay import TrainerReplay
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state import datasets
 

@@ -93,3 +93,18 @@ def on_named_segments(created: Callable[[str], None], released: Callable[[str], 
 
     after_import("multiprocessing.resource_tracker", patch_tracker)
     after_import("_posixshmem", patch_shm_open)
+
+
+def before_mkdir(callback: Callable[[Any], None]) -> None:
+    """Passes the path of each os.mkdir() to `callback`. An audit hook would slow down every other event."""
+    takes_dir_fd = os.mkdir in os.supports_dir_fd
+
+    @wrap(os, "mkdir")
+    def mkdir(original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if kwargs.get("dir_fd") is None and isinstance(path, (str, bytes, os.PathLike)):
+            with contextlib.suppress(OSError):  # the working directory may be gone
+                callback(path)
+        original(path, *args, **kwargs)
+
+    if takes_dir_fd:
+        os.supports_dir_fd.add(os.mkdir)

@@ -7,16 +7,18 @@ from collections.abc import Iterable
 from typing import Any
 
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
+from slurm_ft.train.recovery.final_shards import FinalShards
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Resume
 from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.recovery.step_state import StepState
+from slurm_ft.train.runtime import collectives, dated_directories
 from slurm_ft.train.runtime.progress import report_phase
-from slurm_ft.train.state import datasets
+from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
-from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.training_state import TrainingState
 
 
@@ -30,27 +32,35 @@ class LoopRecovery:
         self._resume = resume
         self._jit = jit
         self._own_checkpoints = ScriptCheckpoints(training, sources, jit, epochs) if jit else None
+        self._step_state = StepState(sources, None) if jit is None and parallelism.is_sharded(sources) else None
+        self._final_shards = FinalShards(training, sources, self._step_state) if self._step_state else None
+        self._directories = dict(dated_directories.latest)
         self.resumed: Candidate | None = None
         self._has_seen_data = False
         self._has_updated = False
 
     def candidates(self) -> list[Candidate]:
         """A collective."""
-        return collectives.replica().broadcast(self._jit.catalog.candidates) if self._jit else []
+        if self._jit is not None:
+            return collectives.replica().broadcast(self._jit.catalog.candidates)
+        return self._final_shards.candidates() if self._final_shards else []
 
     def restore(self, checkpoint: Candidate) -> None:
         """A collective."""
-        assert self._jit is not None
-        self._resume.begin(checkpoint)
-        try:
-            self._jit.restore(checkpoint)
-        except InvalidState as error:
-            self._resume.reject(checkpoint, str(error))
+        store = self._jit or self._final_shards
+        assert store is not None
+        self._resume.restore(checkpoint, store.restore)
 
     def restore_beside(self, step: int) -> bool:
         """Restores what the script's own checkpoint of `step` may lack. Returns whether it has. A collective."""
         self.resumed = Candidate(DISK, step)
         return self._own_checkpoints is not None and self._own_checkpoints.restore(step)
+
+    def keep_directories(self) -> None:
+        """Follows the restore. A loop that starts over leaves its first directory alone. A collective."""
+        if self.resumed is None:
+            self._training.note(outputs={})
+        directories.keep_first(self._training, self._directories)
 
     def check_data(self, loader: Iterable[Any]) -> None:
         """Precedes each epoch. It is no collective, so rank 0 checks alone."""
@@ -84,12 +94,20 @@ class LoopRecovery:
         if not self._has_seen_data or not self._training.is_writer:
             self._resume.require_same_conditions(resumed)
 
+    def after_update(self, step: int) -> None:
+        self._resume.note_update()
+        if self._step_state:
+            self._step_state.mark(step, 0)
+
     def finish(self, step: int) -> None:
         """Saves the final state, because a failure in what follows would otherwise repeat the training."""
-        if self._jit is not None and self._jit.last_commit() is not None:
+        if self._has_updated:
             report_phase("checkpoint")
             with contextlib.suppress(Exception):  # training has succeeded regardless
-                self._jit.write(lambda: None, stop=False)
+                if self._jit:
+                    self._jit.write(lambda: None, stop=False)
+                elif self._final_shards:
+                    self._final_shards.write(step)
             report_phase("train")
         self._training.note(finished=step)
 

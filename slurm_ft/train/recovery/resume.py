@@ -1,6 +1,6 @@
 """Decides which state a training resumes from. `keep`, the adapters and `titan` all decide here.
 
-    stores      offer candidates: memory/ (live state, snapshots), jit/, disk.py, and titan's checkpoints
+    stores      offer candidates: memory/ (live state, snapshots), jit/, final_shards.py, disk.py, titan's checkpoints
     `choose`    takes the newest one
     stores      restore it, and verify what they have loaded
     `report`    says "healed", once the data and the settings have turned out to be the same
@@ -12,15 +12,18 @@ chooses again.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import NoReturn
 
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import collectives, refusal
+from slurm_ft.train.runtime import collectives, protection, refusal
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state.errors import InvalidState
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
@@ -93,6 +96,14 @@ class Resume:
             counts = self._training.notes.get("resumes", {})
             self._training.note(resumes=counts | {_key(candidate): self._resumes(candidate) + 1})
 
+    def restore(self, checkpoint: Candidate, load: Callable[[Candidate], int]) -> int:
+        """Restores a just-in-time checkpoint with its store's `load`, and returns its stage. A collective."""
+        self.begin(checkpoint)
+        try:
+            return load(checkpoint)
+        except InvalidState as error:
+            self.reject(checkpoint, str(error))
+
     def confirm(self) -> None:
         """Records that the resumed state has not made the training fail."""
         if self._training and self._training.notes.get("resumes"):
@@ -116,12 +127,10 @@ class Resume:
 
     # Verifying
 
-    def compare(self, conditions: Mapping[str, str]) -> None:
-        """Takes this attempt's data and settings, as rank 0 sees them. Only what both attempts know is compared."""
-        recorded = self.conditions
-        changed = [name for name, value in conditions.items() if recorded.get(name, value) != value]
-        self._changes = [_describe_change(name, recorded[name], conditions[name]) for name in changed]
-        self.conditions = dict(conditions)
+    def compare(self, current: Conditions) -> None:
+        """Takes this attempt's data and settings, as rank 0 sees them."""
+        self._changes = conditions.changes(self.conditions, current)
+        self.conditions = dict(current)
 
     def require_same_conditions(self, resumed: Candidate | None) -> None:
         """Stops an automatic restart that would continue `resumed` with other data or settings."""
@@ -129,13 +138,8 @@ class Resume:
         if training is None:
             return
         if resumed and self._changes:
-            changes = "; ".join(self._changes[:3])
-            if self.is_automatic:
-                self.refuse(
-                    f"the restarted script differs from the one that trained {resumed.step} steps: {changes}",
-                    "undo that, or resubmit the run to accept it: the state is saved",
-                )
-            warn("changed_conditions", f"resuming from step {resumed.step} with changes: {changes}")
+            self.confirm()  # the state is not at fault
+            conditions.require_no(self._changes, describe(resumed), self.is_automatic)
         if resumed and resumed.source != DISK and "started_in" not in training.notes:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
         self._changes = []
@@ -145,6 +149,7 @@ class Resume:
         """Follows the verification. Tells the log and the agent where the state has come from."""
         if resumed is None:
             return
+        protection.note_resume()
         if collectives.replica().rank == 0:
             print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)
         report_phase("healed", source=NEIGHBOR if from_neighbor else resumed.source, step=resumed.step)
@@ -153,8 +158,3 @@ class Resume:
 def _key(candidate: Candidate) -> str:
     """Ranks may have the same step in different kinds of memory, and must count it alike."""
     return candidate.path or f"memory-{candidate.step}"
-
-
-def _describe_change(name: str, before: str, now: str) -> str:
-    is_digest = before.startswith("#")
-    return f"{name} has changed" if is_digest else f"{name} was {before} and is {now}"

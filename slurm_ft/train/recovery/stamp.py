@@ -17,7 +17,8 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.runtime import refusal
+from slurm_ft.train.recovery import conditions
+from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.runtime.collectives import ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import fingerprint
@@ -26,8 +27,6 @@ from slurm_ft.train.state.fingerprint import Fingerprint
 KEY = "slurm_ft_stamp"
 """The key of the stamp's JSON text in a checkpoint."""
 Tensors = Mapping[str, torch.Tensor]
-Conditions = Mapping[str, str]
-"""What identifies the data and the settings, by a name for messages. A value that starts with `#` is a digest."""
 
 
 def named_tensors(
@@ -52,14 +51,14 @@ class Stamp:
     origin: str
 
     @staticmethod
-    def take(tensors: Tensors, conditions: Conditions, ranks: ReplicaGroup, keeps_one_copy: bool) -> Stamp:
+    def take(tensors: Tensors, current: Conditions, ranks: ReplicaGroup, keeps_one_copy: bool) -> Stamp:
         """A collective, which returns the same stamp in all ranks, with the conditions of rank 0.
 
         With `keeps_one_copy`, the format stores a replicated tensor only once. If its copies have drifted apart, as
         through `max_norm` of an embedding, it is unknown which one that is, and the tensor is left out.
         """
         shards = {name: _shard_index(tensor) for name, tensor in tensors.items()}
-        gathered = ranks.gather((fingerprint.of_rank(tensors), shards, dict(conditions)))
+        gathered = ranks.gather((fingerprint.of_rank(tensors), shards, dict(current)))
         total = fingerprint.combine(values for values, _, _ in gathered)
         first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
         for values, indices, _ in gathered if keeps_one_copy else ():
@@ -86,27 +85,12 @@ class Stamp:
         common = [name for name in self.tensors if name in loaded]
         return fingerprint.differences({n: self.tensors[n] for n in common}, {n: loaded[n] for n in common})
 
-    def changes(self, conditions: Conditions) -> list[str]:
-        """Describes the conditions that differ. Only what both attempts know is compared."""
-        before = self.conditions
-        return [
-            f"{name} has changed" if now.startswith("#") else f"{name} was {before[name]} and is {now}"
-            for name, now in conditions.items()
-            if before.get(name, now) != now
-        ]
+    def changes(self, now: Conditions) -> list[str]:
+        return conditions.changes(self.conditions, now)
 
     def require_no(self, changes: list[str], path: str) -> None:
-        """Stops an automatic restart that has `changes`. Whoever resubmits a run means them, and gets a warning."""
-        if not changes:
-            return
-        text = "; ".join(changes[:3])
         is_automatic = bool(self.origin) and self.origin == _origin() and RankInfo.from_environ().is_restart
-        if is_automatic:
-            refusal.refuse(
-                f"the restarted program differs from the one that wrote {path}: {text}",
-                "undo that, or resubmit the run to accept it: the checkpoint is unchanged",
-            )
-        warn("changed_conditions", f"resuming from {path} with changes: {text}")
+        conditions.require_no(changes, path, is_automatic)
 
 
 def describe_mismatch(names: list[str], path: str) -> str:

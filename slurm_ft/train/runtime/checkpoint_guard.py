@@ -218,7 +218,8 @@ class CheckpointGuard:
         series = self._undecided
         if series is None:
             return
-        if self._has_resumed or protection.restores_state() or not series.has_links:
+        is_restored = protection.restores_state() or protection.has_resumed()
+        if self._has_resumed or is_restored or not series.has_links:
             self._undecided = None
             self._earlier_steps = self._earlier_steps or self._undecided_steps
             series.drop_links()

@@ -67,7 +67,9 @@ class Reporter:
         self._sent: dict[str, Any] | None = None
         self._is_current = False
         self.restores_state = False
-        """Whether slurm-ft restores any training of this process, which may have ended by now."""
+        """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
+        checkpoints."""
+        self.has_resumed = False
         self._restart_count()
 
     def _restart_count(self) -> None:
@@ -87,7 +89,7 @@ class Reporter:
         known = self._common if owner is None else self._states.setdefault(owner, {})
         known.update(fields)
         is_adapter = owner is not None and bool(fields.get("resumes"))
-        self.restores_state |= is_adapter or any(map(fields.get, ("jit", "live", "snapshots", "peers")))
+        self.restores_state |= is_adapter or bool(fields.get("peers"))
         self._is_current = False
 
     def withdraw(self, owner: Hashable) -> None:
@@ -157,6 +159,15 @@ def update(owner: Hashable = None, **fields: Any) -> None:
 def withdraw(owner: Hashable) -> None:
     """See `Reporter.withdraw`."""
     _reporter.withdraw(owner)
+
+
+def note_resume() -> None:
+    _reporter.has_resumed = True
+
+
+def has_resumed() -> bool:
+    """Returns whether slurm-ft has restored a state in this process."""
+    return _reporter.has_resumed
 
 
 def restores_state() -> bool:

@@ -9,15 +9,29 @@ import time
 MASK = "*"
 TIME_OF_DAY = r"\d\d?[-_:.h]\d\d(?:[-_:.m]\d\d(?:[.,]\d+|s)?)?|\d{4}(?:\d\d)?"
 DATE = r"20\d\d(?P<dash>[-_./]?)[01]\d(?P=dash)[0-3]\d|[0-3]\d[-_.][0-3]\d[-_.]20\d\d|[A-Z][a-z]{2}[-_]?[0-3]\d(?=[-_])"
+CLOCK = r"(?<!\d)[0-2]\d(?P<colon>[-_:])[0-5]\d(?P=colon)[0-5]\d"
+FRACTION = r"(?:[-_.]?\d{6})?"
+"""Microseconds. Three digits could also be a fold or a seed."""
 GENERATED = re.compile(
-    rf"(?<!\d)(?:{DATE})(?:[-_T/ ]{{0,2}}(?:{TIME_OF_DAY}))?(?!\d)"
-    r"|(?<!\d)[0-2]\d(?P<colon>[-_:])[0-5]\d(?P=colon)[0-5]\d(?!\d)"
+    rf"(?<!\d)(?:{DATE})(?:[-_T/ ]{{0,2}}(?:{TIME_OF_DAY}){FRACTION})?(?!\d)"
+    rf"|{CLOCK}{FRACTION}(?!\d)"
     r"|(?<![0-9a-zA-Z])(?=[0-9a-f-]*[a-f])(?=[0-9a-f-]*\d)[0-9a-f]{8,}(?:-[0-9a-f]{4,12})*(?![0-9a-zA-Z])"  # uuid4
     r"|(?<=/tmp)[a-z0-9_]{8}(?=/|$)"  # tempfile
     r"|(?<=version_)\d+"  # Lightning's loggers
 )
 NUMBER = re.compile(r"(?<![\d.])\d{4,}(?:\.\d+)?(?!\d)")
 YEAR = 365 * 24 * 3600
+
+
+def has_time_of_day(name: str) -> bool:
+    """Returns whether a file name has a time with seconds. A date alone may be shared with other runs."""
+    return bool(re.search(rf"{CLOCK}|(?<!\d)20\d\d-?[01]\d-?[0-3]\d[-_T]?[0-2]\d[0-5]\d[0-5]\d", name)) or any(
+        map(_is_time, NUMBER.findall(name))
+    )
+
+
+def _is_time(number: str) -> bool:
+    return any(abs(float(number) / unit - time.time()) < YEAR for unit in (1, 1e3, 1e6, 1e9))
 
 
 def mask(text: str) -> str:
@@ -28,7 +42,6 @@ def mask(text: str) -> str:
     ids = {os.environ.get("SLURM_JOB_ID"), str(os.getpid())}
 
     def mask_number(match: re.Match[str]) -> str:
-        is_time = any(abs(float(match[0]) / unit - time.time()) < YEAR for unit in (1, 1e3, 1e6, 1e9))
-        return MASK if is_time or match[0] in ids else match[0]
+        return MASK if _is_time(match[0]) or match[0] in ids else match[0]
 
     return NUMBER.sub(mask_number, GENERATED.sub(MASK, text))

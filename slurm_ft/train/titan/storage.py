@@ -25,7 +25,8 @@ from torch.distributed.checkpoint import CheckpointException
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.torchft_internals import fragments
-from slurm_ft.train.recovery import stamp
+from slurm_ft.train.recovery import resume, stamp
+from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
@@ -51,11 +52,9 @@ WRITER_TIMEOUT = 10.0
 """Seconds without a heartbeat after which the next replica writes the final model, unless an agent reports it first."""
 
 
-class ResumePoint(NamedTuple):
-    """A checkpoint. Without a path torchtitan locates it; step -1 then means the initial weights, if any."""
-
-    step: int
-    path: str = ""
+def _checkpoint(step: int, path: str = "") -> Candidate:
+    """Without a path torchtitan locates the checkpoint; step -1 then means the initial weights, if any."""
+    return Candidate(DISK, step, path=path)
 
 
 class _Turn(enum.Enum):
@@ -98,22 +97,22 @@ class Storage:
 
     # -- resume
 
-    def newest(self) -> ResumePoint:
+    def newest(self) -> Candidate:
         return self._trainer.group.broadcast(self._find_newest)
 
-    def _find_newest(self) -> ResumePoint:
-        points = [ResumePoint(-1)]
+    def _find_newest(self) -> Candidate:
+        points = []  # of several checkpoints of one step, the first is loaded
         if self._config.load_step >= 0:
             if "://" in self._dcp_folder:
-                return ResumePoint(self._config.load_step)
+                return _checkpoint(self._config.load_step)
             points += self._roll_back(self._config.load_step)
         if (last := last_save(self._info.run)) and last.path:
-            points.append(ResumePoint(last.step, last.path))
+            points.append(_checkpoint(last.step, last.path))
         if self._config.enable:
-            points.append(ResumePoint(self._trainer.checkpointer.newest_step()))
-        return max(points)
+            points.append(_checkpoint(self._trainer.checkpointer.newest_step()))
+        return resume.newest(points) or _checkpoint(-1)
 
-    def _roll_back(self, step: int) -> list[ResumePoint]:
+    def _roll_back(self, step: int) -> list[Candidate]:
         """Sets aside the later checkpoints of earlier commands: resuming and retention would prefer them to new ones.
         Returns the checkpoint of `step`, unless retention has deleted it since."""
         parents = (self._info.titan_folder / "saves", Path(self._dcp_folder))
@@ -128,7 +127,7 @@ class Storage:
                 aside.mkdir(exist_ok=True)
                 with contextlib.suppress(FileNotFoundError):  # another replica was first
                     logger.warning("rolling back to step %d: moved %s", step, folder.rename(aside / folder.name))
-        return [ResumePoint(step, str(folder)) for folder in folders if steps[folder] == step > 0][:1]
+        return [_checkpoint(step, str(folder)) for folder in folders if steps[folder] == step > 0][:1]
 
     def _predates_command(self, checkpoint: Path) -> bool:
         """Returns whether the checkpoint is older than this command line's first start. `load_step` and
@@ -138,13 +137,13 @@ class Storage:
         except FileNotFoundError:
             return True
 
-    def _excluded(self, point: ResumePoint) -> list[str]:
+    def _excluded(self, point: Candidate) -> list[str]:
         names: list[str] = self._config.exclude_from_loading
         folder = Path(point.path or f"{self._dcp_folder}/step-{point.step}")
         applies = bool(names) and self._trainer.group.broadcast(lambda: self._predates_command(folder))
         return names if applies else []
 
-    def load(self, point: ResumePoint) -> bool:
+    def load(self, point: Candidate) -> bool:
         """Loads and verifies a checkpoint, or else an older one. Returns False if there was nothing to load."""
         while (loaded := self._load_unverified(point)) is not None:
             mismatch = self._verify(loaded)
@@ -158,18 +157,18 @@ class Storage:
             point = older
         return False
 
-    def _fallback_for(self, point: ResumePoint) -> ResumePoint | None:
+    def _fallback_for(self, point: Candidate) -> Candidate | None:
         """Returns the next older checkpoint. There is none if the user has chosen what to load."""
         if point.step == self._config.load_step or self._config.exclude_from_loading:
             return None
         folders = (self._info.titan_folder / "saves").glob("step-*")
         complete = [folder for folder in folders if saves.is_complete(folder, self._info.ranks)]
-        points = [ResumePoint(int(folder.name[5:]), str(folder)) for folder in complete]
+        points = [_checkpoint(int(folder.name[5:]), str(folder)) for folder in complete]
         if self._config.enable:
-            points.append(ResumePoint(self._trainer.checkpointer.newest_step(before=point.step)))
-        return max((older for older in points if 0 < older.step < point.step), default=None)
+            points.append(_checkpoint(self._trainer.checkpointer.newest_step(before=point.step)))
+        return resume.newest((older for older in points if older.step < point.step), not_before=1)
 
-    def _load_unverified(self, point: ResumePoint) -> _Loaded | None:
+    def _load_unverified(self, point: Candidate) -> _Loaded | None:
         """The optimizer's hyperparameters remain those of the config."""
         trainer = self._trainer
         excluded = self._excluded(point)
@@ -194,7 +193,7 @@ class Storage:
         text = group.broadcast(lambda: str(state.get(stamp.KEY, "")))
         return _Loaded(str(folder), text, (*skipped, *skipped_parts))
 
-    def _load_dcp(self, point: ResumePoint, excluded: list[str]) -> _Loaded | None:
+    def _load_dcp(self, point: Candidate, excluded: list[str]) -> _Loaded | None:
         trainer = self._trainer
         checkpointer = trainer.checkpointer if self._config.enable else self._checkpointer()
         checkpointer.exclude_from_loading = excluded

@@ -25,6 +25,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
@@ -38,7 +39,7 @@ from slurm_ft.train.titan.per_step import PerStep
 from slurm_ft.train.titan.replica import STORAGE_TIMEOUT, Replica
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
-from slurm_ft.train.titan.storage import ResumePoint, Storage
+from slurm_ft.train.titan.storage import Storage
 from slurm_ft.train.titan.sync import Contribution, SyncManager
 
 logger = logging.getLogger(__name__)
@@ -238,7 +239,7 @@ class Trainer(Replica):
             self._load(newest)
         return start
 
-    def _load(self, point: ResumePoint) -> None:
+    def _load(self, point: Candidate) -> None:
         self._kept_state.kept.begin()  # the live state is inconsistent while a checkpoint is loaded into it
         self._kept_state.pending = False
         if not self._storage.load(point) or not self.step:

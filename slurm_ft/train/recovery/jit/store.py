@@ -310,8 +310,8 @@ class JitStore:
 
     # After a restart
 
-    def restore(self, checkpoint: Candidate) -> None:
-        """Loads a checkpoint in all ranks. Raises InvalidState in all if it is unusable, or fails its checksums."""
+    def restore(self, checkpoint: Candidate) -> int:
+        """Loads a checkpoint in all ranks, and returns its stage. Raises InvalidState in all if it is unusable."""
         folder = Path(checkpoint.path)
         data = collectives.replica().broadcast(lambda: shares.read(folder / shares.RECORD))
         if data is None:
@@ -344,6 +344,7 @@ class JitStore:
         for name in large.keys() & sources.extra.keys():
             sources.extra[name].load_state_dict(large[name])
         self._state.restore(record["ranks"][self._rank])
+        return checkpoint.stage
 
     def replay_gradient_orders(self, orders: list[list[int]]) -> None:
         for order, indexes in zip(self._orders, orders, strict=False):

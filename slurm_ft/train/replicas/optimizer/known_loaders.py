@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from slurm_ft.train.recovery.stamp import Conditions, Stamp
+from slurm_ft.train.recovery.conditions import Conditions
+from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 

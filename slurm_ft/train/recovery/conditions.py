@@ -1,0 +1,34 @@
+"""Compares the data and the settings of a resumed training with those under which its state was saved."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.runtime import refusal
+
+Conditions = Mapping[str, str]
+"""What identifies the data and the settings, by a name for messages. A value that starts with `#` is a digest."""
+NAMED_CHANGES = 3
+
+
+def changes(before: Conditions, now: Conditions) -> list[str]:
+    """Describes what differs. Only what both attempts know is compared."""
+    return [
+        f"{name} has changed" if value.startswith("#") else f"{name} was {before[name]} and is {value}"
+        for name, value in now.items()
+        if before.get(name, value) != value
+    ]
+
+
+def require_no(found: Sequence[str], state: str, is_automatic: bool) -> None:
+    """Stops an automatic restart that has changes. Whoever resubmits a run means them, and gets a warning."""
+    if not found:
+        return
+    text = "; ".join(found[:NAMED_CHANGES])
+    if is_automatic:
+        refusal.refuse(
+            f"the restarted program differs from the one that wrote {state}: {text}",
+            "undo that, or resubmit the run to accept it: the saved state is unchanged",
+        )
+    warn("changed_conditions", f"resuming from {state} with changes: {text}")

@@ -7,7 +7,6 @@ agent/leftovers.py cleans up after them. They are in the run folder, because a l
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,16 +23,16 @@ class LockFile(NamedTuple):
     created: float
 
 
-@dataclass
 class Holdings:
     """What one rank has not released. `segments` are names in /dev/shm, and `pids` includes the rank's workers."""
 
-    file: Path
-    attempt: int
-    host: str
-    pids: set[int] = field(default_factory=set)
-    locks: dict[str, LockFile] = field(default_factory=dict)
-    segments: set[str] = field(default_factory=set)
+    def __init__(self, file: Path, attempt: int, host: str) -> None:
+        self.file = file
+        self.attempt = attempt
+        self.host = host
+        self.pids: set[int] = set()
+        self.locks: dict[str, LockFile] = {}
+        self.segments: set[str] = set()
 
 
 def holdings_file(run: str, replica: str, attempt: str, rank: str, host: str) -> Path:

@@ -51,6 +51,9 @@ def run_with_fault(scenario, folder, probe):
     records = probe / "run.jsonl"
     with a_run(folder) as run:
         run.environment |= oracle.VARIABLES | {"PROBE": str(probe)}
+        # Under the same job ID, the second run is a requeue. Otherwise it is a resubmission, which picks up edits.
+        if scenario.scope == "job" and (scenario.edited_config or scenario.step % 2):
+            run.environment["SLURM_JOB_ID"] = "4242"
         run.start(*options, command=command)
         ranks = run.wait_until(
             lambda: held_ranks(scenario, outcome.read_records(records)), STARTUP, f"the phase {scenario.phase}"

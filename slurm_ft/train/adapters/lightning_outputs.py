@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train.patches import csv_logs
-from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.recovery import directories, journal
 
 ROOT = "default_root_dir"
@@ -16,8 +15,7 @@ FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
 
 def install(pl: Any) -> None:
-    with applying("csv_logs"):
-        csv_logs.install(pl, _backups)
+    csv_logs.install(pl, _backups)
 
 
 def _with_directory(trainer: Any) -> list[Any]:
@@ -71,8 +69,7 @@ def keep_directories(training: journal.Training, trainer: Any) -> None:
 
 def continue_logs(training: journal.Training, trainer: Any) -> None:
     for role, logger in _loggers(trainer, "CSVLogger").items() if trainer.is_global_zero else ():
-        with applying("csv_logs"):
-            csv_logs.continue_file(logger, _backup(training, role), is_restart=not training.is_new)
+        csv_logs.continue_file(logger, _backup(training, role), is_restart=not training.is_new)
         training.note(logging_in=journal.current_attempt())
 
 

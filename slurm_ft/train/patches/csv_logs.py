@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
 
 Row = tuple[tuple[str, str], ...]
@@ -24,6 +25,7 @@ _earlier_rows: weakref.WeakKeyDictionary[Any, Counter[Row]] = weakref.WeakKeyDic
 """The writers of protected trainings, with the rows of earlier attempts that have not been logged again."""
 
 
+@applying("csv_logs")
 def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
     """`backups(log_dir)` says where to copy the file before the writer deletes it, which may precede `fit`."""
     writer_class = importlib.import_module(f"{pl.__name__}.loggers.csv_logs").ExperimentWriter
@@ -48,6 +50,7 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
         writer.save()
 
 
+@applying("csv_logs")
 def continue_file(logger: Any, backup: Path, is_restart: bool) -> None:
     """Runs in rank 0 when a training begins."""
     writer = logger.experiment

@@ -29,6 +29,6 @@ def require_no(found: Sequence[str], state: str, is_automatic: bool) -> None:
     if is_automatic:
         refusal.refuse(
             f"the restarted program differs from the one that wrote {state}: {text}",
-            "undo that, or resubmit the run to accept it: the saved state is unchanged",
+            "undo that, or resubmit the run to accept it: the checkpoints on disk are unchanged",
         )
     warn("changed_conditions", f"resuming from {state} with changes: {text}")

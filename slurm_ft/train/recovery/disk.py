@@ -29,7 +29,7 @@ WRITTEN_LAST = ("trainer_state.json", "meta.pt", "latest")
 
 
 class Record(NamedTuple):
-    """Stored as a dictionary, so that later releases can add fields."""
+    """Stored as a dictionary, so that the class can move. A new field needs a default."""
 
     step: int
     ranks: int
@@ -65,11 +65,12 @@ class Checkpoints:
         if [step, path] in (entry[:2] for entry in begun):
             return
         for other in self._training.others:
-            Checkpoints(other)._give_up(path)
+            Checkpoints(other).give_up(path)
         before = _written_at(path) if self._training.is_writer else None
         self._training.note(begun=[*begun[-REMEMBERED_CHECKPOINTS:], [step, path, before]])
 
-    def _give_up(self, path: str) -> None:
+    def give_up(self, path: str) -> None:
+        """Forgets a checkpoint that another training is about to overwrite."""
         if self.has(path):
             self._training.note(
                 checkpoints=[entry for entry in self._listed("checkpoints") if entry[1] != path],
@@ -136,7 +137,7 @@ class Checkpoints:
 
         with contextlib.suppress(FileNotFoundError):
             stored = retry(read)
-            return Record(*(stored[field] for field in Record._fields))
+            return Record(**stored)
         return None
 
     @property

@@ -20,7 +20,7 @@ from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.step_state import Packed, StepState
 from slurm_ft.train.runtime import collectives
-from slurm_ft.train.state import fingerprint, rank_state
+from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of
@@ -51,8 +51,9 @@ class ScriptCheckpoints:
     def _fingerprint(self) -> fingerprint.Fingerprint:
         return fingerprint.of_rank(fingerprint.named_tensors(self._sources.modules, self._sources.optimizers))
 
-    def _settings(self) -> dict[str, str]:
-        return {"optimizer": repr([_numbers(getattr(each, "defaults", {})) for each in self._sources.optimizers])}
+    def _has_same_hyperparameters(self, own: Packed) -> bool:
+        """A script may set a new learning rate after loading. The saved schedule must not undo that."""
+        return repr(tensor_bytes.unpack(own["items"][rank_state.GROUPS])) == repr(self._sources.hyperparameters())
 
     # Saving
 
@@ -67,7 +68,7 @@ class ScriptCheckpoints:
         if own is None:  # also when the script has swapped in averaged weights
             return
         ranks = self._jit.committed_ranks()
-        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(own, ranks), self._settings())
+        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(own, ranks), {})
         self._checkpoints.add(commit.step, _name(commit.step), record)
         self._recorded_step = commit.step
 
@@ -97,7 +98,7 @@ class ScriptCheckpoints:
             warn("unverified", f"the script's checkpoint of step {step} has no fingerprint, so it is unverified")
             return False
         own = record.small_state[group.rank] if record.small_state and record.ranks == group.size else None
-        is_same = own is not None and record.conditions == self._settings() and self._step_state.fits(own)
+        is_same = own is not None and self._step_state.fits(own) and self._has_same_hyperparameters(own)
         if not group.all(is_same) or own is None:
             return False
         self._step_state.restore(own)
@@ -122,10 +123,6 @@ class ScriptCheckpoints:
 
 def _name(step: int) -> str:
     return f"step:{step}"
-
-
-def _numbers(defaults: Mapping[str, Any]) -> list[Any]:
-    return [defaults.get(name) for name in ("lr", "betas", "eps", "momentum", "weight_decay")]
 
 
 def _notify(saved: Any) -> None:

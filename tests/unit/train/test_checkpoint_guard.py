@@ -133,7 +133,7 @@ def test_many_restarts_keep_the_furthest_and_the_newest(program):
 
 
 def test_nothing_is_recorded_if_slurm_ft_restores_the_state(program):
-    program.attempt("protection.update('model', jit=True); train(30); save('out/ckpt.pt', '30')")
+    program.attempt("protection.update('adapter', resumes=True); train(30); save('out/ckpt.pt', '30')")
     assert not program.run.exists()
 
 

@@ -17,6 +17,7 @@ from slurm_ft.train.replicas.optimizer.sync_step import NonFinite
 from slurm_ft.train.replicas.takeover import MAX_REJECTIONS, Ability, Member, assign
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state import datasets
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.shards import State
 
@@ -94,7 +95,7 @@ class GlobalBatchLoader:
         self._replicas = info.replicas
         self._member = info.replica, self._replicas
         order = {"the loader's seed": str(seed), "the loader's shuffle": str(shuffle)}
-        self._sync.state.loaders.add({"the number of training examples": str(len(data))} | order)
+        self._sync.state.loaders.add(datasets.describe(data, with_attributes=False) | order)
         self._order = Order(len(data), seed, shuffle)
         self._batches = MicroBatches(data, self._order, batch_size, seed, options)
         self._held: set[int] = set()  # the numbers of the micro-batches that are in this replica's gradients

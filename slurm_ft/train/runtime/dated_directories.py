@@ -10,7 +10,7 @@ from slurm_ft.train.patches import resources
 from slurm_ft.train.runtime.volatile import has_time_of_day, mask
 
 latest: dict[str, str] = {}
-"""The last directory of each pattern, such as `/work/outputs/*`."""
+"""The last directory of each pattern, such as `outputs/*`."""
 
 
 def watch() -> None:

@@ -215,7 +215,7 @@ class Trainer(Replica):
             if isinstance(self.dataloader, MicroBatchLoader) and self.dataloader.micro_batches < self.replicas:
                 text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
                 logger.warning(text, self.dataloader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
-            logger.info("training starts at step %d, %s", self.step + 1, start)
+            logger.info("training starts at step %d, %s", self.step + 1, start.value)
             leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
             profiler = stack.enter_context(
                 self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder, leaf_folder=leaf)

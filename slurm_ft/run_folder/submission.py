@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
+import time
 from collections.abc import Collection
 
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import private
 from slurm_ft.util.files import read_json, write_json
 
 
@@ -15,9 +18,20 @@ def begin_submission(paths: RunPaths, job_id: str, continued_jobs: Collection[st
     previous = _read(paths)
     continues = previous.get("job_id") in continued_jobs
     submission = previous["id"] if continues else secrets.token_hex(8)
-    if not continues:
+    if continues:
+        _record_prologue(paths)
+    else:
         _unpin_files(paths)
     write_json(paths.submission, {"id": submission, "job_id": job_id}, sync=True)
+
+
+def _record_prologue(paths: RunPaths) -> None:
+    """Records for how long the job's script has run so far. What it has written is no edit (train/world/pins.py)."""
+    job_start = os.environ.get("SLURM_JOB_START_TIME", "")  # since Slurm 23.02
+    file = paths.pinned / "prologues" / job_start
+    if job_start.isdecimal() and not file.exists():
+        private.make_folder(file.parent)
+        private.write(file, str(time.time() - int(job_start)))
 
 
 def _unpin_files(paths: RunPaths) -> None:

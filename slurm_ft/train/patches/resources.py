@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.wrapping import wrap
 
@@ -20,9 +21,10 @@ _audit_handlers: dict[str, list[Callable[..., None]]] = {}
 def before_audit_event(event: str, handler: Callable[..., None]) -> None:
     """Passes the arguments of each such event of `sys.audit` to `handler`. Its errors do not reach the program.
 
-    An audit hook cannot be removed, and slows down calls such as id(). So subscribe as late as possible.
+    An audit hook cannot be removed, and slows down calls such as id(). So all subscribers share this one.
     """
     if not _audit_handlers:
+        never_compile(_dispatch)
         sys.addaudithook(_dispatch)
     _audit_handlers.setdefault(event, []).append(handler)
 

@@ -38,13 +38,18 @@ def pin_command(command: Sequence[str], environ: Mapping[str, str]) -> str:
         configs += named_configs(_after("--config_file", words))  # accelerate's, which no rank reads
         for file in _called_scripts(words, [workdir, directory]):
             path = locations.own_path(file)
-            if path and path not in scripts and not pins.is_recent(path):
+            if path and path not in scripts and not pins.is_recent(path) and not _is_site_script(path, locations):
                 scripts.add(path)
                 pins.add_digest(path, "a shell script cannot be pinned")
                 text = (read_file(path, MAX_COPY_BYTES) or b"").partition(b"\0")[0].decode(errors="replace")
                 pending += [(line, os.path.dirname(path)) for line in split_commands(text)]
     digest_named(pins, [locations.own_path(os.path.join(workdir, name)) for name in configs])
     return ""
+
+
+def _is_site_script(path: str, locations: Locations) -> bool:
+    """Returns whether a script belongs to the cluster's software, such as Lmod or Spack, which others update."""
+    return not locations.is_below_workdir(path) and os.stat(path).st_uid != os.geteuid()
 
 
 def digest_named(pins: Pins, paths: Iterable[str]) -> None:
@@ -99,12 +104,19 @@ def written_files(words: Sequence[str]) -> list[str]:
     program = os.path.basename(program)
     operands = [word for word in arguments if not word.startswith("-")]
     edits_in_place = program in EDIT_IN_PLACE and any(re.match(r"-[a-zA-Z]*i|--in-?place", word) for word in arguments)
-    if program in WRITE_ALL_OPERANDS or edits_in_place:
+    if program in WRITE_ALL_OPERANDS:
         written += operands
+    elif edits_in_place:
+        written += operands[1:] or operands  # the first is the expression
     elif program in WRITE_LAST_OPERAND:
         written += operands[-1:]
-    # A copy into a directory does not write the files that are there.
-    return [name for name in written if name and not os.path.isdir(name) and not name.endswith(("/", "."))]
+    # A copy or move into a directory does not write the files that are there.
+    target = operands[-1] if operands else ""
+    is_directory = os.path.isdir(target) or target.endswith("/")
+    is_replaced = program == "rm" or (program == "ln" and os.path.islink(target))
+    if is_directory and not is_replaced:
+        written = [name for name in written if name != target]
+    return [name for name in written if os.path.basename(name.rstrip("/")) not in ("", ".", "..")]
 
 
 def _called_scripts(words: Sequence[str], directories: Sequence[str]) -> Iterator[str]:

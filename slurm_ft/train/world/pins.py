@@ -3,6 +3,7 @@
 The folder SLURM_FT_PINNED belongs to one submission:
 
     started                     its time is the start of the submission, by the file system's clock
+    prologues/<job's start>     the seconds for which a later job's script ran before the head; its time is their end
     written/<path's digest>     the run has written or deleted this file or directory
     read/<path's digest>        Python has read this config file
     preload.json                what the zygotes import
@@ -23,12 +24,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft import env
+from slurm_ft.train.world.locations import is_module
 from slurm_ft.train.world.processes import digest
 
 MAX_COPY_BYTES = 1 << 20
 MAX_DIGEST_BYTES = 64 << 20
 """A larger file is data, and the fingerprint of the training covers it."""
-HINT = "undo the edit or accept it, and submit the run again with the same --run-dir; --no-pin-files accepts all edits"
+HINT = (
+    "undo the edit or accept it, and submit the run again with the same --run-dir, which resumes from the last "
+    "checkpoint on disk; --no-pin-files accepts all edits"
+)
 
 
 def read_file(path: str, limit: int = MAX_DIGEST_BYTES) -> bytes | None:
@@ -116,10 +121,24 @@ class Pins:
         return os.path.join(self._root, kind, digest(path))
 
     def note_written(self, path: str) -> None:
-        _create(self._marker("written", path))
+        for name in {path, os.path.realpath(path)}:  # the reader may use another name than the writer
+            _create(self._marker("written", name))
 
     def is_written(self, path: str) -> bool:
-        return any(os.path.exists(self._marker("written", str(each))) for each in (path, *Path(path).parents))
+        names = {Path(path), Path(os.path.realpath(path))}
+        places = names.union(*(name.parents for name in names))
+        return any(os.path.exists(self._marker("written", str(each))) for each in places) or self._is_generated(path)
+
+    def _is_generated(self, path: str) -> bool:
+        """Returns whether a later job's batch script has written a file, such as a list of that job's hosts."""
+        if is_module(path) or not os.path.exists(path):  # a new copy of the checkout must not change the code
+            return False
+        modified = os.stat(path).st_mtime
+        for file in _files_below(os.path.join(self._root, "prologues")):
+            with contextlib.suppress(ValueError):
+                if 0 <= os.stat(file).st_mtime - modified <= float(read_file(file) or b""):
+                    return True
+        return False
 
     def note_read(self, path: str) -> None:
         _create(self._marker("read", path))

@@ -132,21 +132,22 @@ class ProcessLog:
         latest = {other.identity: other for other in self.earlier if other.identity and other.program == this.program}
         if identity in latest:
             return identity
-        candidates = [other for other in latest.values() if other.identity not in taken]
-        return self._with_other_arguments(candidates) or identity
+        return self._with_other_arguments(list(latest.values()), taken) or identity
 
-    def _with_other_arguments(self, candidates: Sequence[Process]) -> str:
+    def _with_other_arguments(self, earlier: Sequence[Process], taken: set[str]) -> str:
         """Returns the identity that this process continues although its arguments are new, or ''.
 
-        A wrapper adds `--resume`, or the user resubmits with more steps. But the next training of a loop is new.
+        A wrapper adds `--resume`, or the user resubmits with more steps. But the next training of a loop is new: it
+        is as close to one of the loop's earlier trainings as to another.
         """
         own = set(self.this.arguments)
-        distances = [len(own.symmetric_difference(other.arguments)) for other in candidates]
-        shortest = min(distances, default=0)
-        closest = [other for index, other in enumerate(candidates) if distances[index] == shortest]
-        for other in closest:
-            is_resubmitted = other.submission != self.this.submission
-            if FINISHED not in other.marks or (is_resubmitted and len(closest) == 1):
+        distances = {other.identity: len(own.symmetric_difference(other.arguments)) for other in earlier}
+        candidates = [other for other in earlier if other.identity not in taken]
+        shortest = min((distances[other.identity] for other in candidates), default=0)
+        is_unique = sum(distance <= shortest for distance in distances.values()) == 1
+        for other in candidates:
+            is_extended = other.submission != self.this.submission and is_unique
+            if distances[other.identity] == shortest and (FINISHED not in other.marks or is_extended):
                 return other.identity
         return ""
 

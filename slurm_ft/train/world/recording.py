@@ -12,10 +12,11 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
-from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.patches.resources import before_audit_event
 from slurm_ft.train.world import commands, phase
 from slurm_ft.train.world.locations import Locations, is_config, is_module
 from slurm_ft.train.world.pins import MAX_COPY_BYTES, Pins, read_file
@@ -73,13 +74,8 @@ class Recorder:
             "os.system": lambda text: self._on_command(["sh", "-c", text], None),
             "subprocess.Popen": lambda _, argv, directory, *__: self._on_command(argv, directory),
         }
-
-        def audit(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in handlers:  # a hook cannot be removed, and most events are calls of id()
-                _handle(handlers[event], arguments)
-
-        never_compile(audit)
-        sys.addaudithook(audit)
+        for event, handler in handlers.items():
+            before_audit_event(event, partial(_handle, handler))
 
     def _on_open(self, file: Any, mode: str | None, flags: int) -> None:
         if flags & WRITE_FLAGS:
@@ -125,7 +121,7 @@ class Recorder:
         for path in filter(None, map(self._locations.own_path, files)):
             is_own_module = is_module(path) and self._locations.is_below_workdir(path)
             # Other files have no copy and get none, which spares the file system a marker for each checkpoint file.
-            existed_before = os.path.exists(path) and not self._pins.is_recent(path)
+            existed_before = os.path.isdir(path) or (os.path.exists(path) and not self._pins.is_recent(path))
             if is_own_module or existed_before or path in self._seen or os.path.exists(self._pins.copy_path(path)):
                 self._pins.note_written(path)
 
@@ -136,7 +132,7 @@ class Recorder:
             self._on_write(*(os.path.join(os.fsdecode(directory or ""), name) for name in names))
 
 
-def _handle(handler: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+def _handle(handler: Callable[..., None], *arguments: Any) -> None:
     if is_paused():
         return
     with paused():

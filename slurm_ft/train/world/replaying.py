@@ -20,7 +20,8 @@ MAX_READS = 100
 MAX_IDLE_READS = 3
 IDLE_CPU_SHARE = 0.25
 IDLE_CPU_SECONDS = 0.01
-SHORTEST_SLEEP = 0.005
+SHORTEST_SLEEP = 0.25
+"""A shorter wait may be for a network file system or a barrier. Faster polling soon reaches MAX_READS."""
 
 
 @dataclass

@@ -1,12 +1,17 @@
 """A restart reads the user's files as the first attempt did, or stops. Outputs and control files stay current."""
 
+import os
 import shutil
 import stat
 import sys
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.run_folder.submission import begin_submission
+from slurm_ft.train.world import replaying
 from slurm_ft.train.world.commands import pin_command, split_commands, written_files
 from slurm_ft.train.world.pins import MAX_COPY_BYTES, pin_preload
 from slurm_ft.train.world.recording import MAX_FILES_PER_DIRECTORY
@@ -143,6 +148,56 @@ def test_outputs_of_the_run_are_not_pinned(project):
     assert project.output("train.py") == ["new"] * 8
 
 
+REPLACES = """
+import os
+print(*(open(f"{name}/state.json").read() for name in ("outputs", "latest", "last")))
+for name in ("second", "next"):
+    os.makedirs(name, exist_ok=True)
+    open(f"{name}/state.json", "w").write("new")
+open(os.path.realpath("outputs/state.json"), "w").write("new")
+os.system("ln -sfn second latest; rm -r last && mv next last")
+"""
+
+
+def test_outputs_behind_links_and_in_replaced_folders_are_not_pinned(project):
+    files = {f"{name}/state.json": "old" for name in ("../scratch", "first", "last")}
+    (project.folder / "outputs").symlink_to("../scratch")
+    (project.folder / "latest").symlink_to("first")
+    start(project, {"train.py": REPLACES, **files})
+    project.output("train.py")
+    project.restart()
+    assert project.output("train.py") == ["new"] * 3
+
+
+def test_records_of_the_head_and_shared_caches_stay_current(project):
+    names = ["run/saved.json", "../torchinductor_me/ab/kernel.py", "../hf_cache/info.json", "run/config.yaml"]
+    files = dict.fromkeys(names, "old")
+    start(project, {"train.py": f"for name in {names}: print(open(name).read())", **files})
+    project.output("train.py")
+    edit(project, files)
+    project.restart()
+    assert project.output("train.py") == ["newer", "newer", "newer", "old"]
+
+
+def test_files_that_the_batch_script_generates_for_each_job_stay_current(project, monkeypatch):
+    generated = dict.fromkeys(("hostfile", "../deepspeed.json", "launcher.yaml", "helper.py"), "old")
+    names = ["hostfile", "../deepspeed.json", "helper.py", "before.yaml", "after.yaml"]
+    command = "accelerate", "launch", "--config_file", "launcher.yaml", "train.py"
+    files = {"train.py": f"for name in {names}: print(open(name).read())", **dict.fromkeys(names, "old"), **generated}
+    start(project, files)
+    assert not pin_command(command, project.environment(command))
+    project.output("train.py")
+    edit(project, files)
+    job_start = int(time.time()) - 10
+    monkeypatch.setenv("SLURM_JOB_START_TIME", str(job_start))
+    begin_submission(project.paths, "7", ["7"])
+    os.utime(project.folder / "before.yaml", (job_start - 5,) * 2)
+    os.utime(project.folder / "after.yaml", (job_start + 600,) * 2)
+    project.restart()
+    assert not pin_command(command, project.environment(command))
+    assert project.output("train.py") == ["newer", "newer", "old", "old", "old"]
+
+
 POLLS = """
 import time
 from slurm_ft.train import report
@@ -151,7 +206,7 @@ for _ in range(50 * (open("restarted").read() == "yes")):
     if open("flag").read() == "go":
         print("go")
         break
-    time.sleep(0.02)
+    time.sleep(0.3)
 open("flag").close()
 report(step=1)
 print(open("control.json").read(), open("late.json").read())
@@ -165,6 +220,14 @@ def test_control_files_stay_current(project):
     edit(project, {"control.json": "old", "late.json": "old", "flag": "go", "restarted": "yes"})
     project.restart()
     assert project.output("train.py") == ["old", "go", "newer", "newer"]
+
+
+def test_waiting_for_a_network_file_system_is_not_polling(monkeypatch):
+    reads = replaying.Reads()
+    monkeypatch.setattr(replaying, "time", SimpleNamespace(monotonic=lambda: 0.05 * reads.count, thread_time=float))
+    for _ in range(10):
+        reads.add()
+    assert not reads.is_polling
 
 
 def test_data_sets_environments_and_credentials_are_not_copied(project):
@@ -218,12 +281,14 @@ def test_torch_compile_does_not_trace_the_hook(project):
 WRAPPER = """
 source "$(dirname "$0")/env.sh"  # not unused.sh
 echo "export A=$RANDOM" > generated.sh; . generated.sh
+source ../conda/etc/profile.d/conda.sh; source ../venv/bin/activate
 accelerate launch --config_file launcher.yaml train.py "$1"
 python evaluate.py later.yaml
 """
 WRAPPER_FILES = {
     "jobs/train.sh": True, "jobs/env.sh": True, "launcher.yaml": True, "unread.yaml": True,
     "unused.sh": False, "generated.sh": False, "train.py": False, "read.yaml": False, "later.yaml": False,
+    "../conda/etc/profile.d/conda.sh": False, "../venv/bin/activate": False,
 }  # fmt: skip
 
 
@@ -236,7 +301,7 @@ def test_change_to_a_wrapper_stops_the_restart(project):
     project.restart()
     for name, stops in WRAPPER_FILES.items():
         project.write(name, "edited")
-        assert (name in pin_command(command, project.environment(command))) == stops, name
+        assert (os.path.basename(name) in pin_command(command, project.environment(command))) == stops, name
         project.write(name, files[name])
 
 
@@ -245,6 +310,7 @@ def test_change_to_a_wrapper_stops_the_restart(project):
     [
         ("python a.py c.yaml 2>&1 | tee -a log", ["log"]),
         ("for x in 1 2; do sed -i s/a/b/ c.yaml; done", ["c.yaml"]),
+        ("rm -r last/ ./ && mv a.yaml out/", ["last/", "a.yaml"]),
         ("sed s/a/b/ c.yaml>d.yaml # > e.yaml", ["d.yaml"]),
         ("cp c.yaml out/c.yaml && cp c.yaml . && echo 'unclosed", ["out/c.yaml"]),
     ],

@@ -63,6 +63,14 @@ def test_resubmission_with_more_steps_keeps_the_seeds(project):
     assert train(project, "--steps", "20") == first
 
 
+def test_resubmitted_loop_gives_its_next_training_new_seeds(project):
+    first = train(project, "--member", "1")
+    second = train(project, "--member", "2", code=1)
+    project.submit()
+    assert train(project, "--member", "2") == second
+    assert all_differ(first, second, train(project, "--member", "3"))
+
+
 def test_program_that_resumes_by_itself_gets_new_seeds(project):
     first = train(project, "alone", code=1)
     project.restart()

@@ -51,7 +51,8 @@ from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import digest
-from slurm_ft.train.state.shards import Stateful, wait_for_gpu
+from slurm_ft.train.state.rng import GeneratorState, as_stateful
+from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.world import phase, seeds
 
@@ -85,7 +86,7 @@ class Restored(NamedTuple):
 def keep(
     model: torch.nn.Module | Iterable[torch.nn.Module],
     optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
-    extra: Mapping[str, Stateful] | None = None,
+    extra: Mapping[str, Any] | None = None,
     tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
     manager: Any = None,
     sync: Any = None,
@@ -104,7 +105,7 @@ def keep(
         model: One or more modules, or a DeepSpeed engine.
         optimizer: One or more optimizers.
         extra: Other state by name, such as schedulers and data loaders: objects with `state_dict` and
-            `load_state_dict`.
+            `load_state_dict`, or generators of NumPy or `random`.
         tensors: A function that returns additional tensors by name.
         manager: The torchft Manager, if the script uses one.
         sync: The DiLoCo or LocalSGD, if the script uses one. It is needed to resume between two sync steps.
@@ -123,7 +124,7 @@ def keep(
     automatic.script_keeps_state = True
     modules = [model] if isinstance(model, torch.nn.Module) else list(model)
     optimizers: list[Any] = list(optimizer) if _is_several(optimizer) else [optimizer]
-    parts = dict(extra or {})
+    parts = {key: as_stateful(part) for key, part in (extra or {}).items()}
     if manager is not None:
         parts["torchft"] = ManagerPart(manager)
     if sync is not None:
@@ -338,6 +339,8 @@ class Kept:
         has_small_state = resumed is not None or bool(recovery and self.count and recovery.restore_beside(self.count))
         if not has_small_state:
             seeds.restored_nothing(self.count)
+        if self.count and not any(isinstance(part, GeneratorState) for part in self._sources.extra.values()):
+            seeds.warn_of_own_generators()
         if recovery:
             recovery.keep_directories()
         return self.report(resumed) if resumed else Restored(NONE, self.count, why="; ".join(self._reasons))

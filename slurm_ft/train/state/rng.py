@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import array
+import json
 import random
 import sys
 from typing import Any
@@ -10,6 +11,41 @@ from typing import Any
 import torch
 
 from slurm_ft.train.state.shards import State
+
+
+class GeneratorState:
+    """Gives a `random.Random`, or a NumPy `Generator` or `RandomState`, the methods that `extra` needs."""
+
+    def __init__(self, generator: Any) -> None:
+        self._generator = generator
+
+    def state_dict(self) -> State:
+        generator = self._generator
+        if isinstance(generator, random.Random):
+            state = generator.getstate()
+        elif hasattr(generator, "bit_generator"):
+            state = generator.bit_generator.state
+        else:
+            state = generator.get_state(legacy=False)
+        return {"state": json.dumps(state, default=lambda keys: keys.tolist())}  # it has integers of 128 bits
+
+    def load_state_dict(self, state_dict: State) -> None:
+        generator = self._generator
+        state = json.loads(state_dict["state"])
+        if isinstance(generator, random.Random):
+            version, internal, gauss = state
+            generator.setstate((version, tuple(internal), gauss))
+        elif hasattr(generator, "bit_generator"):
+            generator.bit_generator.state = state
+        else:
+            generator.set_state(state)
+
+
+def as_stateful(part: Any) -> Any:
+    """Returns a GeneratorState for a generator, and any other object as it is."""
+    numpy_random = sys.modules.get("numpy.random")
+    kinds = (random.Random, numpy_random.Generator, numpy_random.RandomState) if numpy_random else (random.Random,)
+    return GeneratorState(part) if isinstance(part, kinds) else part
 
 
 def random_states() -> State:

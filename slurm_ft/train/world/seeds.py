@@ -21,6 +21,7 @@ from types import FrameType, ModuleType
 from slurm_ft import env
 from slurm_ft.train.patches import generators
 from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.world import phase
 from slurm_ft.train.world.locations import is_installed
@@ -36,6 +37,8 @@ USES_KEEP = re.compile(rb"(?s)\bslurm_ft\b.*\bkeep\(")
 
 _log: ProcessLog | None = None
 _generator_counts: Counter[tuple[str, str]] = Counter()
+_own_generators: set[str] = set()
+"""The places at which the user's code has created generators without a seed."""
 
 
 def restores_state() -> None:
@@ -59,6 +62,16 @@ def restored_nothing(step: int) -> None:
     at_step_zero = {mark for process in _log.earlier if process.seed == _log.this.seed for mark in process.marks}
     if sys.modules["torch"].initial_seed() == _number("torch"):
         generators.reseed([name for name, mark in marks.items() if mark in at_step_zero])
+
+
+def warn_of_own_generators() -> None:
+    """Follows a resume that has restored none of the program's own generators."""
+    if _own_generators and _log is not None and RESTORED in _log.this.marks:
+        warn(
+            "own_generators",
+            f"the generator created at {min(_own_generators)} has the first attempt's seed and starts over. If the "
+            "training steps use it, they repeat its numbers: list it in keep(extra=...)",
+        )
 
 
 def install(log: ProcessLog, command: Sequence[str]) -> None:
@@ -151,6 +164,8 @@ def _next_seed(caller: FrameType) -> int | None:
     """
     if _log is None or phase.is_training:
         return None
+    if not _is_library(caller):
+        _own_generators.add(f"{caller.f_code.co_filename}:{caller.f_lineno}")
     function = (caller.f_globals.get("__name__", ""), caller.f_code.co_name)
     _generator_counts[function] += 1
     return _number(*function, _generator_counts[function])

@@ -143,6 +143,12 @@ def test_only_the_generators_of_a_start_up_repeat(project):
     assert all_differ(*first, second[1])
 
 
+def test_resume_names_a_generator_that_starts_over(project):
+    resumes = "from slurm_ft.train.world import seeds; seeds.restores_state(); seeds.warn_of_own_generators()"
+    project.write("own.py", f"import random\nrandom.Random(1)\nrandom.Random()\n{resumes}")
+    assert "own.py:3 has the first attempt's seed and starts over" in project.run("own.py").stderr
+
+
 def test_seed_that_datasets_reads_from_numpy_is_random(project):
     code = "import numpy; _, keys, position, *_ = numpy.random.get_state(); print(keys[position % 624])"
     assert all_differ(*(project.output("-c", code, rank=rank) for rank in (0, 1)))

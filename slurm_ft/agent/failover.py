@@ -28,7 +28,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.launch.backend import HeadRequest
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.staging.layout import shared_path
+from slurm_ft.launch.staging.mirror import shared_path
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.run_folder.lease import RENEW, Claim, LeaseWatch

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from slurm_ft.core.layout import Use
+from slurm_ft.core.relaunch import Use
 from slurm_ft.wire.protocol import Packet, RankCommand
 
 

@@ -21,11 +21,11 @@ from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
 from slurm_ft.agent.zygote.preload import host_has_gpu, modules_to_preload
 from slurm_ft.core import timeouts
-from slurm_ft.core.layout import CHECKED
+from slurm_ft.core.relaunch import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.staging.layout import StagedEnvironment
+from slurm_ft.launch.staging.mirror import StagedEnvironment
 from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility

@@ -24,8 +24,8 @@ from slurm_ft.head.requeue import skip_reason
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.layout import assign
-from slurm_ft.launch.staging.layout import staging_dir
+from slurm_ft.launch.node_assignment import assign
+from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.paths import RunPaths

@@ -16,7 +16,7 @@ from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import is_explicit
 from slurm_ft.cli.spec_options import folder_name
-from slurm_ft.controller.resume import check_same_training
+from slurm_ft.controller.earlier_jobs import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError

@@ -1,4 +1,4 @@
-"""Confirms a guessed layout from what the ranks do, or has the run relaunched with the right one (core/layout.py).
+"""Confirms a guessed layout from what the ranks do, or has the run relaunched with the right one (core/relaunch.py).
 
 A relaunch kills the ranks and ends all job steps. The controller then writes the new layout to `run.json` and exits,
 and its successor starts a new session on the same nodes. Whichever controller reads the event log continues from there.
@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
-from slurm_ft.core.layout import CHECKED, Origin, Use, describe, needed_replicas
+from slurm_ft.core.relaunch import CHECKED, Origin, Use, describe, needed_replicas
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json

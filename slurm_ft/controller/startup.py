@@ -16,22 +16,22 @@ from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
 from slurm_ft.controller.dispatch import Dispatcher
+from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
 from slurm_ft.controller.history import History
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.controller.resume import Resume
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
-from slurm_ft.core.layout import REASONS, describe
+from slurm_ft.core.relaunch import REASONS, describe
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
-from slurm_ft.launch.layout import assign
+from slurm_ft.launch.node_assignment import assign
 from slurm_ft.node.affinity import few_cpus_warning
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_cached, last_timestamp
 from slurm_ft.run_folder.lease import LeaseHolder

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.controller.resume import Resume
 from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, expand_commits
 from slurm_ft.core.divergence import resume_source

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from slurm_ft.core import known_errors, repeated_failures, restart_policy
+from slurm_ft.core import known_errors, repeated_failures, restart_levels
 from slurm_ft.core.repeated_failures import PastFailure
-from slurm_ft.core.restart_policy import Remedy, Situation
+from slurm_ft.core.restart_levels import Remedy, Situation
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import SPARE, Replica, RunState, State
 
@@ -39,7 +39,7 @@ def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tup
         progressed=replica.progressed,
         jit_resume=bool(failure and failure.jit_resume),
     )
-    return restart_policy.choose(now, situation, policy), bad_host or suspect.host
+    return restart_levels.choose(now, situation, policy), bad_host or suspect.host
 
 
 def node_is_missing(replica: Replica, policy: Policy) -> bool:

@@ -1,7 +1,9 @@
-"""Decides whether a replica has written a complete checkpoint. No other module does.
+"""Decides whether a replica has written a complete checkpoint.
 
 Each rank reports its part of a checkpoint once, under the checkpoint's ID. The controller judges these parts for the
 CHECKPOINT_ENDED event. A requested checkpoint has the ID of its request, which saves.py closes by the same parts.
+
+Files can still be deleted or torn afterwards, so the reader of each format checks them again before a resume.
 """
 
 from __future__ import annotations

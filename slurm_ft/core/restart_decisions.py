@@ -1,8 +1,8 @@
-"""Decides whether and how a failed replica restarts. Nothing else restarts a replica or gives one up.
+"""Decides whether and how a failed replica restarts.
 
 1. A replica whose rank has refused to continue the training is given up at once.
 2. Otherwise its remaining ranks are stopped, after their just-in-time checkpoint.
-3. blame.py sums up what is known about the failure, and restart_policy.py picks the cheapest remedy within the budgets:
+3. blame.py sums up what is known about the failure, and restart_levels.py picks the cheapest remedy within the budgets:
    in place, in a new job step, or on a spare node.
 4. A replica that lacks a node and has no spare is parked for as long as missing_nodes.py allows.
 5. A replica without a remedy is given up. run_end.py decides what that means for the run.
@@ -15,7 +15,7 @@ from __future__ import annotations
 from slurm_ft.core import blame, missing_nodes
 from slurm_ft.core.actions import Choice, ClearRanks, Delay, EndStep, LaunchStep, Park, StartRanks, TakeSpare
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.restart_policy import GIVE_UP, Remedy
+from slurm_ft.core.restart_levels import GIVE_UP, Remedy
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, IN_PLACE, SPARE, Replica, RunState, State
 

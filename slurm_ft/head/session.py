@@ -10,8 +10,8 @@ import signal
 import time
 from functools import partial
 
+from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
-from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.alarm import WarnIn
@@ -19,7 +19,7 @@ from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.requeue import continued_jobs, requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.staging.layout import staging_dir
+from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints

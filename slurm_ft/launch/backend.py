@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.launch.base import Launcher, Request, Session
-from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.run_folder.paths import RunPaths
 
 

@@ -16,9 +16,9 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.launch.layout import assign
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.local.launcher import hosts as local_hosts
+from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import site_allocation
 from slurm_ft.mesh.call import Call

@@ -1,6 +1,6 @@
 """Decides how a mesh recovers from a failed process or node.
 
-These pure functions apply `slurm_ft.core.restart_policy` to meshes: restart the process in place, then restart the
+These pure functions apply `slurm_ft.core.restart_levels` to meshes: restart the process in place, then restart the
 node's job step, then use a spare node, and finally propagate the failure. A user's failure handler can choose the
 action instead.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from slurm_ft.core import restart_policy
+from slurm_ft.core import restart_levels
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FREE, IN_PLACE, SPARE
 
@@ -100,7 +100,7 @@ def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Po
     replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
     # An outage begins with a heartbeat timeout and lasts until a job step starts on that node.
     since = past[-1].outage_since if loss.launch and past else now if loss.silent and not loss.launch else None
-    situation = restart_policy.Situation(
+    situation = restart_levels.Situation(
         [(restart.t, RESTART_LEVELS[restart.action] if restart.outage_since is None else FREE) for restart in relevant],
         in_place=loss.index is not None,
         has_spare=spares > 0,
@@ -109,7 +109,7 @@ def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Po
         trial_since=replacement.t if replacement and replacement.trial else None,
         outage=None if since is None else now - since,
     )
-    remedy = restart_policy.choose(now, situation, policy)
+    remedy = restart_levels.choose(now, situation, policy)
     delay = _backoff(now, loss, past, policy)
     if remedy.level == IN_PLACE:
         return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")

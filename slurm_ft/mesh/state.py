@@ -17,7 +17,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from slurm_ft.core.spec import Policy
-from slurm_ft.launch.layout import Layout
+from slurm_ft.launch.node_assignment import Layout
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import RestartRecord
 from slurm_ft.mesh.errors import MeshFailure

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.core.events import Event
-from slurm_ft.core.restart_policy import used
+from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of

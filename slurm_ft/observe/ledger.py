@@ -176,7 +176,8 @@ class Ledger:
         session = self.sessions[-1]
         session.last = max(session.last, event.t)
         if event.kind is Kind.RUN_ENDED:
-            session.ended, session.code = event.t, self.state.ended
+            session.ended = event.t
+            session.code = self.state.ended
         elif notes.topic(event) is notes.Topic.RESUME:
             session.resume_notes.append(notes.text_of(event))
         votes: Sequence[Vote] = ()

@@ -1,4 +1,4 @@
-"""Chooses the number and size of a run's replicas. Reading the program only yields a first guess (core/layout.py)."""
+"""Chooses the number and size of a run's replicas. Reading the program only yields a first guess (core/relaunch.py)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from pathlib import Path
 
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.agent.zygote.preload import scan_program
-from slurm_ft.controller.resume import previous_spec
-from slurm_ft.core.layout import GUESSES, Origin
+from slurm_ft.controller.earlier_jobs import previous_spec
+from slurm_ft.core.relaunch import GUESSES, Origin
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, split_program_flag
 from slurm_ft.observe.ledger import ledger_of

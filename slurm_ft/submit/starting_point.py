@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
+from slurm_ft.controller.earlier_jobs import Resume, check_same_training, recorded_checkpoints
 from slurm_ft.controller.history import History
-from slurm_ft.controller.resume import Resume, check_same_training, recorded_checkpoints
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import runs
 from slurm_ft.run_folder.event_log import fold_cached, log_size

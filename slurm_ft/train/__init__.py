@@ -22,9 +22,9 @@ _MODULES = {
     "StepSampler": "data.sampler",
     "StreamLoader": "data.stream",
     "last_save": "recovery.last_save",
-    "on_save": "recovery.save",
-    "save_requested": "recovery.save",
-    "saved": "recovery.save",
+    "on_save": "recovery.on_save",
+    "save_requested": "recovery.on_save",
+    "saved": "recovery.on_save",
 }
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from slurm_ft.train.data.stream import StreamLoader
     from slurm_ft.train.kept import keep
     from slurm_ft.train.recovery.last_save import LastSave, last_save
-    from slurm_ft.train.recovery.save import on_save, save_requested, saved
+    from slurm_ft.train.recovery.on_save import on_save, save_requested, saved
     from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 else:
 

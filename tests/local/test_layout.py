@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.core.layout import Origin
+from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
 from tests.local.running import PYTHON

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.core.layout import Origin
+from slurm_ft.core.relaunch import Origin
 from tests.virtual.cluster import HEAD, running
 
 DELAYS = (0.0, 0.05, 0.3, 1.0, 2.5)

@@ -20,7 +20,7 @@ from slurm_ft.train.kept import Kept, keep
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.memory import live_store, selection, snapshots
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
-from slurm_ft.train.state.layout import Entry
+from slurm_ft.train.state.tensor_layout import Entry
 from slurm_ft.train.state.training_state import TrainingState, counts_on_host
 from slurm_ft.util.syscalls import memfd_create, seal_size
 

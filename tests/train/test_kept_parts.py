@@ -24,7 +24,7 @@ from slurm_ft.train.recovery.memory.snapshot_store import SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshots import KINDS, Snapshots, checksum, readable, verify_checksum
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import ALIGNMENT, MemoryLayout, digest, plan
+from slurm_ft.train.state.tensor_layout import ALIGNMENT, MemoryLayout, digest, plan
 from slurm_ft.util.syscalls import memfd_create, seal_size
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.layout import Origin
+from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.event_log import read

@@ -10,7 +10,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
-from slurm_ft.core.layout import Origin
+from slurm_ft.core.relaunch import Origin
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
 from slurm_ft.run_folder.paths import RunPaths

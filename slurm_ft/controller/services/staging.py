@@ -30,7 +30,7 @@ from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.slurm import srun_command
 from slurm_ft.launch.slurm.srun import launch_service_step
 from slurm_ft.launch.staging.host import LOCAL_HOST
-from slurm_ft.launch.staging.layout import broadcast_path
+from slurm_ft.launch.staging.mirror import broadcast_path
 from slurm_ft.launch.staging.pack import Archive
 from slurm_ft.node.rank_command import expand_titan, is_python
 from slurm_ft.run_folder.paths import RunPaths

@@ -24,7 +24,7 @@ from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper
 from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
-from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.util import procfs
 from slurm_ft.util.syscalls import ProcessHandle
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Allocation, Request
-from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.settings import config
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.commands import SLURM_CONF_VARS

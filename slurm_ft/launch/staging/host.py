@@ -25,7 +25,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.keeper.address import make_private_directory
-from slurm_ft.launch.staging.layout import FOLDERS, broadcast_path
+from slurm_ft.launch.staging.mirror import FOLDERS, broadcast_path
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.lease import LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from slurm_ft.errors import SlurmFTError, TryAgain, UsageError
-from slurm_ft.launch.staging.layout import FOLDERS, is_below
+from slurm_ft.launch.staging.mirror import FOLDERS, is_below
 from slurm_ft.util.files import write_atomic
 
 SYSTEM_PREFIXES = ("/usr",)

@@ -50,7 +50,8 @@ class Restoration:
         """Sets `ordinary` and `jit`. With `always`, the framework loads a checkpoint even if `jit` replaces it."""
 
         def decide() -> tuple[Candidate | None, Candidate | None]:
-            ordinary = newest(filter(None, [self._starting_point(find_requested()), *self._own_checkpoints()]))
+            start = self.resume.starting_point(find_requested())
+            ordinary = newest(filter(None, [start, *self._own_checkpoints()]))
             jit = Catalog(self._training.folder).candidates() if with_jit else []
             chosen = self.resume.choose(filter(None, [ordinary, *jit]))
             if chosen is None and self._training.notes.get("checkpoints"):
@@ -67,24 +68,6 @@ class Restoration:
         if inherited and inherited.path and self._is_complete(inherited.path):
             return [Candidate(DISK, inherited.step, path=inherited.path)]
         return self.checkpoints.candidates(self._is_complete)
-
-    def _starting_point(self, requested: Candidate | None) -> Candidate | None:
-        """The script's request decides where a training starts. A restart that asks again, as for "the last checkpoint
-        in this directory", may find one that another training has written since."""
-        notes = self._training.notes
-        origin = Candidate(*notes["origin"]) if notes.get("origin") else None
-        path = absolute(requested.path) if requested and requested.path else ""
-        if self.resume.is_automatic:
-            is_known = self.checkpoints.has(path) or (origin is not None and origin.path == path)
-            if requested and requested.step and not is_known:
-                warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
-            was_replaced = origin is not None and self.checkpoints.has(origin.path)
-            return None if was_replaced else origin
-        if not self._training.is_new and self.checkpoints.belongs_to_another(path):
-            return origin if notes.get("started_in") is not None else requested
-        if path in notes.get("rejected", ()):
-            return None
-        return requested._replace(path=path) if requested and os.path.exists(path) else requested
 
     # After it has loaded
 

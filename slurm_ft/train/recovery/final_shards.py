@@ -19,8 +19,8 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import MemoryLayout, plan
 from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.tensor_layout import MemoryLayout, plan
 from slurm_ft.train.state.training_state import TrainingState, sharded
 from slurm_ft.util import private
 

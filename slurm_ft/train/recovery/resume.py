@@ -11,6 +11,7 @@ chooses again.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 from typing import NoReturn
@@ -19,8 +20,10 @@ from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.conditions import Conditions
+from slurm_ft.train.recovery.disk import Checkpoints
 from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.pending_checkpoint import absolute
 from slurm_ft.train.runtime import collectives, protection, refusal
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state.errors import InvalidState
@@ -74,6 +77,26 @@ class Resume:
             self._skip(chosen, f"training failed {MAX_RESUMES} times after resuming from it")
             remaining.remove(chosen)
         return None
+
+    def starting_point(self, requested: Candidate | None) -> Candidate | None:
+        """The script's request decides where a training starts. A restart that asks again, as for "the last checkpoint
+        in this directory", may find one that another training has written since."""
+        assert self._training is not None
+        notes = self._training.notes
+        checkpoints = Checkpoints(self._training)
+        origin = Candidate(*notes["origin"]) if notes.get("origin") else None
+        path = absolute(requested.path) if requested and requested.path else ""
+        if self.is_automatic:
+            is_known = checkpoints.has(path) or (origin is not None and origin.path == path)
+            if requested and requested.step and not is_known:
+                warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
+            was_replaced = origin is not None and checkpoints.has(origin.path)
+            return None if was_replaced else origin
+        if not self._training.is_new and checkpoints.belongs_to_another(path):
+            return origin if notes.get("started_in") is not None else requested
+        if path in notes.get("rejected", ()):
+            return None
+        return requested._replace(path=path) if requested and os.path.exists(path) else requested
 
     def keeps_failing(self, candidate: Candidate) -> bool:
         return self._resumes(candidate) >= MAX_RESUMES

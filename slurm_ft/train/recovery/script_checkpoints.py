@@ -24,7 +24,7 @@ from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
 
 MAX_DEPTH = 4
 _listeners: list[Callable[[Any], None]] = []
@@ -53,7 +53,7 @@ class ScriptCheckpoints:
 
     def _has_same_hyperparameters(self, own: Packed) -> bool:
         """A script may set a new learning rate after loading. The saved schedule must not undo that."""
-        return repr(tensor_bytes.unpack(own["items"][rank_state.GROUPS])) == repr(self._sources.hyperparameters())
+        return repr(tensor_bytes.unpack(own["items"][GROUPS])) == repr(self._sources.hyperparameters())
 
     # Saving
 
@@ -75,17 +75,17 @@ class ScriptCheckpoints:
     def _all_ranks(self, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
         current = rank_state.RankState(self._sources).capture()
-        if current.get(rank_state.DATA) != committed[0][rank_state.DATA]:  # it holds a batch that it has yet to train
+        if current.get(DATA) != committed[0][DATA]:  # it holds a batch that it has yet to train
             return None
-        current[rank_state.MODES] = committed[0][rank_state.MODES]  # an evaluation may not have switched back yet
+        current[MODES] = committed[0][MODES]  # an evaluation may not have switched back yet
         try:
             ranks = rank_state.advance(committed, 0, current, strict=True)
         except InvalidState:
             return None
-        if ranks[0][rank_state.RNG] != current[rank_state.RNG]:  # nothing is known of what the others have drawn
+        if ranks[0][RNG] != current[RNG]:  # nothing is known of what the others have drawn
             for items in ranks:
-                del items[rank_state.RNG]
-            ranks[0][rank_state.RNG] = current[rank_state.RNG]
+                del items[RNG]
+            ranks[0][RNG] = current[RNG]
         return [own | {"items": items, "epoch_ended": self._epochs.has_ended} for items in ranks]
 
     # Resuming
@@ -103,7 +103,7 @@ class ScriptCheckpoints:
             return False
         self._step_state.restore(own)
         self._epochs.offer(own["epoch_ended"])
-        if rank_state.RNG not in own["items"]:
+        if RNG not in own["items"]:
             warn("rank_rng", "only rank 0's RNG states are restored, because the script drew from them before it saved")
         return True
 

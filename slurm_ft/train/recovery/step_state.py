@@ -10,8 +10,8 @@ from typing import Any
 
 from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.state import rank_state, tensor_bytes
-from slurm_ft.train.state.layout import digest
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.tensor_layout import digest
+from slurm_ft.train.state.training_state import RNG, TrainingState
 
 Packed = dict[str, Any]
 
@@ -50,7 +50,7 @@ class StepState:
     def fits(self, packed: Packed) -> bool:
         """Returns False if the user has changed the model or the callbacks since."""
         return bool(packed["digest"] == self._digest) and self._state.capture().keys() <= {
-            rank_state.RNG,
+            RNG,
             *packed["items"],
         }
 

@@ -1,4 +1,4 @@
-"""Observes whether the program knows about replicas, while the run's layout is a guess (core/layout.py).
+"""Observes whether the program knows about replicas, while the run's layout is a guess (core/relaunch.py).
 
 The rank reports once. If that shows the guess to be wrong, it waits: the agent then kills it for the relaunch, or lets
 it continue because another rank has confirmed the layout. Like hooks.py, this module needs only the standard library.

@@ -178,7 +178,8 @@ def watch(report: Callable[..., None], module: Any) -> None:
     """Starts reporting utilization and step counts from an optimizer hook. `module` is torch.optim.optimizer."""
     global meter
     meter = rank_meter = Meter(report)
-    count, sent = 0, float("-inf")
+    count = 0
+    sent = float("-inf")
 
     def step(*_: Any) -> None:
         nonlocal count, sent
@@ -187,6 +188,7 @@ def watch(report: Callable[..., None], module: Any) -> None:
             count += 1
             if time.monotonic() - sent >= STEPS_INTERVAL:
                 report("optimizer_steps", count=count)
-                count, sent = 0, time.monotonic()
+                count = 0
+            sent = time.monotonic()
 
     module.register_optimizer_step_pre_hook(step)

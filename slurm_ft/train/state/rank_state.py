@@ -9,15 +9,9 @@ import torch
 
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.rng import load_random_states, random_states
-from slurm_ft.train.state.training_state import BUFFER, TrainingState
+from slurm_ft.train.state.training_state import BUFFER, DATA, OWN_VALUES, RNG, TrainingState
 
 Items = dict[str, bytes]
-RNG = "rng"
-GROUPS = "groups"
-DATA = "data"
-TRAINABLE = "trainable"
-MODES = "modes"
 ERROR = "error"
 EXTRA = "extra."
 LARGE = "large."
@@ -53,10 +47,8 @@ class RankState:
 
     def _capture_values(self) -> Items:
         sources = self._sources
-        values = {RNG: random_states(), GROUPS: sources.hyperparameters(), DATA: sources.position.state_dict()}
+        values = sources.own_values()
         items = {name: tensor_bytes.pack(*tensor_bytes.split(value)) for name, value in values.items()}
-        items[TRAINABLE] = sources.trainable().encode()
-        items[MODES] = sources.modes().encode()
         for name, part in sources.extra.items():
             data, tensors = tensor_bytes.split(part.state_dict())
             if sum(tensor.nbytes for tensor in tensors if tensor.is_floating_point()) > MAX_BYTES:
@@ -85,15 +77,13 @@ class RankState:
 
     def load(self, items: Items) -> None:
         """Loads everything but the data position, which can be restored only once."""
-        self._sources.load_hyperparameters(tensor_bytes.unpack(items[GROUPS]))
         for name, part in self._sources.extra.items():
             if EXTRA + name in items:
                 part.load_state_dict(tensor_bytes.unpack(items[EXTRA + name]))
         for name, buffer in self._buffers().items():
             tensor_bytes.fill(buffer, items[name])
-        self._sources.load_flags(items.get(TRAINABLE, b"").decode(), items.get(MODES, b"").decode())
-        if RNG in items:
-            load_random_states(tensor_bytes.unpack(items[RNG]))
+        names = [name for name in OWN_VALUES if name in items and name != DATA]
+        self._sources.load_own_values({name: tensor_bytes.unpack(items[name]) for name in names})
 
 
 def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], strict: bool) -> list[Items]:

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train.state.layout import dense_stride
 from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.tensor_layout import dense_stride
 
 SAMPLED_TENSORS = 12
 SAMPLED_BYTES = 256

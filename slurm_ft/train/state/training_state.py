@@ -20,10 +20,16 @@ from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.data_position import DataPosition
-from slurm_ft.train.state.layout import Entry
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, Stateful, local, local_shard, module_buffers, parameters_of
+from slurm_ft.train.state.tensor_layout import Entry
 
+RNG = "rng"
+GROUPS = "groups"
+DATA = "data"
+TRAINABLE = "trainable"
+MODES = "modes"
+OWN_VALUES = (RNG, GROUPS, DATA, TRAINABLE, MODES)
 BUFFER = "buffer."
 """The name prefix of buffers. A forward pass may write them at any time, as BatchNorm does, so they are always copied
 synchronously and never kept as live views."""
@@ -153,19 +159,19 @@ class TrainingState:
         parameters = [parameter for module in self.modules for parameter in module.parameters()]
         return parameters, [inner for module in self.modules for inner in module.modules()]
 
-    def trainable(self) -> str:
+    def _trainable(self) -> str:
         """Returns each parameter's `requires_grad`, which a training changes when it freezes or unfreezes layers."""
         parameters = self._flag_owners[0]
         if self.frozen and any(p.requires_grad and id(p) in self.frozen for p in parameters):
             raise UnsupportedValue("the script has unfrozen weights of PEFT's base model")
         return _bits(parameter.requires_grad for parameter in parameters)
 
-    def modes(self) -> str:
+    def _modes(self) -> str:
         """Returns each module's `training`."""
         return _bits(module.training for module in self._flag_owners[1])
 
-    def load_flags(self, trainable: str, modes: str) -> None:
-        """Loads the results of `trainable` and `modes`. Those of an earlier release are empty."""
+    def _load_flags(self, trainable: str, modes: str) -> None:
+        """Loads the results of `_trainable` and `_modes`. Those of an earlier release are empty."""
         parameters, modules = self._flag_owners
         for parameter, flag in zip(parameters, trainable if len(trainable) == len(parameters) else "", strict=False):
             if parameter.requires_grad != (flag == "1"):
@@ -214,15 +220,28 @@ class TrainingState:
         except Exception as error:  # raised by the script's own hooks, for example
             raise UnsupportedValue(f"the training state cannot be serialized ({error!r})") from error
 
-    def _record(self) -> State:
+    def own_values(self) -> State:
+        """Returns what may differ between the ranks, apart from buffers and `extra`. Checkpoints store these names."""
         return {
-            "rng": random_states(),
-            "groups": self.hyperparameters(),
-            "flags": [self.trainable(), self.modes()],
-            "data": self.position.state_dict(),
-            "extra": self.extra_state(),
-            **self.deferred_state(),
+            RNG: random_states(),
+            GROUPS: self.hyperparameters(),
+            DATA: self.position.state_dict(),
+            TRAINABLE: self._trainable(),
+            MODES: self._modes(),
         }
+
+    def load_own_values(self, values: State) -> None:
+        """Loads those of `own_values` that are present. Call it last: loading other parts may draw random numbers."""
+        if GROUPS in values:
+            self.load_hyperparameters(values[GROUPS])
+        if DATA in values:
+            self.position.load_state_dict(values[DATA])
+        self._load_flags(values.get(TRAINABLE, ""), values.get(MODES, ""))
+        if RNG in values:
+            load_random_states(values[RNG])
+
+    def _record(self) -> State:
+        return {**self.own_values(), "extra": self.extra_state(), **self.deferred_state()}
 
     def load_record(self, record: State) -> None:
         """Loads the result of `record`. Raises ValueError if the optimizers or the names in `extra` differ."""
@@ -231,12 +250,9 @@ class TrainingState:
         if set(record["extra"]) != set(self.extra):
             names = sorted(set(record["extra"]) ^ set(self.extra))
             raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")
-        self.load_hyperparameters(record["groups"])
-        self.load_flags(*record["flags"])
         self.load_deferred_state(record)
-        self.position.load_state_dict(record.get("data", {}))
         self.load_extra_state(record["extra"])
-        load_random_states(record["rng"])
+        self.load_own_values(record)
 
 
 def _bits(flags: Iterable[bool]) -> str:

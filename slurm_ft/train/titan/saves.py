@@ -2,7 +2,7 @@
 
     <run>/titan/saves/step-<n>/rank-<r>.pt      one rank's shards of the state that a peer would heal from
 
-Writing needs no collective, so it runs in a thread. A checkpoint is complete once the run's `saved.json` lists it.
+Writing needs no collective, so it runs in a thread. The run's `saved.json` lists the complete checkpoints.
 The controller deletes old ones (controller/checkpoints/retention.py).
 """
 

@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
+from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.history import History
-from slurm_ft.controller.resume import Resume
 from slurm_ft.controller.spec_changes import changes, program_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec

@@ -15,7 +15,7 @@ from slurm_ft.core.decide import decide, explain, is_steady
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.replica_transitions import TRANSITIONS
 from slurm_ft.core.restart_decisions import due
-from slurm_ft.core.restart_policy import used
+from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe

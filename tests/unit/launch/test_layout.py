@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.errors import SpecError
-from slurm_ft.launch.layout import assign
+from slurm_ft.launch.node_assignment import assign
 from slurm_ft.slurm.hostlist import expand
 
 HOSTS = expand("node[1-9]")

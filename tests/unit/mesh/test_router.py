@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.core.spec import Policy
-from slurm_ft.launch.layout import assign
+from slurm_ft.launch.node_assignment import assign
 from slurm_ft.mesh.call import Call, to_value_mesh
 from slurm_ft.mesh.decisions import Action, Loss
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.layout import Origin
+from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.layout import Layout, LayoutRequest, resolve_layout, with_recorded_layout

@@ -23,8 +23,8 @@ from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
-from slurm_ft.train.state.layout import Entry, MemoryLayout
 from slurm_ft.train.state.tensor_bytes import as_bytes
+from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 

@@ -30,8 +30,8 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import MemoryLayout, digest, plan
 from slurm_ft.train.state.shards import wait_for_gpu
+from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
 from slurm_ft.train.state.training_state import TrainingState
 
 UPDATE_TIMEOUT = 30.0

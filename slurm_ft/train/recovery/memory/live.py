@@ -26,7 +26,7 @@ from slurm_ft.native.memory import DEFAULT_STREAM
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
 from slurm_ft.train.state.codec import dtype_of, encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import Entry, MemoryLayout, plan
+from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout, plan
 
 RING = 2
 DEVICE_RING = 8

@@ -16,8 +16,8 @@ from slurm_ft.train.recovery.memory.snapshots import copy
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import Entry, plan
 from slurm_ft.train.state.shards import local, wait_for_gpu
+from slurm_ft.train.state.tensor_layout import Entry, plan
 from slurm_ft.train.state.training_state import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage
 
 MAX_INLINE_BYTES = 1024

@@ -36,7 +36,7 @@ from slurm_ft.keeper.memory_format import (
 from slurm_ft.train.recovery.memory.pinning import pin
 from slurm_ft.train.state.codec import decode, dtype_of
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import Entry, MemoryLayout
+from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout
 
 
 class Allocator(Protocol):

@@ -18,8 +18,8 @@ from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import plan
 from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.tensor_layout import plan
 from slurm_ft.train.state.training_state import BUFFER, TrainingState, sharded
 
 MAX_OVERHEAD = 0.02

@@ -26,7 +26,7 @@ from slurm_ft.keeper.memory_format import COPIES, RING_SIZE
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.layout import MemoryLayout
+from slurm_ft.train.state.tensor_layout import MemoryLayout
 
 
 def _xxh3(data: memoryview) -> str:

@@ -18,7 +18,7 @@ from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, TryAgain, UsageError
 from slurm_ft.launch.staging import host, pack
 from slurm_ft.launch.staging.host import StagingError
-from slurm_ft.launch.staging.layout import FOLDERS, StagedEnvironment, shared_path, staging_dir, start_argv
+from slurm_ft.launch.staging.mirror import FOLDERS, StagedEnvironment, shared_path, staging_dir, start_argv
 from slurm_ft.launch.staging.pack import Archive, Source
 from slurm_ft.run_folder.paths import RunPaths
 from tests.waiting import run

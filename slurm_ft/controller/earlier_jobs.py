@@ -2,6 +2,7 @@
 
 Submitting only checks the new spec. The head installs it once it holds the lease, because until then the earlier job
 may still read `run.json`. The controller records what changed, and warns if the training starts over.
+It only predicts where the ranks will resume; they decide that in train/recovery/resume.py.
 """
 
 from __future__ import annotations

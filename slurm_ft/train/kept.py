@@ -342,7 +342,7 @@ class Kept:
         if self.count and not any(isinstance(part, GeneratorState) for part in self._sources.extra.values()):
             seeds.warn_of_own_generators()
         if recovery:
-            recovery.keep_directories()
+            recovery.after_restore(has_own_checkpoint=newer_than > 0)
         return self.report(resumed) if resumed else Restored(NONE, self.count, why="; ".join(self._reasons))
 
     def report(self, resumed: Candidate) -> Restored:

@@ -175,3 +175,69 @@ def test_csv_log_has_each_step_once(script, version, monkeypatch):
     script.attempt(**logger())
     file = script.folder / "logs" / "lightning_logs" / (version or "version_0") / "metrics.csv"
     assert [int(row["step"]) for row in csv.DictReader(file.read_text().splitlines())] == list(range(10))
+
+
+def lightning_training(script, module_class):
+    """Returns a `train` for the script, with a module that creates its own data loader."""
+
+    def train(folder):
+        class Module(module_class, script.pl.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.net = test_hooks.Net(4, 1)
+
+            def training_step(self, batch, index):
+                if not any(each.replaying for each in script.protectors):
+                    script.before_step(self.global_step + 1)
+                return self.net(**batch)["loss"] * getattr(self, "scale", 1.0)
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.1)
+
+        checkpoints = script.pl.callbacks.ModelCheckpoint(folder)
+        module = Module()
+        script.pl.Trainer(max_epochs=3, logger=False, callbacks=checkpoints, enable_progress_bar=False).fit(module)
+        return module.net
+
+    return train
+
+
+class Annealed:
+    scale = 1.0
+
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(test_hooks.DATA, 8)
+
+    def on_train_epoch_end(self):
+        self.scale /= 2
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["scale"] = self.scale
+
+    def on_load_checkpoint(self, checkpoint):
+        self.scale = checkpoint["scale"]
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(test_hooks.DATA)
+
+
+class AnnealedOnStream(Annealed):
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(Stream(), 8)
+
+
+class SplitsLate:
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(torch.utils.data.random_split(test_hooks.DATA, [24, 8])[0], 6)
+
+
+@for_scripts("lightning")
+@pytest.mark.parametrize("module_class", [Annealed, AnnealedOnStream, SplitsLate])
+def test_checkpoint_of_an_epochs_end_resumes_exactly(script, module_class):
+    script.train = lightning_training(script, module_class)
+    lose_all_ranks(script, after=6)
+    weights = script.attempt()
+    assert script.steps == list(range(5, 13))
+    assert weights == script.undisturbed()

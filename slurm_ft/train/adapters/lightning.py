@@ -31,6 +31,8 @@ from slurm_ft.train.state.shards import State
 
 LENGTH = ("max_steps", "max_epochs")
 SETTINGS = ("gradient_clip_val", "limit_train_batches")
+MAX_HYPERPARAMETER = 1e8
+"""A larger float may be a time. An integer may be a port or a job ID, so it is not compared either."""
 OPTIMIZER_SETTINGS = ("lr", "betas", "eps", "momentum", "weight_decay")
 LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
 """Names under which scripts log their training loss. Lightning has no name of its own for it."""
@@ -231,10 +233,13 @@ class LightningAdapter:
         for optimizer in trainer.optimizers[:1]:
             defaults = getattr(optimizer, "defaults", {})
             conditions |= {name: str(defaults[name]) for name in OPTIMIZER_SETTINGS if name in defaults}
+        for name, value in getattr(trainer.lightning_module, "hparams_initial", {}).items():
+            if isinstance(value, float) and abs(value) < MAX_HYPERPARAMETER:
+                conditions[f"hparams.{name}"] = str(value)
         loader = trainer.train_dataloader
         if hasattr(loader, "dataset") and not trainer.reload_dataloaders_every_n_epochs:
-            is_first = not self.protector.training.notes.get("order")
-            conditions |= datasets.describe(loader.dataset, with_attributes=is_first)
+            # By now the sanity check may have filled a cache, or a checkpoint may have restored one.
+            conditions |= datasets.describe(loader.dataset, with_attributes=False)
             conditions["batch_size"] = str(getattr(loader, "batch_size", None))
         return conditions
 
@@ -253,6 +258,11 @@ class LightningAdapter:
         is_lightnings = type(signal.getsignal(signal.SIGTERM)).__module__.startswith(f"{self._pl.__name__}.")
         if is_lightnings and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._sigterm or signal.SIG_DFL)
+
+    @property
+    def is_in_saved_epoch(self) -> bool:
+        """False once Lightning has moved on to the next epoch. With a stream, its count of batches goes on."""
+        return self._position == (0, 0) or self._position[0] == self._trainer.current_epoch
 
     def _skip_data(self, loader: Any) -> None:
         """Reads past the batches that the checkpoint has trained, unless the hooks have skipped them."""

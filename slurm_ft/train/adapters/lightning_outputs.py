@@ -33,7 +33,9 @@ def name(trainer: Any) -> str:
     for callback in _with_directory(trainer):
         if callback.dirpath is None and trainer.loggers:
             logger = trainer.loggers[0]
-            version = logger.version if isinstance(logger.version, str) else ""  # a number is new in each attempt
+            # A number is new in each attempt, and so is a tracker's ID.
+            is_chosen = "logger.0" in _loggers(trainer, *FILE_LOGGERS) and isinstance(logger.version, str)
+            version = logger.version if is_chosen else ""
             paths.append(f"{logger.save_dir}/{logger.name}/{version}")
         else:
             paths.append(str(callback.dirpath))

@@ -16,6 +16,8 @@ from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state.rank_state import LARGE, RankState
+from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, module_buffers
 
 CHANGES_BETWEEN_EPOCHS = (
@@ -40,6 +42,8 @@ class LightningReplay:
         self._step = 0
         self._first_step = 0
         self._checks = 0
+        self._rng_before_loaders: State = {}
+        self._has_unreplayable_state = False
 
     def start(self) -> bool:
         """Precedes the sanity check and the `on_train_start` hooks. Returns whether the hooks are in use."""
@@ -56,6 +60,8 @@ class LightningReplay:
         self._exchange = any(collectives.replica().gather(bool(has_hooks or self.averaging)))
         protector.start(self._sources, trainer.global_step, self._unsupported())
         self.adapter.begin()
+        has_large_state = any(name.startswith(LARGE) for name in RankState(self._sources).capture())
+        self._has_unreplayable_state = self._sources.calls_script or has_large_state
         self._first_step = trainer.global_step
         if protector.replaying:
             self._loop.restart_epoch(self._before_batch)
@@ -91,6 +97,7 @@ class LightningReplay:
         trainer = self._trainer
         parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
         parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
+        parts["loaders"] = Part(lambda: self._rng_before_loaders, self._load_rng_before_loaders)
         parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
         owners = {callback.state_key: callback for callback in trainer.callbacks if callback is not self.adapter}
         owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
@@ -101,6 +108,9 @@ class LightningReplay:
             count = patches.averaged_model(self._pl, callback).n_averaged
             parts[f"averaged.{index}"] = Part(count.item, count.fill_)
         return parts
+
+    def _load_rng_before_loaders(self, state: State) -> None:
+        self._rng_before_loaders = state
 
     def _load_loop(self, state: tuple[State, State]) -> None:
         self._before_batch = state[0]
@@ -149,10 +159,28 @@ class LightningReplay:
 
     # The loop
 
+    def can_replay_from_here(self) -> bool:
+        """Returns whether the last step can be replayed on top of a checkpoint that is written now.
+
+        What `on_save_checkpoint` hooks add is not captured at each step, and neither is large state. After the step's
+        hooks, such as at the end of the epoch, it may have advanced, and the replay would advance it again.
+        """
+        return self.hooks.is_ending_batch or not self._has_unreplayable_state
+
+    def set_up_data(self, creates_loaders: Callable[[], bool]) -> None:
+        """Gives `train_dataloader()` the RNG states that it had before the restart, because it may split the data."""
+        current = random_states()
+        if self.protector.replaying and self._rng_before_loaders:
+            load_random_states(self._rng_before_loaders)
+            creates_loaders()
+            load_random_states(current)
+        elif creates_loaders():
+            self._rng_before_loaders = current
+
     def begin_batch(self) -> None:
         loop = self._loop
         position = self.position
-        is_first_after_resume = self.adapter.must_skip_data
+        is_first_after_resume = self.adapter.must_skip_data and self.adapter.is_in_saved_epoch
         self.adapter.must_skip_data = False
         if position.restored:
             loop.load_state_dict(self._before_batch)

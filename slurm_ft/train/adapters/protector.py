@@ -43,6 +43,7 @@ from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.runtime import automatic, collectives, progress, protection
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
+from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
 from slurm_ft.train.world.phase import training_has_ended
@@ -264,7 +265,8 @@ class Protector:
         self._step_state = StepState(sources, self.jit)
         if self.jit is None:
             self._final_shards = FinalShards(self.training, sources, self._step_state)
-        self._state_bytes = 3 * sum(tensor.nbytes for tensor in sources.initial_tensors().values())  # as with Adam
+        own_bytes = 3 * sum(local(tensor).nbytes for tensor in sources.initial_tensors().values())  # as with Adam
+        self._state_bytes = own_bytes if self.jit else sum(collectives.replica().gather(own_bytes))
         # Between two optimizers' steps, no survivor is consistent.
         needs_snapshots = self.jit is None or len(sources.optimizers) > 1
         if not needs_snapshots and collectives.replica().size > 1:
@@ -415,15 +417,18 @@ class Protector:
     def before_save(self, step: int, path: str) -> None:
         self.checkpoints.begin(step, absolute(path))
 
-    def saved(self, step: int, path: str) -> None:
-        """Records that this rank has written its part of a checkpoint from which training can resume. A collective."""
+    def saved(self, step: int, path: str, can_replay: bool = True) -> None:
+        """Records that this rank has written its part of a checkpoint from which training can resume. A collective.
+
+        Without `can_replay`, the checkpoint has state that is newer than the step's end, and that we cannot set back.
+        """
         saved = self._saved = Candidate(DISK, step, path=absolute(path))
         group = collectives.replica()
         fingerprint = self._restoration.fingerprint()
         ranks = group.gather(self._step_state.pack(step) if self._step_state else None)
-        small_state = list(filter(None, ranks)) if all(ranks) else None
+        small_state = list(filter(None, ranks)) if all(ranks) and can_replay else None
         record = Record(step, group.size, fingerprint, small_state, self._resume.conditions) if fingerprint else None
-        self.checkpoints.add(step, saved.path, record)
+        self.checkpoints.add(step, saved.path, record, has_trained_weights=all(ranks))
         if group.rank == 0:
             Catalog(self.training.folder).delete_before(step)
         if not self.answering and not self._saver.used_by_script:

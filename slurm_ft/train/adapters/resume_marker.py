@@ -23,13 +23,13 @@ ROLE = "output_dir"
 
 def place() -> None:
     """Runs in each rank before the script can look for checkpoints."""
-    session, attempt = journal.current_attempt()
+    _, attempt = journal.current_attempt()
     for training in journal.trainings():
         directory = training.notes.get("outputs", {}).get(ROLE)
         if not directory or training.is_claimed:
             continue
-        last_session, last_attempt = training.notes.get("attempt") or ("", 0)
-        attempts_since = attempt - last_attempt if last_session == session else attempt
+        _, last_attempt = training.notes.get("attempt") or ("", 0)
+        attempts_since = attempt - last_attempt  # the numbers continue across jobs
         with contextlib.suppress(OSError):
             if attempts_since % 2:
                 _create(Path(directory), training)

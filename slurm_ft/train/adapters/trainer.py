@@ -143,6 +143,11 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         trainer.add_callback(self)
         self._cleanup.callback(trainer.pop_callback, self)
         self._cleanup.callback(setattr, trainer.args, "save_only_model", self._only_model)
+        training = self.protector.training
+        if training.is_finished and any(other.number > training.number for other in training.others):
+            # Its last checkpoint is written again, and the rotation would delete those of a later training.
+            self._cleanup.callback(setattr, trainer.args, "save_total_limit", trainer.args.save_total_limit)
+            trainer.args.save_total_limit = None
         if self.protector.hooked:
             self._cleanup.enter_context(self.replay.hooks.attached())
         return self._cleanup

@@ -23,12 +23,28 @@ Row = tuple[tuple[str, str], ...]
 
 _earlier_rows: weakref.WeakKeyDictionary[Any, Counter[Row]] = weakref.WeakKeyDictionary()
 """The writers of protected trainings, with the rows of earlier attempts that have not been logged again."""
+_written_early: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+"""The number of rows that each writer would have in its buffer."""
 
 
 @applying("csv_logs")
 def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
     """`backups(log_dir)` says where to copy the file before the writer deletes it, which may precede `fit`."""
-    writer_class = importlib.import_module(f"{pl.__name__}.loggers.csv_logs").ExperimentWriter
+    module = importlib.import_module(f"{pl.__name__}.loggers.csv_logs")
+    writer_class = module.ExperimentWriter
+
+    @wrap(module.CSVLogger, "log_metrics")
+    def keep_default_step(original: Any, logger: Any, metrics: Any, step: int | None = None) -> None:
+        """The default step is the number of buffered rows."""
+        writer = logger._experiment
+        if step is None and writer is not None and writer in _earlier_rows:
+            step = _written_early.get(writer, 0)
+        original(logger, metrics, step)
+
+    @wrap(writer_class, "save")
+    def count_flush(original: Any, writer: Any) -> None:
+        _written_early.pop(writer, None)
+        original(writer)
 
     @wrap(writer_class, "_check_log_dir_exists")
     def keep_file(original: Any, writer: Any) -> None:
@@ -47,7 +63,9 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
         if earlier[row := _as_row(writer.metrics[-1])] > 0:
             earlier[row] -= 1
             writer.metrics.pop()
+        buffered = _written_early.get(writer, 0) + 1
         writer.save()
+        _written_early[writer] = buffered
 
 
 @applying("csv_logs")

@@ -117,7 +117,7 @@ def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractC
         if not weights_only and not has_failed:
             if trainer.is_global_zero:
                 private.forbid_foreign_writes(Path(path))  # so that `trusting` applies to it
-            protector.saved(trainer.global_step, path)
+            protector.saved(trainer.global_step, path, adapter.replay.can_replay_from_here())
 
     return routed(trainer, "save_checkpoint", save)
 
@@ -346,6 +346,8 @@ class Hooks:
             routed(epoch_loop, "update_lr_schedulers", self._unless_replaying),
             wrapped(_fetcher_class(self._pl), "__next__", self._fetch),
         ]
+        if hasattr(trainer.fit_loop, "setup_data"):
+            patches.append(routed(trainer.fit_loop, "setup_data", self._setup_data))
         if self._replay.averaging:
             patches.append(wrapped(self._pl.callbacks.WeightAveraging, "_swap_models", self._swap))
         with contextlib.ExitStack() as stack:
@@ -356,6 +358,17 @@ class Hooks:
             except BaseException:
                 self._protector.fail()  # before Lightning's teardown moves the model
                 raise
+
+    def _setup_data(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        """The loop calls this before each epoch. It calls `train_dataloader()` the first time, and for a reload."""
+        loop = self._trainer.fit_loop
+
+        def creates_loaders() -> bool:
+            before = loop._combined_loader
+            original(*args, **kwargs)
+            return loop._combined_loader is not before
+
+        self._replay.set_up_data(creates_loaders)
 
     def _callback_hook(self, original: Any, hook_name: str, *args: Any, **kwargs: Any) -> None:
         if hook_name == "on_train_batch_start":

@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.jit.catalog import set_aside
@@ -18,6 +20,7 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.volatile import mask
 
+MAX_CLOCK_SKEW = 5.0
 MAX_NEW_FILES = 1000
 MAX_NEW_BYTES = 1 << 30
 """A directory with more is not one that the script has just created for its output, and stays where it is."""
@@ -27,40 +30,54 @@ def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, 
     """Takes the script's directories by their role, and returns those that it must replace. A collective."""
     local = {role: os.path.abspath(path) for role, path in directories.items() if "://" not in path}
     working_directory = os.getcwd()
-    group = collectives.replica()
-    kept, replaced = group.broadcast(lambda: _choose(training, local))
-    training.note(outputs=kept)
-    if replaced and os.getcwd() != working_directory:  # it was one of them, as with Hydra's `chdir`
+    notes = collectives.replica().broadcast(lambda: _choose(training, local))
+    training.note(**notes)
+    if notes["links"] and os.getcwd() != working_directory:  # it was one of them, as with Hydra's `chdir`
         os.chdir(working_directory)
-    return {role: kept[role] for role in replaced if role in local}
+    return {role: notes["outputs"][role] for role in notes["links"] if role in local}
 
 
-def _choose(training: Training, directories: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def _choose(training: Training, directories: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the training's notes: its directories, their patterns, and the new names that lead to them."""
     recorded = training.notes.get("outputs", {})
-    kept = dict(directories)
-    replaced = []
+    # Masked now, because only this job knows its ID.
+    patterns = {role: mask(path) for role, path in directories.items()}
+    since = training.notes.get("outputs_since", time.time())
+    outputs = dict(directories)
+    links = {}
     for role, new in sorted(directories.items(), key=lambda item: len(item[1])):  # a parent's link may be enough
         first = recorded.get(role, new)
-        is_users_choice = not training.has_started_in_this_submission and _generic(first) != _generic(new)
+        _free_name(training, new, first, role in recorded, is_dated_root=role == patterns[role])
+        is_generated = training.notes.get("patterns", {}).get(role) == patterns[role]
+        is_users_choice = not training.has_started_in_this_submission and not is_generated
         if first == new or is_users_choice or not os.path.isdir(os.path.dirname(first)):
             continue
-        kept[role] = first
-        replaced.append(role)
+        outputs[role] = first
+        links[role] = new
         if os.path.realpath(new) != os.path.realpath(first):
             print(f"slurm-ft: this training continues in {first}, and not in {new}", file=sys.stderr)
-            _link(Path(new), Path(first))
-    return kept, replaced
+            _link(Path(new), Path(first), since)
+    return {"outputs": outputs, "patterns": patterns, "links": links, "outputs_since": since}
 
 
-def _generic(path: str) -> str:
-    """A resubmitted job has another ID, which `mask` knows only for the current one."""
-    return "".join(character for character in mask(path).replace("*", "0") if not character.isdigit())
+def _free_name(training: Training, new: str, first: str, is_known: bool, is_dated_root: bool) -> None:
+    """A restart passes through finished trainings in seconds, so the next one may make up the same name again.
+
+    Stages, and the trainings below a `keep` script's dated directory, may share a directory on purpose.
+    """
+    owners = [other for other in training.others if new in other.notes.get("links", {}).values()]
+    if not owners or not os.path.islink(new) or (is_known and os.path.realpath(new) == os.path.realpath(first)):
+        return
+    is_next_iteration = owners[-1].notes["identity"]["iteration"] != training.notes["identity"]["iteration"]
+    if is_known or (is_next_iteration and not is_dated_root):
+        os.unlink(new)
+        os.mkdir(new)
 
 
-def _link(new: Path, first: Path) -> None:
+def _link(new: Path, first: Path, since: float) -> None:
     try:
         first.mkdir(exist_ok=True)
-        if new.is_symlink() or new in first.parents or not _is_fresh(new):
+        if new.is_symlink() or new in first.parents or not _is_fresh(new, since):
             raise OSError("it has other content")
         if new.exists():
             _merge(new, first)
@@ -70,11 +87,13 @@ def _link(new: Path, first: Path) -> None:
         warn("output_link", f"cannot make {new} a link to {first} ({error}), so the training's files are in both")
 
 
-def _is_fresh(directory: Path) -> bool:
+def _is_fresh(directory: Path, since: float) -> bool:
+    """Returns whether the directory has only a few files, all created after the training first began."""
     size = 0
     for count, path in enumerate(directory.rglob("*")):
-        size += path.lstat().st_size
-        if count >= MAX_NEW_FILES or size > MAX_NEW_BYTES:
+        status = path.lstat()
+        size += status.st_size
+        if count >= MAX_NEW_FILES or size > MAX_NEW_BYTES or status.st_ctime < since - MAX_CLOCK_SKEW:
             return False
     return True
 

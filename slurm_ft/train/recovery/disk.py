@@ -79,15 +79,23 @@ class Checkpoints:
         if path in self._training.notes.get("needs", ()):
             self._training.note(overwritten=True)
 
-    def add(self, step: int, path: str, record: Record | None) -> None:
-        """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0."""
+    def add(self, step: int, path: str, record: Record | None, has_trained_weights: bool = True) -> None:
+        """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0.
+
+        A checkpoint without the trained weights may have averaged ones. It ranks behind the others of its step.
+        """
         training = self._training
         others = [entry for entry in self._listed("checkpoints") if entry[1] != path]
         if training.is_writer:
             self._write_record(path, record)
             for _, forgotten in others[:-REMEMBERED_CHECKPOINTS]:
                 self._write_record(forgotten, None)
-        training.note(checkpoints=[*others[-REMEMBERED_CHECKPOINTS:], [step, path]], rejected=[])
+        listed = others[-REMEMBERED_CHECKPOINTS:]
+        position = len(listed)
+        while not has_trained_weights and position and listed[position - 1][0] == step:
+            position -= 1
+        listed.insert(position, [step, path])
+        training.note(checkpoints=listed, rejected=[])
 
     def _record_file(self, path: str) -> Path:
         return self._training.folder / f"record-{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"

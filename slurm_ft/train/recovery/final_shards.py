@@ -15,7 +15,7 @@ import torch
 from slurm_ft.train.recovery.candidate import JIT, Candidate
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.errors import InvalidState
@@ -23,6 +23,9 @@ from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.tensor_layout import MemoryLayout, plan
 from slurm_ft.train.state.training_state import TrainingState, sharded
 from slurm_ft.util import private
+
+MAX_REPLICATED_BYTES = 16 << 30
+MAX_SHARE_OF_FREE_SPACE = 0.25
 
 
 class FinalShards:
@@ -42,6 +45,8 @@ class FinalShards:
             return
         tensors = self._sources.tensors()
         shards = {name: local(tensor).detach() for name, tensor in tensors.items()}
+        if not self._has_room(shards):
+            return
         layout = plan(shards, sharded(tensors))
         content = {
             "tensors": shards,
@@ -56,11 +61,21 @@ class FinalShards:
             with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, private.FILE_MODE), "wb") as stream:
                 torch.serialization.save(content, stream)  # not torch.save, whose hooks watch the script's checkpoints
             partial.replace(file)
-        finally:
-            partial.unlink(missing_ok=True)
+        except (OSError, RuntimeError):  # the disk may be full, and the script has yet to save its result
+            shutil.rmtree(file.parent, ignore_errors=True)
+            raise
         for older in self._root.glob(f"step-*/{self._name}"):  # a resubmission has extended the training
             if older != file:
                 older.unlink(missing_ok=True)
+
+    def _has_room(self, shards: dict[str, torch.Tensor]) -> bool:
+        total = len(self._names) * sum(shard.nbytes for shard in shards.values())
+        parameters = (parameter for module in self._sources.modules for parameter in module.parameters())
+        # With ZeRO-1 and ZeRO-2, each rank would write the whole model.
+        has_sharded_weights = any(weights.is_shard(each) or hasattr(each, "ds_tensor") for each in parameters)
+        if not has_sharded_weights and total > MAX_REPLICATED_BYTES:
+            return False
+        return total <= MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(self._root.parent).free
 
     def candidates(self) -> list[Candidate]:
         """Deletes incomplete checkpoints, whose files must not meet those of a later attempt. A collective."""

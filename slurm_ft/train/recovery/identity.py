@@ -92,6 +92,13 @@ def recognize(new: Identity, waiting: Sequence[Known], is_only: bool) -> int | N
     return closest if is_same else None
 
 
+def resembles(new: Identity, old: Identity) -> bool:
+    """Returns whether the user may have meant the same training."""
+    return new.iteration == old.iteration and (
+        new.name == old.name or (new.place, new.inputs) == (old.place, old.inputs)
+    )
+
+
 def _similarity(old: Identity, new: Identity) -> int:
     return sum(a == b for a, b in zip(old, new))  # noqa: B905
 
@@ -99,16 +106,17 @@ def _similarity(old: Identity, new: Identity) -> int:
 def _extends(known: Known, new: Identity) -> bool:
     """A finished training is hard to tell from the next one of a sweep, so only the user may change it."""
     old = known.identity
-    is_alike = (old.name, old.iteration, old.settings) == (new.name, new.iteration, new.settings)
-    return is_alike and not known.is_this_submission and (old.inputs == new.inputs or old.length != new.length)
+    if known.is_this_submission or (old.name, old.iteration) != (new.name, new.iteration):
+        return False
+    return old.length != new.length or (old.inputs, old.settings) == (new.inputs, new.settings)
 
 
 def _continues(known: Known, new: Identity, is_only: bool) -> bool:
     """A restart must come back to the interrupted training, unless the command skips what it has begun."""
     old = known.identity
-    if is_only and not known.is_this_submission:
-        return True  # the user may have edited anything
     same_name = old.name == new.name
+    if is_only and not known.is_this_submission:  # the user may have edited anything
+        return same_name or old.settings == new.settings or old.inputs == new.inputs
     if old.iteration != new.iteration:  # as with enumerate() over the remaining work
         return same_name and old.settings == new.settings and not is_only
     if old.inputs != new.inputs:  # as when a wrapper adds a flag to resume

@@ -14,7 +14,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.recovery.identity import Identity, Known, recognize
+from slurm_ft.train.recovery.identity import Identity, Known, recognize, resembles
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
@@ -70,8 +70,13 @@ class Training:
         """Whether an earlier attempt has come as far as training, and the user has done nothing since."""
         return bool(self.notes.get("started_in") == _submission())
 
+    @property
+    def has_same_files(self) -> bool:
+        """Like `has_started_in_this_submission`, but False if restarts are meant to pick up edits."""
+        return bool(self.notes.get("conditions_of") == os.environ.get(env.SUBMISSION, ""))
+
     def note_start(self, conditions: dict[str, str]) -> None:
-        self.note(started_in=_submission(), conditions=conditions)
+        self.note(started_in=_submission(), conditions=conditions, conditions_of=os.environ.get(env.SUBMISSION, ""))
 
     def release(self) -> None:
         """Lets a later process of this attempt continue the training."""
@@ -91,7 +96,7 @@ def current_attempt() -> list[Any]:
 
 
 def _submission() -> str:
-    return os.environ.get(env.SUBMISSION, "")
+    return os.environ.get(env.SUBMISSION, "").partition(".")[0]  # with --no-pin-files, the attempt follows
 
 
 def _root() -> Path:
@@ -119,9 +124,11 @@ def claim(identity: Identity, released_key: str) -> Training:
         training.notes |= {"number": len(known), "order": order}
     training.others = sorted((other for other in known if other is not training), key=lambda other: other.number)
     for other in training.others:
-        if other.is_claimed:
+        # A process may keep several states at once, under different names.
+        is_concurrent = other.notes.get("pid") == os.getpid() and _as_known(other).identity.name != identity.name
+        if other.is_claimed and not is_concurrent:
             other.note(superseded=True)
-    training.note(identity=identity._asdict(), attempt=current_attempt(), submission=_submission())
+    training.note(identity=identity._asdict(), attempt=current_attempt(), submission=_submission(), pid=os.getpid())
     return training
 
 
@@ -142,6 +149,12 @@ def _recognize(identity: Identity, released_key: str, known: list[Training]) -> 
             "another_training",
             "this training starts from the beginning, because it differs from the one that was interrupted in its "
             f"directory, arguments or settings; the state of that one stays in {interrupted.folder}",
+        )
+    elif any(resembles(identity, _as_known(each).identity) for each in waiting):
+        warn(
+            "another_training",
+            "this training starts from the beginning, because it differs from a finished one in its directory, seed or "
+            "settings",
         )
     return None
 

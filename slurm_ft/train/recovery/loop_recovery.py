@@ -8,7 +8,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import directories
-from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
+from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.final_shards import FinalShards
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
@@ -36,6 +36,7 @@ class LoopRecovery:
         self._final_shards = FinalShards(training, sources, self._step_state) if self._step_state else None
         self._directories = dict(dated_directories.latest)
         self.resumed: Candidate | None = None
+        self._settings = _optimizer_settings(sources)
         self._has_seen_data = False
         self._has_updated = False
 
@@ -56,19 +57,24 @@ class LoopRecovery:
         self.resumed = Candidate(DISK, step)
         return self._own_checkpoints is not None and self._own_checkpoints.restore(step)
 
-    def keep_directories(self) -> None:
-        """Follows the restore. A loop that starts over leaves its first directory alone. A collective."""
-        if self.resumed is None:
+    def after_restore(self, has_own_checkpoint: bool) -> None:
+        """A collective."""
+        if has_own_checkpoint:  # the script may have built its optimizer from the values in it
+            self._settings = {}
+        if self.resumed is None:  # a loop that starts over leaves its first directory alone
             self._training.note(outputs={})
         directories.keep_first(self._training, self._directories)
 
     def check_data(self, loader: Iterable[Any]) -> None:
         """Precedes each epoch. It is no collective, so rank 0 checks alone."""
         training = self._training
+        if self._own_checkpoints:
+            self._own_checkpoints.verify_early()
         if not training.is_writer or training.notes.get("data_varies"):
             return
         conditions = datasets.describe(getattr(loader, "dataset", None), not training.notes.get("order"))
         conditions["batch_size"] = str(getattr(loader, "batch_size", None))
+        conditions |= self._settings
         if not self._has_seen_data:
             self._resume.compare(conditions)
             self._resume.require_same_conditions(self.resumed)
@@ -82,7 +88,7 @@ class LoopRecovery:
         self._has_updated = True
         resumed = self.resumed
         is_final = resumed is not None and resumed.step == self._training.notes.get("finished")
-        if resumed and is_final and resumed.source == JIT and self._resume.is_automatic:
+        if resumed and is_final and resumed.source != DISK and self._resume.is_automatic:
             # The loop has ended with a `break` behind its last step, and the resume has skipped that.
             self._resume.reject(resumed, "the loop goes on although its training had finished")
         wrong = self._own_checkpoints.wrong_weights() if self._own_checkpoints else ""
@@ -91,6 +97,8 @@ class LoopRecovery:
             self._resume.refuse(wrong, f"{hint}; or resubmit the run to accept them")
         elif wrong:
             warn("changed_weights", wrong)
+        if not self._has_seen_data and self._training.is_writer:
+            self._resume.compare(self._settings)
         if not self._has_seen_data or not self._training.is_writer:
             self._resume.require_same_conditions(resumed)
 
@@ -115,3 +123,8 @@ class LoopRecovery:
         self._resume.confirm()
         if self._own_checkpoints is not None:
             self._own_checkpoints.close()
+
+
+def _optimizer_settings(sources: TrainingState) -> dict[str, str]:
+    defaults = getattr(sources.optimizers[0], "defaults", {}) if sources.optimizers else {}
+    return {name: str(defaults[name]) for name in ("lr", "betas", "momentum", "weight_decay") if name in defaults}

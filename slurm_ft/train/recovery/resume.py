@@ -62,6 +62,7 @@ class Resume:
         self._changes: list[str] = []
         self.is_automatic = training is not None and training.has_started_in_this_submission
         """Whether the training has begun before, and the user has not resubmitted the run since."""
+        self._forbids_changes = training is not None and training.has_same_files
         self.conditions: dict[str, str] = training.conditions if training else {}
         """What identifies the data and the settings: as last recorded, until `compare` has seen this attempt's."""
 
@@ -140,6 +141,8 @@ class Resume:
 
     def reject(self, candidate: Candidate, why: str) -> NoReturn:
         """Gives up a restore that has begun. A collective, in which all ranks raise."""
+        if self._training and candidate.source != JIT:  # memory cannot be moved aside
+            self._training.note(resumes={_key(candidate): MAX_RESUMES})
         collectives.replica().broadcast(lambda: self._skip(candidate, why))
         raise RuntimeError(f"cannot use {describe(candidate)}: {why}; the next attempt skips it")
 
@@ -162,7 +165,7 @@ class Resume:
             return
         if resumed and self._changes:
             self.confirm()  # the state is not at fault
-            conditions.require_no(self._changes, describe(resumed), self.is_automatic)
+            conditions.require_no(self._changes, describe(resumed), self._forbids_changes)
         if resumed and resumed.source != DISK and "started_in" not in training.notes:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
         self._changes = []

@@ -16,7 +16,7 @@ import torch
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.disk import Checkpoints, Record
-from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.step_state import Packed, StepState
 from slurm_ft.train.runtime import collectives
@@ -37,7 +37,8 @@ class ScriptCheckpoints:
         self._sources = sources
         self._jit = jit
         self._step_state = StepState(sources, jit)
-        self._recorded_step = 0
+        self._first_save: Commit | None = None  # the first save of the last step that has one
+        self._unsettled: set[str] = set()  # the `extra` objects that have changed since
         self._unverified: Record | None = None
         self._epochs = epochs
         if self._is_writer:
@@ -60,7 +61,7 @@ class ScriptCheckpoints:
     def _before_save(self, saved: Any) -> None:
         """Runs before each torch.save(), so that no complete checkpoint lacks its record."""
         commit = self._jit.last_commit()
-        if commit is None or commit.step == self._recorded_step:
+        if commit is None:
             return
         trained = (p for optimizer in self._sources.optimizers for p in parameters_of(optimizer) if p.requires_grad)
         may_be_checkpoint = 2 * _count_elements(saved, MAX_DEPTH) >= sum(p.numel() for p in trained)
@@ -68,13 +69,13 @@ class ScriptCheckpoints:
         if own is None:  # also when the script has swapped in averaged weights
             return
         ranks = self._jit.committed_ranks()
-        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(own, ranks), {})
+        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(commit, own, ranks), {})
         self._checkpoints.add(commit.step, _name(commit.step), record)
-        self._recorded_step = commit.step
 
-    def _all_ranks(self, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
+    def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
         current = rank_state.RankState(self._sources).capture()
+        self._compare_with_first_save(commit._replace(own=current))
         if current.get(DATA) != committed[0][DATA]:  # it holds a batch that it has yet to train
             return None
         current[MODES] = committed[0][MODES]  # an evaluation may not have switched back yet
@@ -86,7 +87,17 @@ class ScriptCheckpoints:
             for items in ranks:
                 del items[RNG]
             ranks[0][RNG] = current[RNG]
-        return [own | {"items": items, "epoch_ended": self._epochs.has_ended} for items in ranks]
+        shared = own | {"epoch_ended": self._epochs.has_ended, "omitted": self._unsettled}
+        return [shared | {"items": {k: v for k, v in items.items() if k not in self._unsettled}} for items in ranks]
+
+    def _compare_with_first_save(self, save: Commit) -> None:
+        """A step may be saved as the best model and, after the schedule has advanced, as the last checkpoint. It is
+        unknown which of them the script will load, so it must restore such an object by itself."""
+        if self._first_save is None or self._first_save.step != save.step:
+            self._first_save = save
+            self._unsettled = set()
+        first = self._first_save.own
+        self._unsettled |= {k for k, v in save.own.items() if k.startswith(rank_state.EXTRA) and first.get(k) != v}
 
     # Resuming
 
@@ -97,6 +108,7 @@ class ScriptCheckpoints:
         if record is None:
             warn("unverified", f"the script's checkpoint of step {step} has no fingerprint, so it is unverified")
             return False
+        self.verify_early()
         own = record.small_state[group.rank] if record.small_state and record.ranks == group.size else None
         is_same = own is not None and self._step_state.fits(own) and self._has_same_hyperparameters(own)
         if not group.all(is_same) or own is None:
@@ -106,6 +118,15 @@ class ScriptCheckpoints:
         if RNG not in own["items"]:
             warn("rank_rng", "only rank 0's RNG states are restored, because the script drew from them before it saved")
         return True
+
+    def verify_early(self) -> None:
+        """The script may load its checkpoint later. If it has, its first forward pass may change the weights."""
+        record = self._unverified
+        if record is None or not self._is_writer:
+            return
+        names = record.differences(self._fingerprint(), record.ranks)
+        if not any(name.startswith("model.") for name in names):
+            self.wrong_weights()
 
     def wrong_weights(self) -> str:
         """Precedes the first update, by which the script must have loaded its checkpoint. Returns what is wrong."""

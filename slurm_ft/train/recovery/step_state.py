@@ -52,6 +52,7 @@ class StepState:
         return bool(packed["digest"] == self._digest) and self._state.capture().keys() <= {
             RNG,
             *packed["items"],
+            *packed.get("omitted", ()),
         }
 
     def restore(self, packed: Packed) -> None:

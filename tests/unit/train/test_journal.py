@@ -154,3 +154,32 @@ def test_placeholder_alternates_while_attempts_do_not_reach_the_training(run, tm
         resume_marker.place()
         seen.append([path.name for path in out.glob("checkpoint-*")])
     assert seen == [["checkpoint-13"], [], ["checkpoint-13"]]
+
+
+def test_states_that_one_process_keeps_at_once_are_both_continued(run):
+    run.train("generator", finishes=False)
+    run.train("critic", finishes=False)
+    run.restart()
+    assert run.train("generator", argv=["--resume"]) == 0
+    assert run.train("critic", argv=["--resume"]) == 1
+
+
+def test_resubmission_extends_a_finished_training_with_new_settings(run):
+    run.train()
+    run.restart(by_user=True)
+    assert run.train(seed=[0, "more warm-up"], steps=20) == 0
+
+
+def test_resubmission_with_another_seed_and_directory_is_another_training(run):
+    run.train("seed1", seed=1, argv=["--seed=1"], finishes=False)
+    run.restart(by_user=True)
+    assert run.train("seed2", seed=2, argv=["--seed=2"]) == 1
+    assert "another_training" in registry._warnings
+
+
+def test_restart_that_picks_up_edits_is_still_automatic(run, monkeypatch):
+    monkeypatch.setenv("SLURM_FT_SUBMISSION", "id.1")
+    run.train(finishes=False)
+    monkeypatch.setenv("SLURM_FT_SUBMISSION", "id.2")
+    (training,) = journal.trainings()
+    assert training.has_started_in_this_submission and not training.has_same_files

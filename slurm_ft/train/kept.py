@@ -50,9 +50,9 @@ from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.tensor_layout import digest
 from slurm_ft.train.state.rng import GeneratorState, as_stateful
 from slurm_ft.train.state.shards import wait_for_gpu
+from slurm_ft.train.state.tensor_layout import digest
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.world import phase, seeds
 

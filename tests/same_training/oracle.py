@@ -37,7 +37,12 @@ class Oracle:
                 "variables": {"PROBE": str(probe), "ORACLE": "1", **variables},
             }
             print(json.dumps(request), file=self.server.stdin, flush=True)
-            code = int(self.server.stdout.readline())
+            try:
+                code = int(self.server.stdout.readline())
+            except BaseException:  # after a test's timeout, the next one must not receive this reply
+                self.close()
+                self.__init__()
+                raise
             assert code == 0, f"the script fails without slurm-ft:\n{(folder / 'output.txt').read_text()[-3000:]}"
 
     def close(self):

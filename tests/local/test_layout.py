@@ -18,6 +18,7 @@ from types import SimpleNamespace
 __version__ = "2.13.0"
 compiler = SimpleNamespace(is_compiling=lambda: False)
 distributed = SimpleNamespace(is_available=lambda: False)
+default_generator = SimpleNamespace(manual_seed=lambda seed: None)
 def load(path): ...
 def save(value, path): open(path, "w").close()
 """,

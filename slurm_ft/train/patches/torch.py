@@ -91,9 +91,9 @@ def before_safetensors_file(module: Any, callback: Callable[[Any], None]) -> Non
     """Passes the path of each file that `module`, which is safetensors.torch, is about to write to `callback`."""
 
     @wrap(module, "serialize_file")
-    def serialize_file(original: Any, tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
-        callback(filename)
-        return original(tensors, filename, *args, **kwargs)
+    def serialize_file(original: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(args[1] if len(args) > 1 else kwargs.get("filename"))  # another signature must not fail the save
+        return original(*args, **kwargs)
 
 
 @applying("checkpoint_guard")

@@ -59,6 +59,9 @@ def test_full_disk_delays_events_but_not_training_or_restarts(tmp_path: Path, sm
         run.start("--replicas=2", command=(PYTHON, str(run.program)))
         for replica in (0, 1):
             run.until(Kind.PROGRESSED, replica)
+        # The restart deletes the dead rank's records. Their blocks must not become free.
+        for number, record in enumerate((run.paths.root / "holdings").glob("*/*")):
+            os.link(record, small_disk / f"held-{number}")
         fill = small_disk / "fill"
         with pytest.raises(OSError, match="No space"), open(fill, "wb", buffering=0) as file:
             while True:

@@ -34,6 +34,7 @@ def suite(tmp_path):
     """Returns a function that runs pytest in a copy of the plugins, and returns its output."""
     tests = tmp_path / "tests"
     shutil.copytree(TESTS / "plugins", tests / "plugins")
+    shutil.copytree(TESTS / "same_training", tests / "same_training", ignore=shutil.ignore_patterns("test_*"))
     for name in ("__init__.py", "conftest.py"):
         shutil.copy(TESTS / name, tests)
     for name in ("costs.tsv", "long_runs.tsv"):

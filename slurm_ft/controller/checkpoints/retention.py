@@ -240,7 +240,14 @@ def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protecte
         files = [file for file in (path, *path.rglob("*")) if file.is_symlink() or not file.is_dir()]
         earliest = checkpoint.since - CLOCK_SLACK
         latest = checkpoint.t + CLOCK_SLACK
-    foreign = next((file for file in files if not earliest <= file.lstat().st_ctime <= latest), None)
+
+    def is_own(file: Path) -> bool:
+        # The ctime shows a file that was moved here. But a hard link changes it too (run_folder/preserved.py).
+        status = file.lstat()
+        was_written_then = checkpoint.since - CLOCK_SLACK <= status.st_mtime <= latest
+        return was_written_then or earliest <= status.st_ctime <= latest
+
+    foreign = next((file for file in files if not is_own(file)), None)
     return f"{foreign} was not written with this checkpoint" if foreign else ""
 
 

@@ -220,6 +220,7 @@ class LightningAdapter:
         self._loaded_path = str(self._trainer.ckpt_path or "") or None
         if self._loaded_path and self.protector.checkpoints.has(os.path.abspath(self._loaded_path)):
             patches.forget_checkpoint_path(self._trainer)
+        patches.remember_last_save(self._trainer)
         self.step = self._trainer.global_step
         self._rewritten = self.protector.checkpoints.begun_since(self.step)
         self.protector.training.note(started=True)

@@ -49,6 +49,12 @@ def seed_numpy(numpy_random: ModuleType, seed: int) -> None:
     numpy_random.set_state(numpy_random.MT19937(seed).state)
 
 
+@applying("torch_seed")
+def seed_cpu(torch: ModuleType, seed: int) -> None:
+    """Unlike torch.manual_seed, this leaves the GPUs to `seed_gpus`."""
+    torch.default_generator.manual_seed(seed)
+
+
 @applying("gpu_seeds")
 def seed_gpus(torch: ModuleType, seed: int) -> None:
     """Seeds the default generators when the GPUs are initialized, ahead of all that the program asks for.

@@ -140,6 +140,13 @@ def forget_checkpoint_path(trainer: Any) -> None:
         replace(connector, "_ckpt_path", None)
 
 
+def remember_last_save(trainer: Any) -> None:
+    """ModelCheckpoint's state omits that it has saved, so it would write last.ckpt once more when training ends."""
+    for callback in trainer.checkpoint_callbacks:
+        if getattr(callback, "_last_checkpoint_saved", None) == "" and getattr(callback, "last_model_path", ""):
+            replace(callback, "_last_checkpoint_saved", callback.last_model_path)
+
+
 def trusting(trainer: Any, path: str) -> contextlib.AbstractContextManager[None]:
     """Lets Lightning unpickle any object in the checkpoint at `path`, which this run has written.
 

@@ -53,6 +53,12 @@ PATCHES = {
         reason="Keeps torch.compile from tracing the hooks that pin files and seed generators.",
         without="compilation takes longer if a compiled function opens a file",
     ),
+    "torch_seed": Patch(
+        package="torch",
+        target="torch.default_generator",
+        reason="Gives the CPU's default generator the same seed in every attempt.",
+        without="an unseeded script draws other random numbers after a restart",
+    ),
     "gpu_seeds": Patch(
         package="torch",
         target="torch.cuda._lazy_call",

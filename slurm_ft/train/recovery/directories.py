@@ -104,6 +104,8 @@ def _merge(new: Path, first: Path) -> None:
     for entry in list(moved.iterdir()):
         if not os.path.lexists(first / entry.name):
             entry.rename(first / entry.name)
+    if any(moved.iterdir()):
+        print(f"slurm-ft: files that the restart has created again, such as its logs, are in {moved}", file=sys.stderr)
     if Path.cwd() == moved.resolve():
         return
     with contextlib.suppress(OSError):

@@ -15,6 +15,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.identity import Identity, Known, recognize, resembles
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
@@ -145,6 +146,13 @@ def _recognize(identity: Identity, released_key: str, known: list[Training]) -> 
     if index is not None:
         return waiting[index]
     if interrupted := next((each for each in waiting if not _as_known(each).is_over), None):
+        old = _as_known(interrupted).identity
+        takes_its_place = is_only and (old.name, old.iteration) == (identity.name, identity.iteration)
+        if takes_its_place and interrupted.has_started_in_this_submission and interrupted.has_same_files:
+            refusal.refuse(
+                "the restarted program differs from the interrupted one in its arguments, and in its seed or settings",
+                "undo what has changed them, or resubmit the run to accept it: the checkpoints on disk are unchanged",
+            )
         warn(
             "another_training",
             "this training starts from the beginning, because it differs from the one that was interrupted in its "

@@ -49,7 +49,7 @@ SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
 
 
-class Start(enum.Enum):
+class Start(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
     """How a replica starts."""
 
     TOGETHER = "together"

@@ -18,6 +18,10 @@ SHELL_SHEBANG = re.compile(rb"#!.*\b(ba|da|z|k)?sh\b")
 WRITE_ALL_OPERANDS = frozenset({"tee", "mv", "rm", "touch", "truncate"})
 WRITE_LAST_OPERAND = frozenset({"cp", "rsync", "ln"})
 EDIT_IN_PLACE = frozenset({"sed", "perl", "yq"})
+EXTRACT = frozenset({"awk", "gawk", "sed", "grep", "yq", "jq", "cut", "head", "tail", "envsubst"})
+"""Programs with which a script takes values from a config file."""
+COPY = frozenset({"cp", "rsync", "cat"})
+"""These may only archive or print a file that Python also reads."""
 MAX_SCRIPTS = 50
 
 
@@ -30,6 +34,7 @@ def pin_command(command: Sequence[str], environ: Mapping[str, str]) -> str:
     workdir = environ[env.WORKDIR]
     configs = list(named_configs(command))
     pending = [(list(command), workdir), *((line, workdir) for line in inline_commands(command))]
+    extracted: list[str] = []
     scripts: set[str] = set()
     while pending and len(scripts) < MAX_SCRIPTS:
         words, directory = pending.pop()
@@ -42,9 +47,37 @@ def pin_command(command: Sequence[str], environ: Mapping[str, str]) -> str:
                 scripts.add(path)
                 pins.add_digest(path, "a shell script cannot be pinned")
                 text = (read_file(path, MAX_COPY_BYTES) or b"").partition(b"\0")[0].decode(errors="replace")
+                lines = list(_with_literal_variables(split_commands(text)))
+                configs += _read_by(COPY, lines)
+                extracted += _read_by(EXTRACT, lines)
                 pending += [(line, os.path.dirname(path)) for line in split_commands(text)]
     digest_named(pins, [locations.own_path(os.path.join(workdir, name)) for name in configs])
+    for path in (locations.own_path(os.path.join(workdir, name)) for name in extracted):
+        if os.path.isfile(path) and not pins.is_recent(path):
+            pins.add_digest(path, "a shell script reads it, so it cannot be pinned")
     return ""
+
+
+def _with_literal_variables(lines: Iterable[list[str]]) -> Iterator[list[str]]:
+    """Expands variables such as `CONFIG=a.yaml`, and also yields the commands inside a quoted `$(...)`."""
+    values: dict[str, str] = {}
+    for line in lines:
+        words = [re.sub(r"\$\{?(\w+)\}?", lambda name: values.get(name[1], name[0]), word) for word in line]
+        for word in words:
+            if assignment := re.fullmatch(r"(\w+)=([^$]+)", word):
+                values[assignment[1]] = assignment[2]
+            for inner in re.findall(r"\$\((.+)\)", word):
+                yield from split_commands(inner)
+        yield words
+
+
+def _read_by(programs: frozenset[str], lines: Iterable[list[str]]) -> Iterator[str]:
+    """Yields the config files that are operands of these programs, and that those do not write."""
+    for words in lines:
+        program = next((word for word in words if word not in ("do", "then", "else", "if", "{")), "")
+        if os.path.basename(program) in programs:
+            written = written_files(words)
+            yield from (name for name in named_configs(words) if name not in written)
 
 
 def _is_site_script(path: str, locations: Locations) -> bool:

@@ -147,7 +147,7 @@ def _seed_numpy(module: ModuleType) -> None:
 
 def _seed_torch(torch: ModuleType) -> None:
     if _log is not None:
-        torch.default_generator.manual_seed(_number("torch"))
+        generators.seed_cpu(torch, _number("torch"))
         generators.seed_gpus(torch, _number("gpu"))
 
 

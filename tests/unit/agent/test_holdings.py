@@ -115,7 +115,9 @@ def test_the_files_of_a_worker_that_is_still_dying_are_removed(tmp_path, monkeyp
         path.touch()
         monkeypatch.setattr("time.sleep", lambda seconds: (worker.kill(), worker.wait()))
         memory = SharedMemory()
-        memory.add_holdings(Holdings(tmp_path, 1, "n1", pids={worker.pid}))
+        holdings = Holdings(tmp_path, 1, "n1")
+        holdings.pids.add(worker.pid)
+        memory.add_holdings(holdings)
         worker.kill()
     assert memory.remove() == [str(path)]
 

@@ -1,6 +1,7 @@
 """Intervals, the completion of checkpoints across hosts, the periodic schedule, and retention."""
 
 import asyncio
+import os
 import time
 from dataclasses import replace
 from types import SimpleNamespace
@@ -8,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.checkpoints import NodeCheckpoints
+from slurm_ft.controller.checkpoints import retention
 from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.retention import Catalog, delete, expired
 from slurm_ft.controller.checkpoints.schedule import Schedule
@@ -249,3 +251,13 @@ def test_titans_checkpoints_are_deleted_from_the_ranks_reports(tmp_path, monkeyp
     asyncio.run(catalog.close())
     assert "".join(sorted(file.parent.name[-1] for file in tmp_path.glob("saves/*/rank-0.pt"))) == kept
     assert len(list(tmp_path.glob("saves/*/notes.txt"))) == 6
+
+
+def test_hard_link_does_not_keep_a_checkpoint_from_being_deleted(tmp_path):
+    """Linking changes a file's ctime, and every restart links the program's checkpoints."""
+    checkpoint = written(tmp_path / "old", "model.pt")
+    checkpoint = replace(checkpoint, since=checkpoint.since - 3600, t=checkpoint.t - 3600)
+    file = tmp_path / "old" / "model.pt"
+    os.utime(file, (checkpoint.t, checkpoint.t))
+    os.link(file, tmp_path / "preserved")
+    assert retention._objection(tmp_path / "old", checkpoint, set(), set()) == ""

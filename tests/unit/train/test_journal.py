@@ -183,3 +183,11 @@ def test_restart_that_picks_up_edits_is_still_automatic(run, monkeypatch):
     monkeypatch.setenv("SLURM_FT_SUBMISSION", "id.2")
     (training,) = journal.trainings()
     assert training.has_started_in_this_submission and not training.has_same_files
+
+
+def test_restart_with_other_arguments_and_settings_does_not_take_over_the_directory(run, monkeypatch):
+    monkeypatch.setattr(journal.refusal, "refuse", lambda cause, hint: sys.exit(cause))
+    run.train(seed=0.01, argv=["--lr=0.01"], finishes=False)
+    run.restart()
+    with pytest.raises(SystemExit, match="differs from the interrupted one"):
+        run.train(seed=0.3, argv=["--lr=0.3"])

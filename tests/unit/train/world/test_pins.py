@@ -306,6 +306,26 @@ def test_change_to_a_wrapper_stops_the_restart(project):
 
 
 @pytest.mark.parametrize(
+    ("line", "python_reads", "stops"),
+    [
+        ("cp c.yaml $OUT/", False, True),
+        ("cp c.yaml $OUT/", True, False),
+        ("LR=$(awk '/^lr:/{print $2}' c.yaml)", True, True),
+        ('CONFIG=c.yaml; LR="$(yq .lr ${CONFIG})"', False, True),
+        ("UNUSED=c.yaml", False, False),
+    ],
+)
+def test_change_to_a_config_that_the_shell_reads_stops_the_restart(project, line, python_reads, stops):
+    command = "bash", "train.sh"
+    start(project, {"train.sh": line, "c.yaml": "lr: 1"})
+    assert not pin_command(command, project.environment(command))
+    project.output("-c", "open('c.yaml')" if python_reads else "pass")
+    project.restart()
+    project.write("c.yaml", "lr: 2")
+    assert ("c.yaml" in pin_command(command, project.environment(command))) == stops
+
+
+@pytest.mark.parametrize(
     ("text", "written"),
     [
         ("python a.py c.yaml 2>&1 | tee -a log", ["log"]),

@@ -75,10 +75,15 @@ class ScriptCheckpoints:
     def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
         current = rank_state.RankState(self._sources).capture()
-        self._compare_with_first_save(commit._replace(own=current))
+        self._compare_with_first_save(commit._replace(own=dict(current)))
         if current.get(DATA) != committed[0][DATA]:  # it holds a batch that it has yet to train
             return None
         current[MODES] = committed[0][MODES]  # an evaluation may not have switched back yet
+        for name in [name for name in current if name.startswith(rank_state.EXTRA)]:
+            is_per_rank = len({items.get(name) for items in committed}) > 1
+            if is_per_rank and current[name] != committed[0].get(name):  # the other ranks' new values are unknown
+                self._unsettled.add(name)
+                del current[name]
         try:
             ranks = rank_state.advance(committed, 0, current, strict=True)
         except InvalidState:

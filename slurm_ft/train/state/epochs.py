@@ -70,7 +70,8 @@ class Epochs:
         self._is_offer = False
         if not position.restored:
             return
-        begins_next_epoch = self.has_ended or (epoch == position.epoch + 1 and not skip)
+        # A step may have been saved both before and after the end of its epoch. The script knows which it has loaded.
+        begins_next_epoch = (self.has_ended and epoch != position.epoch) or (epoch == position.epoch + 1 and not skip)
         if begins_next_epoch:
             rng = random_states()
             position.finish_epoch(loader)

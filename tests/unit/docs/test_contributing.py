@@ -8,7 +8,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "slurm_ft"
-SOURCE_MAP = (ROOT / "CONTRIBUTING.md").read_text().partition("\n## Source layout\n")[2]
+SOURCE_MAP = (
+    (ROOT / "CONTRIBUTING.md").read_text().partition("\n## Source layout\n")[2].partition("\n## Conventions")[0]
+)
 
 
 def paths(text):

@@ -365,7 +365,7 @@ class RankActivity(_Message):
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
-    replica_use: NotRequired[str]  # a `core.layout.Use`, until an `Ack` has `layout_settled`
+    replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
 
 

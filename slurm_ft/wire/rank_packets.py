@@ -68,7 +68,7 @@ class Protection(_Packet):
 
 class ReplicaUse(_Packet):
     type: Literal["replica_use"]
-    use: str  # a `core.layout.Use`
+    use: str  # a `core.relaunch.Use`
     waits: bool  # for `proceed`
 
 

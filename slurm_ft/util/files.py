@@ -11,11 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import RunFolderError
+from slurm_ft.util import durable
 from slurm_ft.util.storage import is_transient
 
 
 def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool = False) -> None:
-    """Writes a temporary file and renames it to `path`, so that readers never see partial content."""
+    """Writes a temporary file and renames it to `path`, so that readers never see partial content.
+
+    With `sync`, the content and the name are on disk when this returns.
+    """
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(handle, "wb") as file:
@@ -29,6 +33,8 @@ def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool
         with contextlib.suppress(OSError):
             os.unlink(name)
         raise
+    if sync:
+        durable.flush(path.parent)
 
 
 def write_json(

@@ -20,6 +20,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -29,6 +30,7 @@ from slurm_ft.train.adapters.restoring import Restoration, Trained
 from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.patches.registry import PATCHES, warn
 from slurm_ft.train.patches.versions import describe_supported
+from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.disk import Record
 from slurm_ft.train.recovery.final_shards import FinalShards
@@ -160,6 +162,7 @@ class Protector:
         self._replay: Replay | None = None
         self._loaded_path = ""  # the checkpoint that the replayed step is about to write again
         self._saved: Candidate | None = None
+        self._flushed: Future[None] | None = None  # of that checkpoint's files
         self.answering = False
         """Whether the checkpoint that is being written exists only because of a request."""
         self._write_error = ""
@@ -429,10 +432,14 @@ class Protector:
         small_state = list(filter(None, ranks)) if all(ranks) and can_replay else None
         record = Record(step, group.size, fingerprint, small_state, self._resume.conditions) if fingerprint else None
         self.checkpoints.add(step, saved.path, record, has_trained_weights=all(ranks))
-        if group.rank == 0:
+        self._flushed = flushing.flush_briefly(saved.path)
+        is_durable = group.all(flushing.has_succeeded(self._flushed))
+        if is_durable and group.rank == 0:
             Catalog(self.training.folder).delete_before(step)
         if not self.answering and not self._saver.used_by_script:
-            self._saver.begin(step).finish(saved.path)
+            pending = self._saver.begin(step)
+            pending.flushed = self._flushed
+            pending.finish(saved.path)
 
     def needs(self, paths: Sequence[str | None]) -> None:
         """Names the checkpoints that the script loads at the end, such as the best model."""
@@ -470,7 +477,7 @@ class Protector:
         self.answering = False
         if error:
             self._saved = None
-        self._saver.answer(step, self._saved.path if self._saved else "", not error, error)
+        self._saver.answer(step, self._saved.path if self._saved else "", not error, error, flushed=self._flushed)
 
     def is_saved(self, step: int) -> bool:
         return self._saved is not None and self._saved.step == step

@@ -16,6 +16,7 @@ import torch.distributed.checkpoint as dcp
 
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.util import durable
 
 POLL_INTERVAL = 0.05
 
@@ -43,6 +44,7 @@ class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
         with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
             replaced = _shards(dcp.FileSystemReader(self.path).read_metadata())
         super().finish(metadata, results)
+        durable.flush(self.path)  # torch flushes the files, but not the rename that makes the old shards obsolete
         # Not from `metadata`: torch 2.10 adds the shards to a copy of it.
         written = {result.storage_data.relative_path for of_rank in results for result in of_rank}
         for name in replaced - written:

@@ -61,7 +61,7 @@ def save_requested() -> bool:
 def saved(
     step: int, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", *, final: bool = False
 ) -> None:
-    """Reports that this rank's part of a checkpoint is on disk.
+    """Flushes the files at `path` to disk, and reports this rank's part of a checkpoint.
 
     Call it in every rank of the replica, after `save_requested` or for a checkpoint that the program decided to write.
 

@@ -6,6 +6,7 @@ import os
 from concurrent.futures import Future
 from typing import Any
 
+from slurm_ft.train.recovery.flushing import flush_checkpoint
 from slurm_ft.train.runtime import progress
 
 MAX_ERROR_LENGTH = 2000
@@ -26,6 +27,7 @@ class PendingCheckpoint:
         self.final = final
         self.removable = removable
         self.writes: dict[str, Future[bool]] = {}
+        self.flushed: Future[None] | None = None  # set if the caller has started to flush the files
         self.format = ""  # if set, retention deletes only the files of this format
         self.overwritten = False  # a state that is not finite has replaced what was at the path
         self.all_ranks = True  # False if only the ranks that accept requests take part
@@ -39,9 +41,11 @@ class PendingCheckpoint:
     ) -> None:
         """Reports this rank's part, once and from any thread. `model` is the final model, if that is not at `path`.
 
-        If `writes` are still running, the thread that completes the last one sends the report.
+        The files are flushed first. If `writes` or `flushed` are still running, the thread that completes the last one
+        sends the report.
         """
-        if running := [write for write in self.writes.values() if not write.done()]:
+        work: list[Future[Any] | None] = [*self.writes.values(), self.flushed]
+        if running := [future for future in work if future and not future.done()]:
             running[0].add_done_callback(lambda _: self.finish(path, wrote, error, model))
             return
         if self._finished:
@@ -55,6 +59,8 @@ class PendingCheckpoint:
         if wrote:
             name = os.fspath(path) or next(iter(self.writes), "")
         full = absolute(name)
+        if wrote and not error:
+            error = self._flush(full, os.fspath(model))
         self._send(
             ended=True,
             path=name,
@@ -67,6 +73,18 @@ class PendingCheckpoint:
         )
         if channel := progress.channel():
             channel.flush()  # the process may be about to exit
+
+    def _flush(self, path: str, model: str) -> str:
+        """Returns why the files may not survive the loss of this node, or ""."""
+        try:
+            if self.flushed is not None:
+                self.flushed.result()
+            elif self.format != "titan":  # each rank has flushed its own file
+                flush_checkpoint(path)
+            flush_checkpoint(model)
+        except Exception as failure:
+            return f"the files were not flushed to disk: {describe(failure)}"
+        return ""
 
     def _send(self, **fields: Any) -> None:
         if channel := progress.channel():

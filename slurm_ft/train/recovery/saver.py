@@ -232,8 +232,14 @@ class Saver:
         if self._current is not None:
             self._current.removable = False
 
-    def answer(self, step: int, path: str, wrote: bool, error: str, final: bool = False) -> None:
-        """Ends the request being answered, or reports a checkpoint of the script's own."""
+    def answer(
+        self, step: int, path: str, wrote: bool, error: str, final: bool = False, flushed: Future[None] | None = None
+    ) -> None:
+        """Ends the request being answered, or reports a checkpoint of the script's own.
+
+        Unless the caller has started that with `flushed`, this flushes the files before it returns, because the script
+        may delete its previous checkpoint next.
+        """
         pending = self._current
         self._current = None
         if pending is None:
@@ -247,6 +253,7 @@ class Saver:
             if final and wrote and not pending.writes:
                 pending.announce()  # the run fails if another rank dies before it has reported its part
         pending.step = int(step)
+        pending.flushed = flushed
         pending.final = pending.final or final
         if not error and not pending.writes and self._diverged():
             error = NOT_FINITE

@@ -23,7 +23,7 @@ from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard, parameters_of
 from slurm_ft.train.titan.replica import Replica
-from slurm_ft.util import private
+from slurm_ft.util import durable, private
 
 logger = logging.getLogger(__name__)
 
@@ -121,7 +121,7 @@ def _restore_fragment(fragment: Any, saved: State | None) -> bool:
 
 
 def write(folder: Path, rank: int, ranks: int, state: State) -> None:
-    """Writes this rank's file atomically. Raises OSError."""
+    """Writes this rank's file atomically and durably. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     temporary = folder / f"rank-{rank}.tmp"
     try:
@@ -130,6 +130,8 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(folder / f"rank-{rank}.pt")
+        durable.flush(folder)
+        durable.flush(folder.parent)
     except (OSError, RuntimeError) as failure:
         with contextlib.suppress(OSError):
             temporary.unlink()  # it may be what fills the disk

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from slurm_ft.train import last_save
+from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.runtime import progress
@@ -165,3 +169,47 @@ def test_api_does_nothing_outside_a_run(monkeypatch: pytest.MonkeyPatch) -> None
     train.on_save(lambda step: None)
     assert not train.save_requested()
     train.saved(3)
+
+
+def test_checkpoint_is_flushed_before_it_is_reported(
+    wire: Wire, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "model.pt").touch()
+    reports_at_flush = {}
+
+    def fsync(descriptor: int) -> None:
+        reports_at_flush[os.readlink(f"/proc/self/fd/{descriptor}")] = len(wire.sent)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    saver = Saver(0, 1)
+    saver.callback = lambda step: tmp_path
+    saver.receive_request({"id": "a"})
+    saver.at_step(1)
+    assert reports_at_flush == {str(tmp_path / "model.pt"): 0, str(tmp_path): 0, str(tmp_path.parent): 0}
+    assert [report["error"] for report in wire.sent] == [""]
+
+
+def test_slow_flush_lets_training_continue_and_its_failure_fails_the_checkpoint(
+    wire: Wire, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server_answers = threading.Event()
+
+    def fsync(descriptor: int) -> None:
+        server_answers.wait()
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(flushing, "PATIENCE", 0.0)
+    saver = Saver(0, 1)
+    saver.receive_request({"id": "a"})
+    assert saver.due(1)
+    flushed = flushing.flush_briefly(str(tmp_path))
+    saver.answer(1, str(tmp_path), True, "", flushed=flushed)
+    (thread,) = [thread for thread in threading.enumerate() if thread.name == "checkpoint-flush"]
+    reported_early = list(wire.sent)
+    server_answers.set()
+    thread.join()
+    assert reported_early == []
+    assert not flushing.has_succeeded(flushed)
+    (report,) = wire.sent
+    assert "not flushed to disk: OSError: [Errno 122] Disk quota exceeded" in report["error"]

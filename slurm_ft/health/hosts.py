@@ -19,9 +19,10 @@ from slurm_ft.health.node import NodeRequirements
 from slurm_ft.health.peers import clock_faults
 from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
-from slurm_ft.health.storage import folder_faults, nearest_existing
+from slurm_ft.health.storage import folder_faults
 from slurm_ft.health.worker import decode_responses
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
+from slurm_ft.util.capacity import nearest_existing
 
 TOTAL_TIMEOUT = 45.0
 """Seconds for the whole job step: srun's startup, the checks, the shared directory test and the peer probes."""

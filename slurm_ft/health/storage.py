@@ -7,14 +7,10 @@ import os
 from pathlib import Path
 
 from slurm_ft.health.node import GIB, MIB
+from slurm_ft.util.capacity import nearest_existing
 
 MIN_FREE_BYTES = GIB
 MIN_FREE_INODES = 1000
-
-
-def nearest_existing(folder: Path) -> Path:
-    """Returns the directory or its closest existing ancestor, since a run folder may not exist yet."""
-    return next((path for path in (folder, *folder.parents) if path.is_dir()), folder)
 
 
 def folder_faults(folder: str, label: str) -> list[str]:

@@ -21,6 +21,9 @@ from slurm_ft.util import procfs
 # the same on x86-64, AArch64 and POWER
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
+_SYS_QUOTACTL_FD = 443
+_Q_GETQUOTA = 0x800007
+_DQBLK_SIZE = 72
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
 _F_ADD_SEALS = 1033
@@ -56,6 +59,23 @@ def memfd_create(name: str) -> int:
 def seal_size(descriptor: int) -> None:
     """Forbid resizing a memfd: shrinking it would cause a SIGBUS in every process that maps it."""
     fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW)
+
+
+def get_quota(folder: str, device: str, kind: int, owner: int) -> bytes:
+    """Returns the `struct if_dqblk` of a user or group on the file system of `folder`. Raises OSError."""
+    command = _Q_GETQUOTA << 8 | kind
+    answer = ctypes.create_string_buffer(_DQBLK_SIZE)
+    descriptor = os.open(folder, os.O_PATH)
+    try:
+        _syscall(_SYS_QUOTACTL_FD, descriptor, command, owner, ctypes.addressof(answer))
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        # Kernels before 5.14 need the block device, which a container may lack.
+        _checked(_libc.quotactl(ctypes.c_uint(command), os.fsencode(device), ctypes.c_uint(owner), answer))
+    finally:
+        os.close(descriptor)
+    return answer.raw
 
 
 def _stat(pid: int) -> tuple[int, bool]:

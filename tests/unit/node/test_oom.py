@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.node.oom import OomWatch, available_memory, memory_limit
+from slurm_ft.node.oom import OomWatch, memory_limit
 
 
 def tree(root: Path, version: int, kills: int, limit: str = "1073741824") -> Path:
@@ -62,8 +62,7 @@ def test_no_counters_means_no_oom_kill(tmp_path: Path) -> None:
 
 HOG = """
 import subprocess, sys
-from slurm_ft.node.oom import OomWatch, available_memory
-from slurm_ft.node.oom import memory_limit, available_memory
+from slurm_ft.node.oom import OomWatch
 watch = OomWatch()
 kill = subprocess.run([sys.executable, "-c", "import os; os.kill(os.getpid(), 9)"])
 print(kill.returncode, watch.describe_kill())
@@ -100,17 +99,3 @@ def test_real_oom_kill_is_distinguished_from_sigkill(small_group: Path) -> None:
     killed, hogged = done.stdout.splitlines()
     assert killed == "-9 "
     assert hogged == "-9 by the OOM killer (the memory limit is 64 MiB)", done.stderr
-
-
-def test_available_memory_respects_the_cgroup_and_ignores_its_page_cache(tmp_path):
-    files = {
-        "proc/meminfo": "MemAvailable:   1000 kB\n",
-        "proc/self/cgroup": "0::/job\n",
-        "sys/fs/cgroup/job/memory.events": "",
-        "sys/fs/cgroup/job/memory.max": "9000\n",
-        "sys/fs/cgroup/job/memory.stat": "anon 2000\nfile 6000\nshmem 1000\n",
-    }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert available_memory(tmp_path) == 6000

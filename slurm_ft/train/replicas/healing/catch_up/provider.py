@@ -13,12 +13,12 @@ from math import inf
 from statistics import median_low
 from typing import Any, Protocol
 
-from slurm_ft.node.oom import available_memory
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.state.codec import serialize
+from slurm_ft.util.capacity import available_memory
 
 logger = logging.getLogger(__name__)
 

@@ -175,9 +175,9 @@ def test_survivors_divide_the_shares_and_take_over_those_of_a_dead_writer(tmp_pa
 
 def test_own_state_that_an_update_changes_is_not_copied_to_other_ranks():
     ranks = [{"rng": b"a", "extra.cursor": b"0", "groups": b"x"}, {"rng": b"b", "extra.cursor": b"5", "groups": b"x"}]
-    assert rank_state.advance(ranks, 0, ranks[0] | {"groups": b"y"}, True)[1] == ranks[1] | {"groups": b"y"}
+    assert rank_state.advance(ranks[1], ranks[0], ranks[0] | {"groups": b"y"}, True) == ranks[1] | {"groups": b"y"}
     with pytest.raises(InvalidState, match="cursor"):
-        rank_state.advance(ranks, 0, ranks[0] | {"extra.cursor": b"1"}, True)
+        rank_state.advance(ranks[1], ranks[0], ranks[0] | {"extra.cursor": b"1"}, True)
 
 
 class Noisy(torch.utils.data.Dataset):

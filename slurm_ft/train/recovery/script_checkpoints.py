@@ -85,13 +85,12 @@ class ScriptCheckpoints:
                 self._unsettled.add(name)
                 del current[name]
         try:
-            ranks = rank_state.advance(committed, 0, current, strict=True)
+            ranks = [rank_state.advance(items, committed[0], current, strict=True) for items in committed]
         except InvalidState:
             return None
-        if ranks[0][RNG] != current[RNG]:  # nothing is known of what the others have drawn
-            for items in ranks:
+        for items in ranks:
+            if committed[0][RNG] != current[RNG] != items[RNG]:  # nothing is known of what that rank has drawn
                 del items[RNG]
-            ranks[0][RNG] = current[RNG]
         shared = own | {"epoch_ended": self._epochs.has_ended, "omitted": self._unsettled}
         return [shared | {"items": {k: v for k, v in items.items() if k not in self._unsettled}} for items in ranks]
 

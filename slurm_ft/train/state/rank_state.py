@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -86,18 +85,20 @@ class RankState:
         self._sources.load_own_values({name: tensor_bytes.unpack(items[name]) for name in names})
 
 
-def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], strict: bool) -> list[Items]:
-    """Returns the current state of all ranks, given their state at the last exchange and the current one of `rank`.
+def advance(own: Items, writer_before: Items, writer_after: Items, strict: bool) -> Items:
+    """Returns a rank's state at a commit. `own` and `writer_before` are from that commit's exchange, and `writer_after`
+    is the state of the rank that made the commit.
 
-    Only an update lies in between. What it changed in this rank, such as a scheduler, it changed equally in all. With
-    `strict`, raises InvalidState instead of assuming that for an object that differed between ranks.
+    Only an update lies in between. What it changed in the writer, such as a scheduler, it changed equally in all. With
+    `strict`, raises InvalidState instead of assuming that for an object that differed from the writer's. That may
+    happen for some ranks only.
     """
-    for items in (*ranks, current):
+    for items in (own, writer_before, writer_after):
         if ERROR in items:
             raise InvalidState(items[ERROR].decode())
-    changed = {name: value for name, value in current.items() if ranks[rank].get(name) != value}
-    for name in current:
-        if len({items.get(name) for items in ranks}) == 1:
+    changed = {name: value for name, value in writer_after.items() if writer_before.get(name) != value}
+    for name in writer_after:
+        if own.get(name) == writer_before.get(name):
             continue
         if strict and name.startswith(LARGE):
             raise InvalidState(f"`{name.removeprefix(LARGE)}` is large and differs between ranks")
@@ -105,4 +106,4 @@ def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], str
             raise InvalidState(f"a rank failed during an update that changes its own `{name.removeprefix(EXTRA)}`")
         if name == RNG:  # ranks must not end up with the same random numbers
             changed.pop(name, None)
-    return [items | changed for items in ranks]
+    return own | changed

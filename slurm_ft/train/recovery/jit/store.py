@@ -46,12 +46,12 @@ DEFERRED = "deferred."
 
 
 class Commit(NamedTuple):
-    """A consistent state. `ranks` is the result of the last exchange, and `sample` is taken from the parameters."""
+    """A consistent state. `exchange` is the number of the last exchange, and `sample` is taken from the parameters."""
 
     step: int
     stage: int
     own: rank_state.Items
-    ranks: torch.Tensor | None
+    exchange: int
     sample: bytes
 
 
@@ -81,7 +81,7 @@ class JitStore:
         self._busy = 0.0  # how long the writer should wait for the training thread
         self._writing = 0
         self._closed = threading.Event()
-        self._ranks: torch.Tensor | None = None
+        self._last_exchange = 0  # none since the start or resume
         self._commit: Commit | None = None
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
@@ -114,16 +114,16 @@ class JitStore:
     def begin(self) -> None:
         """Precedes an update. A collective."""
         with self._section(EXCHANGE_TIMEOUT):
-            ranks = self._exchange(pickle.dumps(self._state.capture()))
+            exchange = self._exchange(pickle.dumps(self._state.capture()))
             self._check_passes()
             self._invalidate()
-        if self._ranks is None:
+        if not self._last_exchange:
             trigger.arm(self.write)
             if self._wrappers and not self._sources.calls_script:
                 threading.Thread(target=self._write_if_stalled, name="slurm-ft checkpoint", daemon=True).start()
             for order in self._orders:
                 order.stop()
-        self._ranks = ranks
+        self._last_exchange = exchange
 
     def _check_passes(self) -> None:
         """Checks once whether the forward or backward pass changes parameters, as a momentum encoder does."""
@@ -143,21 +143,21 @@ class JitStore:
         self._block_writer(HOOK_TIMEOUT)
 
     def commit(self, step: int, stage: int = 0) -> None:
-        if self._ranks is None:  # no update since the start or resume
+        if not self._last_exchange:  # no update since the start or resume
             self.leave()
             return
         own = self._state.capture()
         if rank_state.ERROR in own:
             self._report_off(own[rank_state.ERROR].decode())
         # Sampling waits for the device, which proves that the update is complete.
-        self._commit = Commit(step, stage, own, self._ranks, self._sample())
+        self._commit = Commit(step, stage, own, self._last_exchange, self._sample())
         self.leave()
 
     def exchange_again(self) -> None:
         """Follows a commit after code that may have changed a rank's own state. A collective."""
         if self._commit is not None:
-            self._ranks = self._exchange(pickle.dumps(self._commit.own))
-            self._commit = self._commit._replace(ranks=self._ranks)
+            self._last_exchange = self._exchange(pickle.dumps(self._commit.own))
+            self._commit = self._commit._replace(exchange=self._last_exchange)
 
     def last_commit(self, check_weights: bool = False) -> Commit | None:
         """With `check_weights`, returns None if the parameters have changed since."""
@@ -167,7 +167,8 @@ class JitStore:
     def committed_ranks(self) -> list[rank_state.Items]:
         """Returns the small state of all ranks at the end of the last `update`."""
         assert self._commit is not None
-        return _unpack_ranks(self._commit)
+        payloads = self._exchange.retained()[self._commit.exchange]
+        return [pickle.loads(payloads[rank]) for rank in sorted(payloads)]
 
     @property
     def gradient_orders(self) -> list[list[int]]:
@@ -234,7 +235,7 @@ class JitStore:
             self._writing += 1
             commit = self._commit
         try:
-            if self._ranks is None:
+            if not self._last_exchange:
                 return None
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
@@ -264,7 +265,9 @@ class JitStore:
         sources = self._sources
         if digest(sources.signatures()) != self._digest:
             raise InvalidState("the model or the optimizer's parameter groups have changed since training started")
-        ranks = rank_state.advance(_unpack_ranks(commit), self._rank, commit.own, self._strict)
+        payloads = self._exchange.retained()[commit.exchange]
+        before = [pickle.loads(payloads[rank]) for rank in sorted(payloads)]
+        ranks = [rank_state.advance(items, before[self._rank], commit.own, self._strict) for items in before]
         data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
         tensors = (self._pinned or sources.tensors()) | {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
@@ -349,11 +352,6 @@ class JitStore:
     def replay_gradient_orders(self, orders: list[list[int]]) -> None:
         for order, indexes in zip(self._orders, orders, strict=False):
             order.replay(indexes)
-
-
-def _unpack_ranks(commit: Commit) -> list[rank_state.Items]:
-    assert commit.ranks is not None
-    return [pickle.loads(payload) for payload in collectives.unpack(commit.ranks)]
 
 
 def _check_plain(tensors: dict[str, torch.Tensor]) -> None:

@@ -37,6 +37,7 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
+from slurm_ft.agent.sigterm import SigtermHold
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
@@ -121,6 +122,7 @@ class Agent:
         self._lighthouse = ""  # the proxy's URL, if the run has a Lighthouse
         self._orphaned = False
         self._time_limit_warned = False
+        self._sigterm = SigtermHold(link.request_heartbeat, partial(self._on_signal, signal.SIGTERM))
 
         # The node, across attempts
         self._socket = RankSocket(self._on_packet, self._on_launch_request)
@@ -199,6 +201,8 @@ class Agent:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self._on_signal, number))
+        if backend_of(self._spec.cluster).uses_slurm:
+            loop.add_signal_handler(signal.SIGTERM, self._sigterm.on_signal)
         warning = job_signals.step_warning_signal(os.environ)
         for signum in job_signals.nonfatal_signals(os.environ):
             # Without `B:`, sbatch's --signal goes to the job steps and not to the head, so agents relay it.
@@ -281,7 +285,12 @@ class Agent:
         rank_exit = self._attempt.on_exit(rank_exit)
         if self._attachment is not None:
             self._attachment.on_exit()
-        self._spawn(self._attempt.report_exit(rank_exit))
+        self._spawn(self._report_exit(self._attempt, rank_exit))
+
+    async def _report_exit(self, attempt: Attempt, rank_exit: Exit) -> None:
+        await self._sigterm.wait()  # if SIGTERM has ended the rank, it has neither failed nor finished its training
+        if not self._sigterm.has_shut_down:
+            await attempt.report_exit(rank_exit)
 
     def _on_packet(self, rank: int, packet: Packet) -> None:
         """The layout and the keeper outlast an attempt. All other packets concern only the current one."""
@@ -359,6 +368,8 @@ class Agent:
             **self._attempt.aggregator.heartbeat_fields(),
         }
         self._attempt.add_status(heartbeat)
+        if self._sigterm.is_waiting:
+            heartbeat["sigterm"] = True
         if self._keeper.wanted:
             heartbeat["keeper"] = True
         if self._layout.use:
@@ -406,6 +417,8 @@ class Agent:
             if not waits_for_jit:
                 self._attempt.jit.cancel()
             self._spawn(self._shut_down(message["grace"], 0))
+        elif message["type"] == "sigterm":
+            self._sigterm.on_answer(message["keep_ranks"])
         elif message["type"] == "jit":
             self._spawn(self._attempt.jit.write())
         elif message["type"] == "inject":

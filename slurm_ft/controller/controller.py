@@ -38,6 +38,7 @@ from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
+from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import poll_requests
@@ -157,6 +158,9 @@ class Controller:
         )
         supervisor.effects = self._effects
         self.stopper = Stopper(spec.policy, supervisor, self._effects, SaveRequests(self.peers), self._is_one_machine)
+        job_id = launcher.allocation.slurm_id if launcher.allocation else ""
+        self.preemption = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
+        self.stopper.check_preemption = self.preemption.on_signal
         save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, self.stopper, self.training, self._clock)
         self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
@@ -181,6 +185,7 @@ class Controller:
             failures=self.failures,
             checkpoints=self.checkpoints,
             stopper=self.stopper,
+            preemption=self.preemption,
             jit=self.jit,
             keepers=self.keepers,
             moves=self.moves,
@@ -263,6 +268,7 @@ class Controller:
             self.tasks.spawn(service())
         self.tasks.spawn(self.staging.run(hosts))
         while self.supervisor.state.ended is None:
+            await self.preemption.wait()
             if not self.lease.may_act():
                 await self._detach()
                 return EXIT_DEPOSED

@@ -18,6 +18,7 @@ from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations, outdated
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
+from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.services.keepers import Keepers
@@ -53,6 +54,7 @@ class Dispatcher:
     failures: FailureDetector
     checkpoints: CheckpointManager
     stopper: Stopper
+    preemption: PreemptionCheck
     jit: JitTracker
     keepers: Keepers
     moves: MoveCoordinator
@@ -160,6 +162,9 @@ class Dispatcher:
         now = time.monotonic()
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
             self.stopper.stop(*SIGNALS[signal.SIGUSR2])
+            self.preemption.on_signal()
+        if message.get("sigterm"):
+            self.preemption.on_agent_sigterm(name)
         peer.jit = message.get("jit", "")
         if message.get("keeper"):
             self.keepers.start_on_demand(self.supervisor.state)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from slurm_ft.controller.effects import ClusterEffects
@@ -16,6 +17,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.slurm.views import Preemption
 
 
 @dataclass
@@ -30,6 +32,10 @@ class Stopper:
     """Whether the run is on one machine, where no scheduler follows the SIGTERM of `slurm-ft cancel` with SIGKILL."""
     hurried: bool = False
     """The run was cancelled or signaled during its stop, so the time to save is not extended any further."""
+    preemption: Preemption | None = None
+    """The preemption of the job, once it is known."""
+    check_preemption: Callable[[], None] = lambda: None
+    """Called after a signal that may have come from Slurm."""
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -50,6 +56,19 @@ class Stopper:
         if not self.supervisor.state.stop:
             self.save(why, timeout)
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
+
+    def preempted(self, preemption: Preemption) -> None:
+        """Stops the run as for the time limit, unless it is already stopping for a reason of its own."""
+        is_news = self.preemption is None and self.supervisor.state.stop_reason is not Reason.PREEMPTED
+        self.preemption = preemption
+        if not is_news:
+            return
+        why = "the job was preempted"
+        if preemption.is_killing:
+            why += " without a grace time"
+        elif preemption.grace_ends is not None:
+            why += f" with {max(0.0, preemption.grace_ends - time.time()):.0f} s of grace time"
+        self.stop(why, EXIT_TRY_AGAIN, Reason.PREEMPTED)
 
     def cancel(self, why: str) -> None:
         """Stops waiting for checkpoints, because Slurm is about to kill the job."""
@@ -74,3 +93,4 @@ class Stopper:
         if state.stop_reason is Reason.USER_STOP and not is_warning:
             self.cancel(f"{why} while it was stopping")
         self.stop(why, code)
+        self.check_preemption()

@@ -13,6 +13,7 @@ class Reason(StrEnum):
     """Why a run or a job step ends. The values are stored in the event log and must not change."""
 
     USER_STOP = "user_stop"  # `slurm-ft stop` or the stop file; not a signal
+    PREEMPTED = "preempted"  # Slurm gives the nodes to another job
     PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
     MOVE = "move"  # the replica moves to spare nodes as planned
     RELAUNCH = "relaunch"  # the run starts again with another layout

@@ -24,6 +24,8 @@ from slurm_ft.core.replica_transitions import TRANSITIONS, is_stale, ran_long, r
 from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
+EXIT_SIGTERM = 143
+
 
 def fold(events: Iterable[Event]) -> RunState:
     """Replays events and returns the resulting state."""
@@ -74,7 +76,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
     """Applies a stop request. The first one wins, except that a user's stop overrides one that would requeue the
-    job."""
+    job, and a preemption explains a stop that a signal has begun."""
     data = event.data
     save = state.save
     if save and "within" in data:
@@ -85,7 +87,9 @@ def _stop_requested(state: RunState, event: Event) -> RunState:
             state = replace(state, save=replace(save, due=due))
     reason = get_reason(data)
     overrides_requeue = state.stop_code == EXIT_TRY_AGAIN and reason is Reason.USER_STOP
-    if state.stop and not overrides_requeue:
+    follows_signal = state.stop_reason is Reason.OTHER and state.stop_code in (EXIT_TRY_AGAIN, EXIT_SIGTERM)
+    explains_signal = follows_signal and reason is Reason.PREEMPTED
+    if state.stop and not (overrides_requeue or explains_signal):
         return state
     return replace(
         state,
@@ -225,7 +229,8 @@ def _transition(state: RunState, before: Replica, event: Event) -> RunState:
 def _track_completion(state: RunState, replica: Replica, event: Event) -> RunState:
     """Tells ranks that have finished the training from those that exit with code 0 because the run is stopping."""
     was_asked_to_stop = state.stop and state.save and state.save.asked(replica.id, replica.attempt)
-    if event.kind is Kind.RANK_DONE and was_asked_to_stop:
+    is_preempted = state.stop_reason is Reason.PREEMPTED  # Slurm's own SIGTERM may have reached the rank
+    if event.kind is Kind.RANK_DONE and (was_asked_to_stop or is_preempted):
         return replace(state, left=state.left | {replica.id})
     if state.first_done is None and replica.state in (State.FINISHED, State.DONE):
         writers = frozenset(other.id for other in state.replicas if other.writing)

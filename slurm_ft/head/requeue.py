@@ -2,8 +2,8 @@
 
 A run that exits with code 75, for a time limit or a preemption, resumes automatically. It uses the next job (link) of
 its chain, or else requeues the job if Slurm allows that and the run is making progress. A run that has finished, has
-failed permanently or was stopped by the user cancels the rest of its chain. SIGTERM may come from scancel or from a
-preemption, so only the job state CANCELLED counts as the user's doing.
+failed permanently or was stopped by the user cancels the rest of its chain. SIGTERM has several causes, so only
+the job state CANCELLED counts as the user's doing. A job that Slurm has begun to kill is never requeued from here.
 
 `submit --chain` lists the chain's job IDs in `chain.json`, as `links`. For commands that follow the run, `again.json`
 records that it continues in `job_id` after the job `after`, with a description in `how`.
@@ -64,11 +64,15 @@ class RequeuePlan:
 
 @dataclass(frozen=True)
 class SessionEnding:
-    """How a session ended. `idle` counts the consecutive sessions without progress, up to and including this one."""
+    """How a session ended. `idle` counts the consecutive sessions without progress, up to and including this one.
+
+    `restarts` is how often its job had been requeued before.
+    """
 
     code: int
     reason: Reason = Reason.OTHER
     idle: int = 0
+    restarts: int = 0
 
     @property
     def stopped(self) -> bool:
@@ -131,6 +135,7 @@ def summarize_last_session(events: Iterable[Event], code: int) -> SessionEnding:
     """Returns how the last session in `events` ended."""
     sessions: list[_SessionProgress] = []
     reason = Reason.OTHER
+    restarts = 0
     reports_progress = False
     ran_since: dict[int | None, float] = {}
     for event in events:
@@ -139,6 +144,7 @@ def summarize_last_session(events: Iterable[Event], code: int) -> SessionEnding:
                 sessions.pop()
             sessions.append(_SessionProgress())
             reason = Reason.OTHER
+            restarts = int(event.data.get("restart", 0))
             reports_progress = False
             ran_since.clear()
             continue
@@ -149,10 +155,12 @@ def summarize_last_session(events: Iterable[Event], code: int) -> SessionEnding:
         elif event.kind is Kind.RANKS_STARTED:
             ran_since[event.replica] = event.t
         elif event.kind is Kind.STOP_REQUESTED and reason is not Reason.USER_STOP:
-            reason = get_reason(event.data)
+            given = get_reason(event.data)
+            if given is not Reason.OTHER:  # another signal does not undo a preemption
+                reason = given
         running_for = event.t - ran_since.get(event.replica, event.t)
         sessions[-1].observe(event, ran_long=not reports_progress and running_for > ASSUME_PROGRESS_AFTER)
-    return SessionEnding(code, reason, _count_idle(sessions))
+    return SessionEnding(code, reason, _count_idle(sessions), restarts)
 
 
 def _count_idle(sessions: Iterable[_SessionProgress]) -> int:
@@ -177,9 +185,14 @@ def plan(
     if end.code == EXIT_TRY_AGAIN and not cancelled:
         if links:
             return RequeuePlan(describe_continuation(links[0]), next=links[0])
+        if job is not None and job.state.is_ending:
+            if job.restarts > end.restarts:
+                return RequeuePlan(describe_continuation(job_id, job_id), next=job_id)
+            return RequeuePlan("not requeued: Slurm has ended the job (submit it again with the same --run-dir)")
         if not may_requeue:
             return RequeuePlan()
-        if end.idle >= MAX_IDLE_SESSIONS:
+        # A preemption is not the program's fault, however early it comes.
+        if end.idle >= MAX_IDLE_SESSIONS and end.reason is not Reason.PREEMPTED:
             why = f"the last {end.idle} jobs did not pass the training step reached before, and saved no checkpoint"
             return RequeuePlan(f"not requeued: no progress; {why}")
         if job is not None and not job.requeue:

@@ -92,6 +92,8 @@ def supervise_run(
             check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         if backend.can_requeue:
+            if code == EXIT_TRY_AGAIN:  # a requeue sends SIGTERM, which would cut off the end of the job log
+                signal.signal(signal.SIGTERM, lambda number, frame: None)
             outcome = requeue_or_end(paths, session, code, spec.policy.requeue)
             if outcome.message:
                 print_status(outcome.message)

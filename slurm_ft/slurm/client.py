@@ -28,8 +28,9 @@ from slurm_ft.slurm import json_rows, rows
 from slurm_ft.slurm.commands import TIMEOUT, CommandResult, Commands, Run
 from slurm_ft.slurm.hostlist import compress, expand
 from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
+from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime, read_time
-from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
+from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, Preemption, StepView, Unknown, Unreachable
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # result types
 
@@ -216,6 +217,25 @@ class SlurmClient:
         if result.code or not separator:
             return Unreachable(result.error_line if result.code else parse_error("squeue", result))
         return JobNote(read_time(left), "" if comment == "(null)" else comment)
+
+    def preemption(self, job_id: int | str) -> Preemption | Unreachable | None:
+        """Returns the preemption of a job that still has processes, or None if it has not been preempted."""
+        selection = (f"--jobs={_validate_id(job_id)}", "--states=all", f"--Format={rows.PREEMPTION_FORMAT}")
+        result = self._commands.execute("squeue", "--noheader", *selection, extra=rows.TIME_FORMAT)
+        if isinstance(result, Unreachable):
+            return result
+        fields = re.search(r"^([A-Z_]+)\|([^|\n]*)\|([^|\n]*)\|", result.out, re.MULTILINE)
+        if result.code or fields is None:
+            return Unreachable(result.error_line if result.code else parse_error("squeue", result))
+        state, preempted_at, ends = fields.groups()
+        if not preempted_at.isdigit():
+            return None
+        return Preemption(float(ends) if ends.isdigit() else None, parse_state(state).is_ending)
+
+    def is_ending(self, job_id: int | str) -> bool:
+        """Returns whether Slurm is known to be cancelling or requeueing the job already."""
+        view = self.job(job_id)
+        return isinstance(view, JobView) and view.state.is_ending
 
     def comment(self, job_id: int | str, text: str) -> Done | Unreachable:
         """Sets the Comment field of a pending or running job."""

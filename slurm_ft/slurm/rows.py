@@ -37,6 +37,8 @@ JOB_FIELDS = (
 JOB_FORMAT = ",".join(f"{field}:|" for field in JOB_FIELDS)
 NAMED_FORMAT = f"{JOB_FORMAT},name:{SEPARATOR}"
 
+PREEMPTION_FORMAT = "state:|,preempttime:|,endtime:|"
+
 STEP_FORMAT = f"%i|%N|%j{SEPARATOR}"
 
 ACCOUNT_FIELDS = (

@@ -110,6 +110,11 @@ class StateField:
     base: SlurmState | None = None
 
     @property
+    def is_ending(self) -> bool:
+        """Whether Slurm has begun to kill the job's processes, or has finished that."""
+        return self.state.phase in (Phase.ENDING, Phase.FINAL)
+
+    @property
     def cancelled(self) -> bool:
         """Whether the job was cancelled, even if it is still COMPLETING."""
         return "CANCELLED" in (self.state.name, self.base.name if self.base else "")

@@ -45,6 +45,17 @@ class JobView:
 
 
 @dataclasses.dataclass(frozen=True)
+class Preemption:
+    """A job's preemption. `grace_ends` is a Unix time, if it is known.
+
+    `is_killing` means that there was no grace time or that it is over, so that SIGKILL follows after KillWait.
+    """
+
+    grace_ends: float | None
+    is_killing: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
 class StepView:
     """A job step: its ID (`12.3`, `12.batch`), name and hostlist."""
 

@@ -69,13 +69,16 @@ def cancel_job_if_stopped(code: int, environ: Mapping[str, str], proc: Path = pr
     """Cancels the job after its run was stopped, so that Slurm shows it as CANCELLED.
 
     This applies only if the batch script used `exec`, so that it has nothing left to do. The resulting SIGTERM is
-    ignored to preserve the run's exit code.
+    ignored to preserve the run's exit code. A job that is already ending is left alone: Slurm may be requeueing it.
     """
     if code not in STOPPED_EXIT_CODES or not is_batch_script(environ, proc):
         return
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(SlurmFTError):
-        SlurmClient(environ=environ).cancel(array_task(environ) or environ["SLURM_JOB_ID"])
+        client = SlurmClient(environ=environ)
+        job_id = array_task(environ) or environ["SLURM_JOB_ID"]
+        if not client.is_ending(job_id):
+            client.cancel(job_id)
 
 
 def is_batch_script(environ: Mapping[str, str], proc: Path = procfs.ROOT) -> bool:

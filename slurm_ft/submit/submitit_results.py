@@ -66,11 +66,13 @@ def _is_job_ending(job_id: str) -> bool:
 
 
 def _was_warned(events: Iterator[Event]) -> bool:
-    """Returns whether task 0 was asked to save after the most recent stop request."""
+    """Returns whether task 0 was asked to save while the last session was stopping."""
     warned = stopping = False
     for event in events:
-        if event.kind is Kind.STOP_REQUESTED:
+        if event.kind is Kind.RUN_STARTED:
             warned = False
+            stopping = False
+        elif event.kind is Kind.STOP_REQUESTED:
             stopping = True
         elif event.kind is Kind.SAVE_ASKED and event.replica == 0:
             warned = stopping

@@ -14,13 +14,15 @@ import sys
 import time
 from functools import partial
 
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.head.head import HeadLocation
-from slurm_ft.head.requeue import requeue_or_end
+from slurm_ft.head.requeue import requeue_or_end, summarize_last_session
 from slurm_ft.head.session import release_run, run_head
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.lease import Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
@@ -40,6 +42,8 @@ SUBMITIT_TASK = "slurm_ft.submitit_plugin.task"
 def end_job(job_id: str) -> None:
     """Cancels the job, which outlives the batch script's node. Retries until Slurm responds."""
     time.sleep(BATCH_EXIT_GRACE)
+    if SlurmClient().is_ending(job_id):  # scancel would undo a requeue
+        return
     while isinstance(result := SlurmClient().cancel(job_id), Unreachable):
         print(f"slurm-ft: cannot cancel job {job_id} yet: {result.reason}", file=sys.stderr, flush=True)
         time.sleep(RETRY_DELAY)
@@ -96,10 +100,12 @@ def _finish_job(paths: RunPaths, spec: RunSpec, session: Session, code: int) -> 
 
         folder = command[command.index(SUBMITIT_TASK) + 1]
         return finish_submitit_job(paths, spec, folder, session.allocation.slurm_id, code) == EXIT_TRY_AGAIN
-    # After a failover the job is not requeued, but the rest of its chain may have to be cancelled.
-    if message := requeue_or_end(paths, session, code, may_requeue=False).message:
-        print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
-    return False
+    # After a failover only a preempted job is requeued, but the rest of its chain may have to be cancelled.
+    is_preempted = retry(lambda: summarize_last_session(read(paths.events), code)).reason is Reason.PREEMPTED
+    outcome = requeue_or_end(paths, session, code, may_requeue=is_preempted and spec.policy.requeue)
+    if outcome.message:
+        print(f"slurm-ft: {outcome.message}", file=sys.stderr, flush=True)
+    return outcome.next == session.job_id
 
 
 if __name__ == "__main__":

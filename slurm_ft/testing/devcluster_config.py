@@ -59,7 +59,7 @@ PlugStackConfig={folder}/plugstack.conf
 {plugins}
 MailProg=/bin/true
 # Nodes have no cgroups, so job steps are tracked through the process tree.
-ProctrackType=proctrack/linuxproc
+ProctrackType=proctrack/{proctrack}
 TaskPlugin=task/none
 MpiDefault=none
 {accounting}
@@ -80,7 +80,7 @@ MinJobAge=300
 SchedulerParameters=batch_sched_delay=0,sched_interval=2,bf_interval=2
 {nodes}
 PartitionName=dev Nodes=ALL Default=YES MaxTime=INFINITE State=UP
-"""
+{extra}"""
 
 ACCOUNTING = """\
 JobAcctGatherType=jobacct_gather/linux
@@ -116,6 +116,8 @@ class Shape:
     slurm_root: str = ""
     accounting: bool = False
     stepmgr: bool = False
+    proctrack: str = "linuxproc"
+    extra_conf: str = ""
 
     def __post_init__(self) -> None:
         minimums = {"hosts": 1, "gpus": 0, "cpus": 1, "memory": 1, "node_timeout": 3, "kill_wait": 1}
@@ -284,6 +286,8 @@ def slurm_conf(folder: Path, shape: Shape, ports: list[int]) -> str:
         kill_wait=shape.kill_wait,
         nodes=_node_lines(folder, shape, machine, ports[1 : 1 + shape.hosts]),
         plugins=plugin_line(shape),
+        proctrack=shape.proctrack,
+        extra=shape.extra_conf,
         accounting=ACCOUNTING.format(port=ports[-1], folder=folder) if shape.accounting else NO_ACCOUNTING,
         stepmgr=STEPMGR if shape.stepmgr else "# slurmctld manages the steps",
     )

@@ -49,6 +49,9 @@ class DevCluster(FolderCluster):
         slurm_root: Install prefix of the Slurm to run. Defaults to the system's Slurm.
         accounting: Run slurmdbd and MariaDB.
         stepmgr: Let each job's first node manage its job steps (Slurm 24.05 and later).
+        proctrack: With "linuxproc", Slurm's signals reach all processes of a job step. With "pgid" they spare the
+            ranks, as on a cluster with cgroups.
+        extra_conf: More lines for slurm.conf, such as partitions that preempt each other.
 
     Raises:
         UsageError: A size or timeout is too small.
@@ -70,10 +73,20 @@ class DevCluster(FolderCluster):
         slurm_root: str | os.PathLike[str] = "",
         accounting: bool = False,
         stepmgr: bool = False,
+        proctrack: str = "linuxproc",
+        extra_conf: str = "",
     ) -> None:
         root = os.path.abspath(slurm_root) if slurm_root else ""
         size = (hosts, gpus, cpus, memory, node_timeout, kill_wait)
-        self.shape = Shape(*size, netns=netns, slurm_root=root, accounting=accounting, stepmgr=stepmgr)
+        self.shape = Shape(
+            *size,
+            netns=netns,
+            slurm_root=root,
+            accounting=accounting,
+            stepmgr=stepmgr,
+            proctrack=proctrack,
+            extra_conf=extra_conf,
+        )
         super().__init__(folder, die_with)
 
     @classmethod

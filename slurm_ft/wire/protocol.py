@@ -361,6 +361,7 @@ class RankActivity(_Message):
     report_seconds: NotRequired[float]  # median time between progress reports
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
     keeper: NotRequired[bool]  # a rank has asked for keepers
+    sigterm: NotRequired[bool]  # they are kept running after SIGTERM, until a `SigtermAnswer`
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
@@ -561,8 +562,16 @@ class Assign(_Message):
     hosts: NotRequired[str]  # the replica's nodes, as a hostlist
 
 
+class SigtermAnswer(_Message):
+    """Tells an agent that has received SIGTERM to shut down, or to keep its ranks so that they can save."""
+
+    type: Literal["sigterm"]
+    keep_ranks: bool
+
+
 Command = (
     Ack
+    | SigtermAnswer
     | Identify
     | Start
     | Clear

@@ -40,6 +40,7 @@ class Slurm:
         self.hosts = list(hosts)
         self.is_up = True
         self.state = "RUNNING"
+        self.grace_ends: float | None = None  # a Unix time, once the job is preempted
         self.steps: list[Step] = []
         self.detached: set[int] = set()  # srun clients whose watchdog was killed
         self.srun_fault: Callable[[Process], int | None] = lambda client: None
@@ -82,6 +83,12 @@ class Slurm:
         for process in self._kernel.living():
             self._signal(process, signal.SIGCONT, signal.SIGTERM)
             self._kernel.after(KILL_WAIT, partial(self._signal, process, signal.SIGKILL))
+
+    def preempt(self, grace_ends: float) -> None:
+        """Begins a grace time. As with proctrack/cgroup, only the tasks of the job steps get the signal."""
+        self.grace_ends = grace_ends
+        for step in self.steps:
+            self._signal_step(step, signal.SIGTERM)
 
     def _signal(self, process: Process, *numbers: int) -> None:
         def deliver() -> None:
@@ -188,6 +195,8 @@ class Slurm:
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")
         elif "--format=%L|%k" in arguments:
             client.write("UNLIMITED|(null)")
+        elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:
+            client.write(f"{self.state}|1|{self.grace_ends:.0f}|" if self.grace_ends else f"{self.state}|N/A|NONE|")
         elif f"--Format={rows.JOB_FORMAT}" in arguments:
             nodes = f"{len(self.hosts)}|{compress(self.hosts)}"
             client.write(f"{JOB}|{JOB}|{self.state}|None|{nodes}|UNLIMITED|UNLIMITED|0|0|0:0|")

@@ -2,7 +2,7 @@
 
 The controller and its head exchange two numbers through the run folder. `save_seconds` is how long a checkpoint takes,
 by which the head advances its time limit warning. `save_deadline` is the Unix time at which the run must stop saving in
-order to requeue itself.
+order to requeue itself. After a preemption, the end of the grace time takes its place.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class SaveDeadline:
         policy = self.spec.policy
         now = self.clock()
         # A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
-        must_requeue = supervisor.state.stop_code == EXIT_TRY_AGAIN
+        preemption = self.stopper.preemption  # Slurm itself requeues a preempted job that takes too long
+        must_requeue = supervisor.state.stop_code == EXIT_TRY_AGAIN and preemption is None
         is_late = self.limit and now > self.limit + policy.stop_grace
         if must_requeue and is_late and any(replica.jit.writing for replica in supervisor.state.replicas):
             self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
@@ -57,7 +58,10 @@ class SaveDeadline:
             return
         # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
         warned = backend_of(self.spec.cluster).has_time_limit and state.stop_code == EXIT_TRY_AGAIN
-        due = min(self.estimate.deadline(state, now), self.limit or (0.0 if warned else math.inf))
+        limit = self.limit or (0.0 if warned else math.inf)
+        if preemption is not None:
+            limit = preemption.grace_ends or math.inf
+        due = min(self.estimate.deadline(state, now), limit)
         if due > max(now, state.save.due) + 1.0:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
 

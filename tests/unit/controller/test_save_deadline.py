@@ -19,6 +19,7 @@ from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.results import stop_lines
+from slurm_ft.slurm.views import Preemption
 from tests.histories import T0, History
 
 STOP = 1000
@@ -27,7 +28,7 @@ STOP = 1000
 class StoppingRun:
     """Replica 0 is still joining. Replica 1 has trained with steps of `step` seconds when the stop is requested."""
 
-    def __init__(self, step=15, code=143, limit=None, index=None, asked="able", trained=True, **policy):
+    def __init__(self, step=15, code=143, limit=None, index=None, asked="able", trained=True, grace=0, **policy):
         history = History().launch(0, 0).ranks(1, 0).launch(0, 1).ranks(1, 1)
         self.events = (history.joins(2, 1).commit(3, 1, 1).progressed(3, 1) if trained else history).sorted()
         self.t = 0
@@ -38,7 +39,8 @@ class StoppingRun:
         supervisor.state = Ledger(self.events).state
         spec = RunSpec("r", ReplicaSpec(("true",)), 2, policy=self.policy)
         self.estimate = SaveTime(self.policy, index or Index(), syncs_early=True)
-        stopper = SimpleNamespace(supervisor=supervisor, hurried=False)
+        preemption = Preemption(T0 + STOP + grace) if grace else None
+        stopper = SimpleNamespace(supervisor=supervisor, hurried=False, preemption=preemption)
         self.deadline = SaveDeadline(
             spec, self.estimate, stopper, self, lambda: T0 + self.t, limit and T0 + STOP + limit
         )
@@ -112,6 +114,8 @@ def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():
         ({"save_within_given": True}, 60),
         ({"code": 75, "limit": 200}, 200),
         ({"code": 75}, 60),
+        ({"code": 75, "grace": 300}, 300),
+        ({"code": 75, "grace": 300, "limit": 5000}, 300),
     ],
 )
 def test_limits_of_a_write_that_never_ends(options, seconds):

@@ -26,8 +26,8 @@ from slurm_ft.util.files import write_json
 SESSION = Session("one", "12", ("n1",))
 
 
-def job(state: str = "RUNNING", requeue: bool = True) -> JobView:
-    return JobView("12", parse_states(state.split(",")), "None", 1, "n1", 60, 1, 0, requeue, None)
+def job(state: str = "RUNNING", requeue: bool = True, restarts: int = 0) -> JobView:
+    return JobView("12", parse_states(state.split(",")), "None", 1, "n1", 60, 1, restarts, requeue, None)
 
 
 @pytest.mark.parametrize(
@@ -51,11 +51,15 @@ def job(state: str = "RUNNING", requeue: bool = True) -> JobView:
         (SessionEnding(143), ("13",), job("COMPLETING,CANCELLED"), True, RequeuePlan(cancel=("13",))),
         (SessionEnding(75), ("13",), job("COMPLETING,CANCELLED"), True, RequeuePlan(cancel=("13",))),
         (SessionEnding(75), (), job("COMPLETING,CANCELLED"), True, RequeuePlan()),
+        (SessionEnding(75, Reason.PREEMPTED), (), job("COMPLETING"), True, RequeuePlan()),
+        (SessionEnding(75, Reason.PREEMPTED), (), job("COMPLETING", restarts=1), True, RequeuePlan(next="12")),
+        (SessionEnding(75, Reason.PREEMPTED, idle=2), (), job(), True, RequeuePlan(requeue=True, next="12")),
     ],
     ids=["limit", "limit of a link", "not wanted", "not allowed", "Slurm is silent", "one idle session",
          "two idle sessions", "done", "permanent", "failed", "launch", "stop file", "scancel",
          "a preempted link keeps its chain", "TERM and no answer",
-         "scancel, as --json says it", "scancel after the warning", "the same without a chain"],
+         "scancel, as --json says it", "scancel after the warning", "the same without a chain",
+         "scancel in the grace time", "Slurm has requeued it", "preempted before any progress"],
 )  # fmt: skip
 def test_requeue_plan(
     end: SessionEnding, links: tuple[str, ...], view: JobView | None, may: bool, expected: RequeuePlan

@@ -212,6 +212,7 @@ def test_stopped_run_cancels_the_job_only_after_exec(monkeypatch: pytest.MonkeyP
     cancelled: list[str] = []
     monkeypatch.setattr(batch_step.signal, "signal", lambda *_: None)
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: cancelled.append(job))
+    monkeypatch.setattr(SlurmClient, "is_ending", lambda self, job: job == "14")
     parent = tmp_path / str(os.getppid())
     parent.mkdir()
     (parent / "comm").write_text("bash\n")
@@ -219,6 +220,7 @@ def test_stopped_run_cancels_the_job_only_after_exec(monkeypatch: pytest.MonkeyP
     (parent / "comm").write_text("slurmstepd\n")
     batch_step.cancel_job_if_stopped(1, {"SLURM_JOB_ID": "12"}, tmp_path)
     batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12", "SLURM_STEP_ID": "0"}, tmp_path)
+    batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "14"}, tmp_path)  # scancel would undo a requeue
     assert cancelled == []
     batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
     array = {"SLURM_JOB_ID": "13", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "4"}

@@ -1,0 +1,51 @@
+"""Keeps a node's ranks running after SIGTERM, until the controller knows why Slurm has sent it.
+
+The signal may begin the grace time of a preemption, in which the ranks have to save (controller/preemption.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+ANSWER_TIMEOUT = 15.0
+"""Seconds after which the agent shuts down without an answer. It leaves half of Slurm's default KillWait."""
+
+
+class SigtermHold:
+    """`ask` makes the next heartbeat go out now, and `shut_down` stops the ranks and the agent."""
+
+    def __init__(self, ask: Callable[[], None], shut_down: Callable[[], None]) -> None:
+        self._ask = ask
+        self._shut_down = shut_down
+        self._timeout: asyncio.TimerHandle | None = None
+        self._answered = asyncio.Event()
+        self._answered.set()
+        self.is_preempted = False
+        self.has_shut_down = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether heartbeats must ask for the reason."""
+        return self._timeout is not None
+
+    def on_signal(self) -> None:
+        if self._timeout is None:
+            self._timeout = asyncio.get_running_loop().call_later(ANSWER_TIMEOUT, self.on_answer, False)
+            self._answered.clear()
+            self._ask()
+
+    def on_answer(self, keep_ranks: bool) -> None:
+        if self._timeout is None:  # a duplicate
+            return
+        self._timeout.cancel()
+        self._timeout = None
+        self.is_preempted = keep_ranks
+        if not keep_ranks:
+            self.has_shut_down = True
+            self._shut_down()
+        self._answered.set()
+
+    async def wait(self) -> None:
+        """Waits for the answer, if one is pending."""
+        await self._answered.wait()

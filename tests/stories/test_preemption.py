@@ -1,0 +1,64 @@
+"""SIGTERM from Slurm, with the real head, controller and agents on the virtual cluster."""
+
+import signal
+
+import pytest
+
+from slurm_ft.agent.sigterm import ANSWER_TIMEOUT
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from tests.virtual.cluster import training
+
+
+def assert_preempted(cluster):
+    assert cluster.ended() == EXIT_TRY_AGAIN
+    assert "preempted" in cluster.events(Kind.RUN_ENDED)[0].data["why"]
+    asked = cluster.events(Kind.SAVE_ASKED)
+    assert len({(event.replica, event.data["index"]) for event in asked}) == cluster.spec.hosts - cluster.spec.spares
+    assert cluster.attempts() == [1] * cluster.spec.replicas
+    assert not cluster.events(Kind.AGENT_LOST)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_grace_time_is_no_failure(seed):
+    with training(seed, 2, hosts=2, spares=1) as cluster:
+        cluster.slurm.preempt(cluster.now + 120)
+        assert_preempted(cluster)
+
+
+def test_head_in_a_job_step_tells_a_preemption_from_a_stop():
+    with training(1, 2) as cluster:
+        cluster.signal(signal.SIGSTOP, "head", "controller", "lighthouse")
+        cluster.adopted()
+        cluster.slurm.preempt(cluster.now + 120)
+        assert_preempted(cluster)
+
+
+def test_sigterm_to_all_agents_counts_as_a_preemption_if_slurm_does_not_respond():
+    with training(1, 2, hosts=2) as cluster:
+        cluster.slurm.preempt(cluster.now + 120)
+        cluster.stop_slurmctld()
+        cluster.until(lambda: cluster.events(Kind.RUN_ENDED))
+        cluster.start_slurmctld()
+        assert_preempted(cluster)
+
+
+@pytest.mark.parametrize("slurm_responds", [True, False])
+def test_sigterm_to_one_agent_restarts_only_its_replica(slurm_responds):
+    with training(1, 2) as cluster:
+        (rank,) = cluster.ranks(1)
+        cluster.slurm.is_up = slurm_responds
+        cluster.signal(signal.SIGTERM, "agent", host="node1")
+        cluster.until(lambda: not rank.alive, within=2.0 if slurm_responds else ANSWER_TIMEOUT)
+        cluster.start_slurmctld()
+        cluster.trains(1, attempt=2)
+        assert cluster.finish() == 0
+        assert cluster.attempts() == [1, 2]
+
+
+def test_agent_without_a_controller_does_not_wait_forever():
+    with training(1, 1) as cluster:
+        (rank,) = cluster.ranks(0)
+        cluster.signal(signal.SIGSTOP, "controller")
+        cluster.signal(signal.SIGTERM, "agent")
+        cluster.until(lambda: not rank.alive, within=ANSWER_TIMEOUT + 1)

@@ -1,6 +1,7 @@
 #!/bin/bash
 # An InfiniBand cluster with eight MI300X GPUs per node.
-# Uses the site profile mi300x-infiniband: see `slurm-ft config --profile mi300x-infiniband` and docs/settings.md.
+# Uses the site profile mi300x-infiniband: see `slurm-ft config --profile mi300x-infiniband`
+# and `slurm-ft docs settings`.
 # The profile does not override variables that you or a module have set.
 #SBATCH --job-name=infiniband_mi300x
 #SBATCH --nodes=4

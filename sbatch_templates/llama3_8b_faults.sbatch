@@ -4,7 +4,7 @@
 #
 #   slurm-ft submit -- llama3_8b_faults.sbatch --tokenizer-path Llama-3.1-8B --dataset-path c4
 #
-# The figures (loss, active replicas, recovery times) are in report.html in the run folder. See docs/gpus.md.
+# The figures (loss, active replicas, recovery times) are in report.html in the run folder. See `slurm-ft docs gpus`.
 #SBATCH --job-name=llama3_8b_faults
 #SBATCH --nodes=16
 #SBATCH --gpus-per-node=8

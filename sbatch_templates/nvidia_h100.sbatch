@@ -1,6 +1,6 @@
 #!/bin/bash
 # An InfiniBand cluster with eight NVIDIA H100 GPUs per node.
-# Uses the site profile h100-infiniband: see `slurm-ft config --profile h100-infiniband` and docs/settings.md.
+# Uses the site profile h100-infiniband: see `slurm-ft config --profile h100-infiniband` and `slurm-ft docs settings`.
 # The profile does not override variables that you or a module have set.
 #SBATCH --job-name=nvidia_h100
 #SBATCH --nodes=4

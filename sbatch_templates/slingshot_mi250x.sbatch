@@ -1,6 +1,6 @@
 #!/bin/bash
 # A Slingshot cluster with MI250X GPUs (eight dies per node), such as LUMI-G or Frontier.
-# Uses the site profile lumi-g: see `slurm-ft config --profile lumi-g` and docs/settings.md.
+# Uses the site profile lumi-g: see `slurm-ft config --profile lumi-g` and `slurm-ft docs settings`.
 # The profile does not override variables that you or a module have set.
 #SBATCH --job-name=slingshot_mi250x
 #SBATCH --nodes=4

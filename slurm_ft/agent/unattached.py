@@ -29,7 +29,7 @@ NESTED_LAUNCHER = (
 )
 COST = (
     "a failure restarts it from its own last checkpoint, and it gets no progress reports, hang detection or "
-    "checkpoint requests (see docs/submitting.md#if-slurm-ft-cannot-attach)"
+    "checkpoint requests (see `slurm-ft docs submitting if-slurm-ft-cannot-attach`)"
 )
 
 

@@ -40,6 +40,7 @@ COMMANDS = {
     "cancel": "Cancel a run without waiting for a checkpoint.",
     "list": "List runs, newest first.",
     "templates": "List, show or copy example sbatch scripts.",
+    "docs": "Show the manual.",
     "config": "Show the effective settings and their origins.",
     "env": "Show which environment variables slurm-ft drops or sets.",
     "module": "Print or write the modulefile of an installation.",

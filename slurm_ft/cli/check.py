@@ -41,7 +41,7 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option("--native", is_flag=True, help="Check slurm-ft's native libraries.")
 @click.option("--collectives", is_flag=True, help="Check the result and speed of an all-reduce across the node's GPUs.")
 @click.option(
-    "--versions", is_flag=True, help="Print the versions of Python and the training libraries, and test them."
+    "--versions", is_flag=True, help="Print the versions of the Python on PATH and its libraries, and test them."
 )
 @click.option("--python", metavar="PATH", help="Like --versions, for the Python of another environment.")
 @click.option("--all", "all_areas", is_flag=True, help="Same as --node, --network and --storage.")
@@ -77,7 +77,7 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan.
     """
     areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
-    python = options["python"] or (sys.executable if options["versions"] else None)
+    python = options["python"] or (software.python_on_path() if options["versions"] else None)
     if python and options["hosts"]:
         raise UsageError("--versions checks this node only", "run it without --hosts, under srun for other nodes")
     if not areas and not options["native"] and not options[COLLECTIVES] and not python:
@@ -107,10 +107,10 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         faults = _check_this_host(requirements, areas, seconds)
     if python:
         found = software.probe(python, seconds if common.is_explicit("seconds") else software.PROBE_TIMEOUT)
-        value |= {"versions": found.versions, "warnings": found.warnings}
+        value |= {"python": python, "versions": found.versions, "warnings": found.warnings}
         faults += [{"host": "", "fault": fault} for fault in found.faults]
         if not as_json:
-            _print_software(found)
+            _print_software(python, found)
     if options["native"] or verbose:
         from slurm_ft import native
 
@@ -137,7 +137,8 @@ def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:
     return Workload(options["parameters"], gpus=gpus or len(all_gpus()) or 8, copies=options["copies"] or 1, **given)
 
 
-def _print_software(report: software.SoftwareReport) -> None:
+def _print_software(python: str, report: software.SoftwareReport) -> None:
+    click.echo(f"{'interpreter':<19}{python}")
     for name, version in report.versions.items():
         click.echo(f"{name:<19}{version or 'not installed'}")
     common.warn(*report.warnings)

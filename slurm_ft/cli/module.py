@@ -17,7 +17,7 @@ NAME = "slurm-ft"
 WHATIS = "fault-tolerant PyTorch training inside one Slurm allocation"
 HELP = (
     "slurm-ft trains with several replicas and restarts failed ones within the same job.",
-    "First steps: slurm-ft --help, man slurm-ft.",
+    "First steps: slurm-ft --help, slurm-ft docs, man slurm-ft.",
     "In an sbatch script: exec slurm-ft run -- python train.py",
 )
 XDG_DEFAULT = "/usr/local/share:/usr/share"

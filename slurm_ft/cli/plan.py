@@ -74,7 +74,7 @@ from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: bool, **options: Any) -> None:
     """Recommend the number of spare nodes and the checkpoint interval, and estimate goodput and memory.
 
-    Simulates random failures against the real recovery logic. docs/gpus.md#assumptions lists the assumptions.
+    Simulates random failures against the real recovery logic. `slurm-ft docs gpus assumptions` lists the assumptions.
     """
     from slurm_ft.plan import advice
     from slurm_ft.plan.figure import draw_plan

@@ -47,5 +47,5 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         raise RunFailed(f"run {paths.root.name} ended before the checkpoint was saved", "see `slurm-ft status`")
     if not ended.data.get("complete"):
         raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}",
-                        "see slurm_ft.train.on_save in docs/checkpoints.md")  # fmt: skip
+                        "see slurm_ft.train.on_save in `slurm-ft docs checkpoints`")  # fmt: skip
     click.echo(f"step {ended.data['step']}" + (f" {ended.data['path']}" if ended.data.get("path") else ""))

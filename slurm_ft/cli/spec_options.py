@@ -35,6 +35,7 @@ from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python,
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.submit.scripts.launch_hint import main_program
+from slurm_ft.util.installation import install_hint
 
 _DEFAULTS = Policy()
 
@@ -75,7 +76,7 @@ _OPTIONS = (
                       "detection."
                       f"  [default: {_DEFAULTS.slow_after:g}]"),
     click.option("--timeout", "timeouts", type=TIMEOUT, multiple=True, metavar="NAME=DURATION",
-                 help="Set one of the timeouts in docs/settings.md#timeouts, such as collective=5m. Repeatable."),
+                 help="Set a timeout, such as collective=5m: see `slurm-ft docs settings timeouts`. Repeatable."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
     click.option("--require-protection", is_flag=True,
                  help="End the run after its first steps unless a restart is known to resume the training."),
@@ -279,9 +280,7 @@ def check_program(replica: ReplicaSpec, python: str) -> None:
         check_image(replica.image)
         return
     if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
-        raise UsageError(
-            "`titan` needs torchtitan, which is not installed", 'pip install "/path/to/slurm-ft[torchtitan]"'
-        )
+        raise UsageError("`titan` needs torchtitan, which is not installed", install_hint("torchtitan"))
     argv = expand_titan(command, python)
     if shutil.which(argv[0]) is None:
         raise UsageError(f"there is no program `{argv[0]}` here", "check its spelling, the PATH and loaded modules")

@@ -8,6 +8,7 @@ import sys
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import runs
+from slurm_ft.util.installation import install_hint
 
 FALLBACK_HINT = "`slurm-ft status --follow` works without it"
 
@@ -26,7 +27,7 @@ def top_command(run: str | None, runs_folder: str) -> None:
     try:
         import textual  # noqa: F401 - imported separately, so other import errors are not masked
     except ImportError:
-        hint = f'pip install "slurm-ft[top]"; {FALLBACK_HINT}'
+        hint = f"{FALLBACK_HINT}; otherwise {install_hint('top')}"
         raise UsageError("`slurm-ft top` needs textual, which is not installed", hint) from None
     from slurm_ft.observe.render import top
     from slurm_ft.observe.render.top_data import Watch

@@ -33,7 +33,8 @@ class Obstacle(NamedTuple):
 ENDING = Obstacle("the training is ending")
 CANNOT_SAVE = Obstacle(
     "the program cannot save its state on request",
-    "use slurm_ft.train.on_save (see docs/restart-policy.md), or add --force to restart from the last checkpoint",
+    "use slurm_ft.train.on_save (see `slurm-ft docs restart-policy`), "
+    "or add --force to restart from the last checkpoint",
 )
 TRY_AGAIN = "training continues on the same nodes; see `slurm-ft logs`, then try again"
 

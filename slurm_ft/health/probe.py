@@ -10,6 +10,7 @@ import importlib
 import json
 import os
 import platform
+import shlex
 import sys
 from types import SimpleNamespace
 from typing import Any
@@ -117,6 +118,9 @@ def probe() -> dict[str, Any]:
                 trial()
             except Exception as error:
                 faults.append(f"{package} {found[package]} does not work with slurm-ft: {_cause(error)}")
+    if found["torchft"] and versions.find_version("xxhash") is None:
+        command = shlex.join([sys.executable, "-m", "pip", "install", "xxhash"])
+        warnings.append(f"ReplicatedOptimizer and slurm-ft's state transport need xxhash; run: {command}")
     for package in FRAMEWORKS:
         found[package] = version = versions.find_version(package)
         if version and found["torch"] and not faults and (warning := _framework_warning(package, version)):

@@ -50,6 +50,11 @@ def run_warnings(spec: RunSpec) -> list[str]:
     return []
 
 
+def python_on_path() -> str:
+    """Returns the interpreter that a user's `python train.py` runs. After `module load`, it is not slurm-ft's own."""
+    return shutil.which("python") or shutil.which("python3") or sys.executable
+
+
 def probe(python: str, timeout: float) -> SoftwareReport:
     """Runs health/probe.py in the interpreter `python`. Raises UsageError if it cannot be started."""
     # Inside a job, the probe must not join the run.

@@ -41,7 +41,6 @@ if not TYPE_CHECKING:  # type checkers would accept any misspelled name
             return getattr(importlib.import_module(f"slurm_ft.monarch.{_NAMES[name]}"), name)
         except ImportError as error:
             from slurm_ft.errors import UsageError
+            from slurm_ft.util.installation import install_hint
 
-            raise UsageError(
-                f"Monarch cannot be imported: {error}", 'pip install "/path/to/slurm-ft[monarch]"'
-            ) from None
+            raise UsageError(f"Monarch cannot be imported: {error}", install_hint("monarch")) from None

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from slurm_ft.native.errors import Status, Unavailable
 from slurm_ft.native.library import Library, path_of
+from slurm_ft.util.installation import native_build_hint
 
 if TYPE_CHECKING:
     from typing import Self  # needs Python 3.11, and some container images have an older one
@@ -67,7 +68,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
 @functools.cache
 def _library(path: Path) -> Library:
     if not path.is_file():
-        raise Unavailable("fabric: the native library was not built", Status.ABSENT, "run scripts/build_native")
+        raise Unavailable("fabric: the native library was not built", Status.ABSENT, native_build_hint())
     # Without this variable, a dependency of libfabric installs a SIGTERM handler that exits. The original handlers are
     # restored after libfabric is loaded, but a signal could arrive before that.
     os.environ.setdefault("IPATH_NO_BACKTRACE", "1")

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.native.errors import NativeError, Status, Unavailable, error_of
 from slurm_ft.native.wheels import load_collectives
+from slurm_ft.util.installation import native_build_hint
 
 ABI = 1
 PLATFORMS = ("rocm", "cuda", "host")
@@ -135,7 +136,7 @@ class Library:
             raise Unavailable(
                 f"{path.name} has ABI {abi}, but this slurm-ft requires ABI {ABI}",
                 Status.ABSENT,
-                "rebuild it with scripts/build_native",
+                native_build_hint(),
             )
         for name, arguments in signatures.items():
             function = getattr(self._dll, name)
@@ -269,8 +270,7 @@ def load(platform: str | None = None, environ: Mapping[str, str] = os.environ) -
 def _open(platform: str, paths: Mapping[str, Path]) -> Library:
     path = paths.get(platform)
     if path is None:
-        hint = "run scripts/build_native on a machine with a C++ compiler and this platform's headers"
-        raise Unavailable(f"{platform}: the native library was not built", Status.ABSENT, hint)
+        raise Unavailable(f"{platform}: the native library was not built", Status.ABSENT, native_build_hint())
     if path not in _loaded:
         _loaded[path] = Library(path)
     _loaded[path].open()

@@ -26,6 +26,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
+from slurm_ft.util.installation import install_hint
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
@@ -252,9 +253,7 @@ def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], floa
         from prometheus_client.core import Metric
         from prometheus_client.registry import Collector
     except ImportError:
-        raise UsageError(
-            "--serve needs prometheus-client, which is not installed", 'pip install "slurm-ft[metrics]"'
-        ) from None
+        raise UsageError("--serve needs prometheus-client, which is not installed", install_hint("metrics")) from None
 
     class RunCollector(Collector):
         def collect(self) -> Iterator[Metric]:

@@ -119,7 +119,7 @@ def check_machine() -> None:
     try:
         devcluster_config.find_programs(PROGRAMS)
     except LaunchError as error:
-        hint = "`PATH=$PATH:$(scripts/kubernetes_test --only-fetch)` fetches them"
+        hint = "in a clone of slurm-ft, `PATH=$PATH:$(scripts/kubernetes_test --only-fetch)` fetches them"
         raise LaunchError(error.message, hint=hint) from None
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 import shutil
+import venv
 from pathlib import Path
 
 import pytest
 
 import slurm_ft
 from tests.centre.conftest import ROOT, ModuleSystem, run
+from tests.histories import healed_run, write_run
 
 INSTALL = str(ROOT / "scripts" / "install_centre")
 VERSION = f"slurm-ft {slurm_ft.__version__}\n"
@@ -31,6 +35,31 @@ def test_it_has_a_lighthouse_and_no_torch(centre: Path, tmp_path: Path) -> None:
     assert "No module named 'torch'" in run(python, "-c", "import torch", folder=tmp_path, code=1).stderr
 
 
+def test_it_has_the_manual_and_what_top_plots_and_metrics_need(centre: Path, tmp_path: Path) -> None:
+    program = str(centre / "bin" / "slurm-ft")
+    assert run(program, "docs", "settings", "timeouts", folder=tmp_path).stdout.startswith("## Timeouts\n")
+    write_run(tmp_path / "runs" / "titan", healed_run())
+    run(program, "report", "--plot", "run.svg", folder=tmp_path)
+    assert list(tmp_path.glob("run*.svg"))
+    imports = "import prometheus_client, slurm_ft.observe.render.top"
+    run(str(centre / "venv" / "bin" / "python"), "-c", imports, folder=tmp_path)
+
+
+def test_versions_are_those_of_the_users_python(centre: Path, tmp_path: Path) -> None:
+    venv.create(tmp_path / "env")  # it lacks slurm-ft
+    check = (str(centre / "bin" / "slurm-ft"), "check", "--versions", "--json")
+    report = json.loads(run(*check, folder=tmp_path, PATH=f"{tmp_path}/env/bin:/usr/bin:/bin").stdout)
+    assert report["python"] == f"{tmp_path}/env/bin/python"
+    assert report["versions"]["torchft"] is None  # the installation has it, for the Lighthouse
+
+
+def test_a_hint_installs_the_sites_wheel_into_the_users_environment(centre: Path, tmp_path: Path) -> None:
+    submit = (str(centre / "bin" / "slurm-ft"), "submit", "--cluster=local", "--", "titan")
+    command = run(*submit, folder=tmp_path, code=2).stderr.rpartition(": ")[2]
+    (wheel,) = (centre / "share" / "slurm-ft").glob("*.whl")
+    assert shlex.split(command) == ["pip", "install", f"{wheel}[torchtitan]"]
+
+
 def test_sample_config_works_as_the_site_config(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
     sample = centre / "etc" / "slurm-ft" / "config.toml.sample"
     site = sample.with_suffix("")
@@ -43,7 +72,7 @@ def test_sample_config_works_as_the_site_config(centre: Path, module_system: Mod
 
 def test_sample_prolog_finds_its_installation(centre: Path, tmp_path: Path) -> None:
     share = centre / "share" / "slurm-ft"
-    assert sorted(path.name for path in share.iterdir()) == ["epilog.sh", "prolog.sh", "slurm-ft.nhc"]
+    assert {"epilog.sh", "prolog.sh", "slurm-ft.nhc"} <= {path.name for path in share.iterdir()}
     prolog = tmp_path / "prolog.sh"
     prolog.symlink_to(share / "prolog.sh")
     text = (share / "prolog.sh").read_text()

@@ -1,6 +1,7 @@
 """Untested versions and failed patches, as `submit`, `status` and `check` show them."""
 
 import json
+import os
 
 import pytest
 
@@ -60,5 +61,6 @@ def test_submit_warns_about_a_path_that_titan_may_not_find(run):
 
 
 def test_check_passes_with_the_installed_versions(run):
+    run.environment["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), run.environment.get("PATH", os.defpath)])
     result = run.call("check", "--versions")
     assert result.returncode == 0 and "work with slurm-ft" in result.stdout, result

@@ -151,7 +151,7 @@ def test_wheel_without_a_compiler_is_pure_python(tree: Path) -> None:
     assert stale.exists()
     with wheel(tree, CXX="no-such-compiler") as archive:
         assert archive.filename is not None and archive.filename.endswith("-py3-none-any.whl")
-        assert "slurm_ft/native/library.py" in archive.namelist()
+        assert {"slurm_ft/native/library.py", "slurm_ft/docs/install.md"} <= set(archive.namelist())
         assert not [name for name in archive.namelist() if name.endswith(".so")]
 
 

@@ -28,6 +28,7 @@ from slurm_ft.controller.lighthouse.quorum_ids import MARGIN, advance, highest_s
 from slurm_ft.node.rank_command import is_python
 from slurm_ft.run_folder.event_log import Follower, log_size
 from slurm_ft.util.files import write_atomic
+from slurm_ft.util.installation import install_hint
 from slurm_ft.util.processes import raise_open_file_limit
 from slurm_ft.util.stdio import ignore_stdio_errors
 
@@ -54,9 +55,13 @@ def missing_warning(command: Sequence[str], replicas: int, environ: Mapping[str,
     if replicas < 2 or not is_python(command[0]) or env.LIGHTHOUSE in environ or extension_path() is not None:
         return ""
     return (
-        "there is no Lighthouse, because torchft is not installed beside slurm-ft: each replica trains on its own "
-        "(pip install --no-deps torchft==0.2.0 there; the Lighthouse needs no torch)"
+        "there is no Lighthouse, because torchft is not installed beside slurm-ft: each replica trains on its own; "
+        + _torchft_hint()
     )
+
+
+def _torchft_hint() -> str:
+    return install_hint("torchft", "--no-deps", "torchft==0.2.0")  # the Lighthouse needs no torch
 
 
 def _load(path: Path) -> ModuleType:
@@ -118,7 +123,7 @@ def main() -> None:
     options = parser.parse_args()
     path = extension_path()
     if path is None:
-        parser.error("torchft is not installed; install slurm-ft[torchft]")
+        parser.error(f"torchft is not installed; {_torchft_hint()}")
     # Block the signals before the server starts its threads, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
     raise_open_file_limit(MAX_REPLICAS)

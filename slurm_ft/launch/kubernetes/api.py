@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.launch.kubernetes.manifests import APP_NAME, Manifest
 from slurm_ft.launch.kubernetes.status import describe_refusal, shorten
+from slurm_ft.util.installation import install_hint
 
 KINDS = {
     "Pod": "api/v1",
@@ -73,7 +74,7 @@ class Api:
             import kubernetes
             import urllib3
         except ImportError:
-            hint = "pip install 'slurm-ft[kubernetes]'"
+            hint = install_hint("kubernetes")
             raise UsageError("the Kubernetes client is not installed", hint) from None
         self._settings = kubernetes.client.Configuration()
         try:

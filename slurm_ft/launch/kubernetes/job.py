@@ -58,6 +58,7 @@ from slurm_ft.launch.kubernetes.manifests import (
 from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.installation import install_hint
 from slurm_ft.util.text_files import read_text_file
 from slurm_ft.wire.channel import make_keys
 
@@ -171,7 +172,7 @@ def _import_yaml() -> Any:
     try:
         import yaml
     except ImportError:
-        hint = "pip install 'slurm-ft[kubernetes]'"
+        hint = install_hint("kubernetes")
         raise UsageError("the Kubernetes client is not installed", hint) from None
     return yaml
 
@@ -180,15 +181,15 @@ def _import_yaml() -> Any:
 def package_archive() -> bytes:
     """Returns this slurm-ft package as a tar.bz2.
 
-    Native libraries are omitted, since the image's platform may differ. So are the test clusters, because a Secret
-    holds at most 1 MiB. With gzip, the rest would not fit either.
+    Native libraries are omitted, since the image's platform may differ. So are the test clusters and the manual,
+    because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:
         archive.add(
             Path(slurm_ft.__file__).parent,
             "slurm_ft",
-            filter=lambda item: None if re.search(r"__pycache__|\.so$|^slurm_ft/testing", item.name) else item,
+            filter=lambda item: None if re.search(r"__pycache__|\.so$|^slurm_ft/(testing|docs)", item.name) else item,
         )
     return packed.getvalue()
 

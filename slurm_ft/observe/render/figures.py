@@ -18,6 +18,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.incidents import STAGES
 from slurm_ft.observe.render.figure_data import Points, Recovery, Run, losses, participants, read_run, recovery, thin
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.installation import install_hint
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -177,7 +178,7 @@ def save_figure(file: Path, height: float, fill: Callable[[Axes], None]) -> None
         import matplotlib
         from matplotlib.figure import Figure as Canvas
     except ImportError:
-        raise UsageError("figures need matplotlib, which is not installed", 'pip install "slurm-ft[plots]"') from None
+        raise UsageError("figures need matplotlib, which is not installed", install_hint("plots")) from None
     with matplotlib.rc_context(STYLE), warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing from")  # run names may use any alphabet
         canvas = Canvas(figsize=(WIDTH, height))

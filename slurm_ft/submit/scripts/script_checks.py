@@ -87,7 +87,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
         chosen = [] if unread else chosen
     if not chosen or any(call.command == item.command for call in unread for item in chosen):
         where = f"; `{unread[-1].path}` may contain it" if unread else ""
-        return f"{missing}{where}: without it, the job has no fault tolerance (see docs/submitting.md)"
+        return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs submitting`)"
     first = chosen[0].command
     raise UsageError(
         f"{missing}: line {first.line} would run without fault tolerance: `{_shorten(first.source)}`",

@@ -106,7 +106,7 @@ def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
         "replicated_in_framework",
         f"ReplicatedOptimizer does not work in {framework}: a restarted replica counts its steps from 0 and trains a "
         "different model. Use a plain optimizer and --replicas 1, with which a failure loses no update; see "
-        "docs/trainer.md",
+        "`slurm-ft docs trainer`",
     )
     return True
 

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
-import xxhash
 
 CHUNK_BYTES = 4 << 20
 
@@ -149,11 +148,3 @@ class ChunkedTensors:
             yield index, first - self._starts[index], size
             first += size
             index += 1
-
-
-def digest(buffers: list[memoryview]) -> bytes:
-    """Returns the 128-bit xxh3 checksum of a chunk. It is fast and not cryptographic."""
-    checksum = xxhash.xxh3_128()
-    for buffer in buffers:
-        checksum.update(buffer)
-    return checksum.digest()

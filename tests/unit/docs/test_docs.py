@@ -79,8 +79,10 @@ def test_every_relative_link_leads_somewhere(path: Path) -> None:
 def broken_references(text: str) -> list[str]:
     """The pages and anchors of the manual that a message, a help text or a comment names in vain."""
     broken = []
-    for match in re.finditer(r"(?:\bdocs/|\b[Ss]ee )([a-z][\w-]*\.md)(?:#([\w-]+))?", text):
-        there = ROOT / "docs" / match[1]
+    as_file = re.finditer(r"(?:\bdocs/|\b[Ss]ee )([a-z][\w-]*)\.md(?:#([\w-]+))?", text)
+    as_command = re.finditer(r"`slurm-ft docs ([a-z][\w-]*)(?: ([\w-]+))?`", text)
+    for match in (*as_file, *as_command):
+        there = ROOT / "docs" / f"{match[1]}.md"
         if not there.exists() or (match[2] and match[2] not in anchors(there)):
             broken.append(match[0])
     return broken
@@ -99,6 +101,8 @@ def test_every_reference_to_the_manual_leads_somewhere() -> None:
 def test_a_missing_page_or_anchor_is_noticed() -> None:
     text = "docs/gone.md, docs/trainer.md#data, docs/trainer.md#gone (see lost.md)"
     assert broken_references(text) == ["docs/gone.md", "docs/trainer.md#gone", "see lost.md"]
+    text = "`slurm-ft docs gone`, `slurm-ft docs trainer data`, `slurm-ft docs trainer gone`"
+    assert broken_references(text) == ["`slurm-ft docs gone`", "`slurm-ft docs trainer gone`"]
 
 
 @pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "replicas.md", "titan.md"])

@@ -188,7 +188,7 @@ def test_usage_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     with pytest.raises(UsageError, match="not installed") as missing:
         figures.draw([run], tmp_path / "a.png", "loss")
-    assert missing.value.hint == 'pip install "slurm-ft[plots]"'
+    assert missing.value.hint.endswith("pip install matplotlib")
 
 
 def test_missing_or_malformed_fields_are_tolerated() -> None:

@@ -205,7 +205,7 @@ def test_without_prometheus_client_the_extra_is_named(tmp_path: Path, monkeypatc
     monkeypatch.setattr(builtins, "__import__", without)
     with pytest.raises(UsageError, match="needs prometheus-client") as error:
         call(str(tmp_path / "r"), "--serve", "0")
-    assert "slurm-ft[metrics]" in error.value.hint
+    assert "pip install 'prometheus-client>=" in error.value.hint
     assert "slurm_ft_run_well" in call(str(tmp_path / "r"))
 
 

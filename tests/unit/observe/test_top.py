@@ -225,5 +225,5 @@ def test_missing_terminal_or_textual_suggests_an_alternative(tmp_path: Path, mon
     assert "needs a terminal" in str(call(monkeypatch, "dumb").exception)
     monkeypatch.setitem(sys.modules, "textual", None)
     missing = call(monkeypatch, "xterm").exception
-    assert 'pip install "slurm-ft[top]"' in missing.hint  # type: ignore[union-attr]
+    assert missing.hint.endswith("pip install textual")  # type: ignore[union-attr]
     assert "status --follow" in missing.hint  # type: ignore[union-attr]

@@ -15,8 +15,8 @@ from typing import Any
 from slurm_ft.native.errors import NativeError
 from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.fabric import Sender, Target
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
-from slurm_ft.train.state.chunks import ChunkedTensors, digest
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
+from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton
 
 logger = logging.getLogger(__name__)

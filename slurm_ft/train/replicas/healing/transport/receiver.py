@@ -18,8 +18,8 @@ from typing import Any
 
 from slurm_ft.train.replicas.healing.transport import wire
 from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
-from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
-from slurm_ft.train.state.chunks import ChunkedTensors, digest
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
+from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton, unflatten
 
 PIPELINE_DEPTH = 16

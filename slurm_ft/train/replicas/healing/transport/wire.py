@@ -22,6 +22,8 @@ import struct
 from collections.abc import Mapping
 from pathlib import Path
 
+import xxhash
+
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.run_folder.paths import RunPaths
@@ -61,3 +63,11 @@ SENT = 1
 PUT = 2
 INVITE = (1 << 64) - 1
 NO_CHECKSUM = bytes(16)
+
+
+def digest(buffers: list[memoryview]) -> bytes:
+    """Returns the 128-bit xxh3 checksum of a chunk. It is fast and not cryptographic."""
+    checksum = xxhash.xxh3_128()
+    for buffer in buffers:
+        checksum.update(buffer)
+    return checksum.digest()

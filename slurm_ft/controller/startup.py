@@ -7,8 +7,10 @@ import contextlib
 import logging
 import os
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from slurm_ft import __version__
 from slurm_ft.controller.agents import Peers
@@ -111,9 +113,12 @@ class Startup:
         self.supervisor.maybe_launched = {
             replica.id for replica in history.state.replicas if replica.state is State.PENDING
         }
-        if (version := history.started.data.get("version", __version__)) != __version__:
-            self.supervisor.note(f"slurm-ft {__version__} now supervises this run, which started with {version}")
+        self._note_version_change(history.started.data)
         return True
+
+    def _note_version_change(self, previous_start: Mapping[str, Any]) -> None:
+        if (version := previous_start.get("version", __version__)) != __version__:
+            self.supervisor.note(f"slurm-ft {__version__} now supervises this run, which started with {version}")
 
     def _is_relaunch(self, history: History) -> bool:
         """Returns whether the last controller of this session has ended its job steps and changed the layout."""
@@ -152,6 +157,7 @@ class Startup:
             relaunched=relaunched,
             requested_min_replicas=previous_start["requested_min_replicas"] if relaunched else spec.policy.min_replicas,
         )
+        self._note_version_change(previous_start)
         self._note_setup()
 
     def _note_setup(self) -> None:

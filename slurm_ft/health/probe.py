@@ -20,6 +20,11 @@ from slurm_ft.train.patches import registry, versions
 
 LOOPBACK = "127.0.0.1"
 MIN_PYTHON = (3, 10)
+COMPANIONS = (
+    ("torch", "numpy", "`keep` and the adapters"),
+    ("torchft", "xxhash", "ReplicatedOptimizer and the state transport"),
+)
+"""What slurm-ft uses together with a package, although pip does not install it with that package."""
 
 
 def _try_torch() -> None:
@@ -118,9 +123,10 @@ def probe() -> dict[str, Any]:
                 trial()
             except Exception as error:
                 faults.append(f"{package} {found[package]} does not work with slurm-ft: {_cause(error)}")
-    if found["torchft"] and versions.find_version("xxhash") is None:
-        command = shlex.join([sys.executable, "-m", "pip", "install", "xxhash"])
-        warnings.append(f"ReplicatedOptimizer and slurm-ft's state transport need xxhash; run: {command}")
+    for package, companion, needed_by in COMPANIONS:
+        if found[package] and versions.find_version(companion) is None:
+            command = shlex.join([sys.executable, "-m", "pip", "install", companion])
+            warnings.append(f"{needed_by} need {companion}, which is not installed; run: {command}")
     for package in FRAMEWORKS:
         found[package] = version = versions.find_version(package)
         if version and found["torch"] and not faults and (warning := _framework_warning(package, version)):

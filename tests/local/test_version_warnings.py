@@ -2,6 +2,7 @@
 
 import json
 import os
+import venv
 
 import pytest
 
@@ -46,6 +47,13 @@ def test_check_fails_if_torch_cannot_be_imported(run):
     report = json.loads(result.stdout)
     assert result.returncode == 1 and report["versions"]["torch"] == "2.11.0"
     assert ["libamdhip64" in item["fault"] for item in report["faults"]] == [True]
+
+
+def test_check_names_a_missing_companion_of_torch(run):
+    install(run, "torch", "2.13.0")
+    venv.create(run.folder / "env")
+    python = run.folder / "env" / "bin" / "python"
+    assert f"{python} -m pip install numpy" in run.call("check", f"--python={python}").stderr
 
 
 def test_titan_names_the_torchtitan_that_fits(run):

@@ -175,6 +175,17 @@ def test_version_change_is_noted(tmp_path: Path, version: str, count: int) -> No
     assert notes == [f"slurm-ft {__version__} now supervises this run, which started with 0.0.1"][:count]
 
 
+def test_resuming_with_another_version_is_noted(tmp_path: Path) -> None:
+    history = History()
+    data = {"session": "earlier", "replicas": [["a"]], "ranks_per_host": 1, "version": "0.1.0"}
+    history.observe(Event(1.0, Kind.RUN_STARTED, None, data))
+    controller = make_controller(tmp_path, FakeServer())
+    controller.startup.start_session(history, [f"n{n}" for n in range(controller.startup.spec.hosts)], "2", "n0")
+    assert controller.recorder.writer.flush(30)
+    notes = [event.data["text"] for event in read_expanded(controller.paths.events) if event.kind is Kind.NOTE]
+    assert f"slurm-ft {__version__} now supervises this run, which started with 0.1.0" in notes
+
+
 def test_heartbeat_interval_applies_right_after_the_hello(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(controllers, "heartbeat_interval", lambda hosts: 10.0)
     controller = make_controller(tmp_path, FakeServer())

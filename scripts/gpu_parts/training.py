@@ -12,6 +12,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -232,7 +233,8 @@ def transport_of_a_state(name: str, size: int) -> str:
 
 
 CLI = "from slurm_ft.cli import main; main()"
-PACKAGES = ("torchtitan", "torchft", "zmq", "click", "jinja2")
+CLI_PACKAGES = ("zmq", "click", "jinja2")
+PACKAGES = ("torchtitan", "torchft", *CLI_PACKAGES)
 
 
 @part
@@ -269,6 +271,52 @@ def titan_with_a_kill(name: str, size: int) -> str:
     if device == "cpu":
         raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
     return details
+
+
+@part
+def ddp_with_kills(name: str, size: int) -> str:
+    """One of two DDP ranks is killed twice. No update is repeated, and weights and buffers equal plain PyTorch's."""
+    if missing := [package for package in CLI_PACKAGES if importlib.util.find_spec(package) is None]:
+        raise Needs(f"not installed: {', '.join(missing)}", missing[0])
+    import torch
+
+    device = "cuda" if torch.cuda.device_count() > 1 else "cpu"
+    program = str(HERE / "ddp_rank.py")
+    with tempfile.TemporaryDirectory() as folder:
+        plain = Path(folder, "plain.jsonl")
+        protected = Path(folder, "protected.jsonl")
+        run_without_slurm_ft(program, str(plain), "plain", device)
+        run = f"{folder}/run"
+        submit = ["submit", "--cluster", "local", "--replicas=1", "--ranks-per-node=2", "--run-dir", run]
+        command = [sys.executable, program, str(protected), "keep", device]
+        with started("-c", CLI, *submit, "--", *command) as process, canceled_on_error(run):
+            _, errors = process.communicate()
+        ensure(process.returncode == 0, f"the run ended with {process.returncode}: {errors.strip()[-300:]}")
+        kills = len(list(Path(folder).glob("killed-*")))
+        ensure(kills == 2, f"rank 0 was killed {kills} times instead of twice")
+        expected = records_of_rank_0(plain)
+        found = records_of_rank_0(protected)
+    ensure(found[:-1] == expected[:-1], f"updates were repeated: {[row['step'] for row in found[:-1]]}")
+    ensure(found[-1] == expected[-1], "the final weights or buffers differ from those of plain PyTorch")
+    details = f"no update lost, and bitwise equal to plain PyTorch {torch.__version__}"
+    if device == "cpu":
+        raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
+    return details
+
+
+def run_without_slurm_ft(*argv: str) -> None:
+    """Runs a program in two ranks."""
+    with socket.create_server(("127.0.0.1", 0)) as reservation:
+        port = str(reservation.getsockname()[1])
+    rank = partial(started, *argv, MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE="2")
+    with rank(RANK="0", LOCAL_RANK="0") as first, rank(RANK="1", LOCAL_RANK="1") as second:
+        for process in (first, second):
+            _, errors = process.communicate()
+            ensure(process.returncode == 0, f"plain PyTorch fails: {errors.strip()[-300:]}")
+
+
+def records_of_rank_0(path: Path) -> list[dict[str, Any]]:
+    return [row for row in map(json.loads, path.read_text().splitlines()) if row["rank"] == 0]
 
 
 @contextmanager

@@ -421,6 +421,8 @@ class Agent:
             self._sigterm.on_answer(message["keep_ranks"])
         elif message["type"] == "jit":
             self._spawn(self._attempt.jit.write())
+        elif message["type"] == "early_jit":
+            self._attempt.jit.write_early()
         elif message["type"] == "inject":
             self._spawn(self._inject_when_started(message))
         elif message["type"] == "abort":

@@ -94,6 +94,11 @@ class JitWrites:
         self._armed.clear()
         await self._idle.wait()
 
+    def write_early(self) -> None:
+        """Asks the armed ranks for a checkpoint after which they train on. They report nothing, and stay armed."""
+        for rank in sorted(self._armed):
+            self._socket.send(rank, {"type": "early_jit"})
+
     def cancel(self) -> None:
         """Stops waiting, for the rest of the attempt."""
         self._cancelled = True

@@ -11,9 +11,6 @@ MAX_RESUMES = 2
 """After this many resumes without a new update, the ranks fall back to the last ordinary checkpoint."""
 SOURCES = ("jit", "snapshot", "neighbour")
 """The sources of state to which MAX_RESUMES applies. Sharded state has snapshots instead of JIT checkpoints."""
-MAX_RECONNECT_WAIT = 180.0
-"""The most seconds that survivors wait for an unreachable node before they write. They are blocked in a collective, and
-torch's NCCL watchdog kills them after 600 s."""
 
 
 @dataclass(frozen=True)

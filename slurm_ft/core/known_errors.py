@@ -58,6 +58,7 @@ PATTERNS = {
         r"NET/(IB|OFI).*(completion|completed).* with (error|status)",
         r"IBV_WC_RETRY_EXC_ERR",
         r"Watchdog caught collective operation timeout",
+        r"slurm-ft: NCCL reports that",
         r"Timed out waiting \d+ms for (send|recv) operation",
         r"client socket has timed out",
         r"\b(EndpointConnectionError|ConnectTimeout(Error)?|ReadTimeout(Error)?)\b",

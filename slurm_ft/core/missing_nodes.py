@@ -6,7 +6,6 @@ network may recover. Once the job step is gone and no spare is left, the replica
 
 from __future__ import annotations
 
-from slurm_ft.core import jit
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 
@@ -39,9 +38,7 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
 def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> float:
     """Returns when to stop waiting for the replica's unreachable nodes. It must have one."""
     last_heard = min(replica.unreachable.values())
-    if replica.survivors_armed:
-        return last_heard + min(policy.reconnect_timeout, jit.MAX_RECONNECT_WAIT)
-    holds_last_copy = not state.has_donor
+    holds_last_copy = not state.has_donor and not replica.survivors_armed
     if holds_last_copy and policy.reconnect_timeout:  # 0 turns the wait off
         return last_heard + max(policy.reconnect_timeout, policy.outage_timeout)
     return last_heard + policy.reconnect_timeout

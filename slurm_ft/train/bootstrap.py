@@ -165,6 +165,8 @@ TRACEBACK_GRACE = 0.2
 
 def _report_crash(progress: ModuleType, error: BaseException) -> None:
     """Reports a failed main thread to the agent, because other threads or exit handlers may keep the process alive."""
+    if nccl_errors := sys.modules.get("slurm_ft.train.runtime.nccl_errors"):
+        nccl_errors.wait_if_ending()
     code = 1
     grace = CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)

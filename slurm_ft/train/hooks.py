@@ -27,6 +27,7 @@ from slurm_ft.train.runtime import (
     checkpoint_guard,
     dated_directories,
     holdings,
+    nccl_errors,
     progress,
     protection,
     replica_use,
@@ -156,6 +157,7 @@ def _apply_patches() -> None:
         return TitanState(*parts)
 
     after_import("torch.nn.parallel.distributed", torch_patches.patch_ddp_teardown)
+    after_import("torch.distributed.distributed_c10d", nccl_errors.install)
     after_import("torch.distributed.rendezvous", torch_patches.patch_env_rendezvous)
     after_import("torch.distributed.rendezvous", torch_patches.patch_file_rendezvous)
     after_import(

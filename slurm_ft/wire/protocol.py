@@ -502,6 +502,12 @@ class WriteJit(_Message):
     type: Literal["jit"]
 
 
+class WriteJitEarly(_Message):
+    """Requests a just-in-time checkpoint because a node is unreachable. Training continues if that node returns."""
+
+    type: Literal["early_jit"]
+
+
 class Inject(FaultRequest):
     type: Literal["inject"]
 
@@ -584,6 +590,7 @@ Command = (
     | Confirmed
     | Assign
     | WriteJit
+    | WriteJitEarly
     | Pause
 )
 
@@ -634,7 +641,16 @@ class RankFault(TypedDict):
 
 
 RankCommand = (
-    Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause | RankProceed | ShowStacks
+    Abort
+    | RankSave
+    | RankConfirmed
+    | RankFault
+    | RankKeeper
+    | WriteJit
+    | WriteJitEarly
+    | RankPause
+    | RankProceed
+    | ShowStacks
 )
 
 

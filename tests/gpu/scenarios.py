@@ -28,6 +28,7 @@ from slurm_ft.train import ft, keep
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
 from slurm_ft.train.replicas import nccl, survivors
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
+from tests.gpu import survivor_scenarios
 from tests.waiting import wait_until
 
 FORK = multiprocessing.get_context("fork")
@@ -291,7 +292,7 @@ def run_scenario(log, name, *args):
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     try:
-        globals()[name](*args)
+        (vars(survivor_scenarios) | globals())[name](*args)
     finally:
         for child in FORK.active_children():
             child.kill()

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from slurm_ft.agent.environ import rank_environment
+from slurm_ft.core import known_errors
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import environment
 from tests.native import toolchain
@@ -64,6 +65,10 @@ def run(server, tmp_path):
         ("cuda", "network_error_is_retried"),
         ("cuda", "failed_collective_leaves_no_timer"),
         ("cuda", "setup_with_a_lost_member_is_abandoned"),
+        ("rocm", "survivor_outlives_nccl", "legacy", "forward"),
+        ("rocm", "survivor_outlives_nccl", "nccl2", "backward"),
+        ("cuda", "uncopied_buffers_are_not_exposed_to_an_abort"),
+        ("cuda", "early_write_lets_training_continue"),
     ],
     ids=lambda scenario: "-".join(map(str, scenario)),
 )
@@ -78,3 +83,22 @@ def test_scenario(run, scenario):
 def test_torch_kills_a_survivor_without_either_protection(run, patched, monitoring, thread):
     code, log = run("cuda", "peer_dies", patched, monitoring)
     assert code == -signal.SIGABRT and f"the NCCL {thread} ends the process" in log, log
+
+
+@pytest.mark.parametrize("backend", ["legacy", "nccl2"])
+def test_torch_kills_a_survivor_of_its_own_replica_without_the_patch(run, backend):
+    code, log = run("rocm", "survivor_outlives_nccl", backend, "backward", False)
+    assert code != 0 and "the NCCL watchdog ends the process" in log, log
+
+
+@pytest.mark.parametrize("backend", ["legacy", "nccl2"])
+def test_hang_ends_a_rank_that_cannot_save_and_counts_as_a_network_failure(run, backend):
+    code, log = run("cuda", "hang_ends_a_rank_that_cannot_save", backend)
+    assert code == 0 and "garbage" not in log and VIOLATION not in log, log
+    assert log.endswith("a collective has timed out; this rank ends\n")
+    assert known_errors.classify({"traceback": log.splitlines()[-1]}) == known_errors.NETWORK
+
+
+def test_emulator_notices_different_launch_orders(run):
+    code, log = run("cuda", "ranks_launch_in_different_orders")
+    assert code == 0 and "in different places" in log, log

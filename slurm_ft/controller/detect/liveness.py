@@ -71,4 +71,5 @@ class LivenessMonitor:
         agent = {"step": peer.step, "index": peer.index, "host": peer.host}
         if kind is Kind.AGENT_UNREACHABLE and self._peers.jit_states(replica):
             agent["survivors_armed"] = True
+            self._peers.send_to_replica(replica, {"type": "early_jit"})
         self._supervisor.record(kind, peer.replica, **agent, what=f"{problem} for {silence:.0f} s", age=silence)

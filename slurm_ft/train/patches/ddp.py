@@ -1,10 +1,8 @@
-"""Uses the internals of DistributedDataParallel and its process group for just-in-time checkpoints."""
+"""Uses the internals of DistributedDataParallel for just-in-time checkpoints."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,26 +20,6 @@ def synchronized_parameters(wrapper: Any) -> list[torch.Tensor]:
 def allows_uneven_inputs(wrapper: Any) -> bool:
     """Returns whether the script uses `join`, so that ranks may make different numbers of updates."""
     return bool(wrapper._join_config.enable)
-
-
-def collective_timeout(wrapper: Any) -> float:
-    """Returns the seconds after which a collective fails. With NCCL, torch then ends the process."""
-    with contextlib.suppress(AttributeError, RuntimeError):
-        return float(wrapper.process_group._get_backend(wrapper.device).options._timeout.total_seconds())
-    return 600.0
-
-
-def abort_nccl(wrapper: Any) -> None:
-    """Aborts the group in the background, before torch's watchdog notices a dead peer and ends the process."""
-
-    def abort() -> None:
-        with contextlib.suppress(RuntimeError, ValueError):  # the script has destroyed the group
-            if "nccl" in torch.distributed.get_backend_config(wrapper.process_group):
-                torch.cuda.set_device(wrapper.device)
-                wrapper.process_group.abort()
-
-    if wrapper.device.type == "cuda":
-        threading.Thread(target=abort, name="slurm-ft abort", daemon=True).start()
 
 
 class GradientOrder:

@@ -77,6 +77,12 @@ PATCHES = {
         reason="Records which checkpoints the program writes, and whether a restart loads them.",
         without="a restart that starts over may overwrite the program's checkpoints",
     ),
+    "nccl_errors": Patch(
+        package="torch",
+        target="the creation of process groups",
+        reason="Turns off torch's handling of NCCL errors. slurm-ft ends the rank instead, once it has saved.",
+        without="torch may end a survivor before it has written its just-in-time checkpoint",
+    ),
     "env_rendezvous": Patch(
         package="torch",
         target="the env:// rendezvous handler",

@@ -13,12 +13,13 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from concurrent import futures
 from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas.abort_relay import AbortRelay
+from slurm_ft.train.runtime import nccl_errors
 
 GROUP_ENVIRONMENT = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -27,7 +28,7 @@ GROUP_ENVIRONMENT = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
 }
-"""torch reads these when it creates a group. The groups within a replica keep the program's values."""
+"""torch reads these when it creates a group. For the groups within a replica, see runtime/nccl_errors.py."""
 
 SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 DEFAULT_SETUP_SECONDS = 300
@@ -75,7 +76,7 @@ def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
     deadline = time.monotonic() + seconds
     result: futures.Future[Any] = futures.Future()
     arguments = create, torch.cuda.current_device(), result
-    with _environment(GROUP_ENVIRONMENT):
+    with nccl_errors.environment(GROUP_ENVIRONMENT):
         threading.Thread(target=_connect, args=arguments, name="slurm-ft nccl setup", daemon=True).start()
         while not futures.wait([result], POLL_INTERVAL).done:
             if aborted() and result.cancel():
@@ -107,15 +108,3 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
             result.set_exception(error)
         if group is not None:
             group.abort()
-
-
-@contextlib.contextmanager
-def _environment(values: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ[name] for name in values if name in os.environ}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        os.environ.update(before)
-        for name in values.keys() - before.keys():
-            os.environ.pop(name, None)

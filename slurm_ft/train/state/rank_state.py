@@ -24,17 +24,17 @@ class RankState:
     def __init__(self, sources: TrainingState) -> None:
         self._sources = sources
         self._device = sources.device()
-        self._buffer_names: list[str] = []
+        self.buffer_names: list[str] = []
         total = 0
         buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
         for name in sorted(buffers, key=lambda name: buffers[name].nbytes):
             total += buffers[name].nbytes
             if total <= MAX_BYTES and tensor_bytes.is_dense(buffers[name]):
-                self._buffer_names.append(name)
+                self.buffer_names.append(name)
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         """Looks the buffers up each time, because a module may assign new tensors to them."""
-        paths = {name: name.split(".", 2) for name in self._buffer_names}
+        paths = {name: name.split(".", 2) for name in self.buffer_names}
         return {name: self._sources.modules[int(index)].get_buffer(path) for name, (_, index, path) in paths.items()}
 
     def capture(self) -> Items:

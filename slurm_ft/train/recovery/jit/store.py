@@ -3,7 +3,7 @@
     begin()     before an update: exchanges each rank's own state, and marks the tensors as changing
     commit()    after it: marks them as consistent
 
-Nothing large is copied while training. A rank that has made an update holds the own state of all ranks from just before
+Only buffers are copied while training. A rank that has made an update holds the own state of all ranks from just before
 it, even of a rank that died during that update.
 """
 
@@ -21,12 +21,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from slurm_ft.train.patches.ddp import GradientOrder, abort_nccl, allows_uneven_inputs, collective_timeout
+from slurm_ft.train.patches.ddp import GradientOrder, allows_uneven_inputs
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.jit import shares, trigger
+from slurm_ft.train.recovery.jit.buffers import LargeBuffers
 from slurm_ft.train.recovery.jit.catalog import Catalog
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime import collectives, nccl_errors
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
@@ -39,8 +40,9 @@ HOOK_TIMEOUT = 2.0
 EXCHANGE_TIMEOUT = 0.25
 """Seconds that the writer waits for the training thread to finish an update, the hooks that follow it, or an exchange.
 After that, the thread counts as stuck in a collective."""
-STALL_FRACTION = 0.35
-"""Training is checked for progress at this fraction of the collective timeout. Twice that leaves time to write."""
+ABORT_AFTER = 10.0
+"""Seconds after which the last write aborts the collectives. ROCm's streams share hardware queues, so a blocked kernel
+may hold up the copies. The abort also keeps torch's monitor from ending a long write."""
 CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer step"
 DEFERRED = "deferred."
 
@@ -53,6 +55,7 @@ class Commit(NamedTuple):
     own: rank_state.Items
     exchange: int
     sample: bytes
+    buffers: dict[str, torch.Tensor]
 
 
 class JitStore:
@@ -71,6 +74,7 @@ class JitStore:
         self._wrappers = wrappers
         self._strict = strict
         self._state = rank_state.RankState(sources)
+        self._buffers = LargeBuffers(sources, self._state.buffer_names)
         self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
         self._rank = collectives.replica().rank
         self._device = sources.device()
@@ -80,7 +84,8 @@ class JitStore:
         self._changed = threading.Condition()
         self._busy = 0.0  # how long the writer should wait for the training thread
         self._writing = 0
-        self._closed = threading.Event()
+        self._turn = threading.Lock()  # one write at a time
+        self._ticks: list[Callable[[], None]] = []  # of that write, and of those that wait for it
         self._last_exchange = 0  # none since the start or resume
         self._commit: Commit | None = None
         self._passes_write: bool | None = None
@@ -118,9 +123,7 @@ class JitStore:
             self._check_passes()
             self._invalidate()
         if not self._last_exchange:
-            trigger.arm(self.write)
-            if self._wrappers and not self._sources.calls_script:
-                threading.Thread(target=self._write_if_stalled, name="slurm-ft checkpoint", daemon=True).start()
+            trigger.arm(self.write, early=self._write_early)
             for order in self._orders:
                 order.stop()
         self._last_exchange = exchange
@@ -149,8 +152,9 @@ class JitStore:
         own = self._state.capture()
         if rank_state.ERROR in own:
             self._report_off(own[rank_state.ERROR].decode())
-        # Sampling waits for the device, which proves that the update is complete.
-        self._commit = Commit(step, stage, own, self._last_exchange, self._sample())
+        buffers = self._buffers.copy()
+        # Sampling waits for the device, which proves that the update and these copies are complete.
+        self._commit = Commit(step, stage, own, self._last_exchange, self._sample(), buffers)
         self.leave()
 
     def exchange_again(self) -> None:
@@ -199,7 +203,6 @@ class JitStore:
 
     def close(self) -> None:
         self._block_writer(0.0)
-        self._closed.set()
         trigger.disarm(self.write)
         for order in self._orders:
             order.stop()
@@ -239,27 +242,39 @@ class JitStore:
                 return None
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
-            for wrapper in self._wrappers if stop else ():
-                abort_nccl(wrapper)
-            with torch.no_grad(), _own_stream(self._device):
-                return commit.step, self._write(commit, tick)
+            with self._aborting(stop), self._taking_turns(tick), torch.no_grad(), _own_stream(self._device):
+                return commit.step, self._write(commit, self._tick)
         finally:
             with self._changed:
-                if not stop:  # otherwise training stays blocked, because its collectives are aborted
+                if not stop:  # otherwise training stays blocked, because its collectives may be aborted
                     self._writing -= 1
                 self._changed.notify_all()
 
-    def _write_if_stalled(self) -> None:
-        """Writes before a hung peer makes a collective time out, because that kills the survivors on a GPU."""
-        seen = written = None
-        while not self._closed.wait(STALL_FRACTION * min(map(collective_timeout, self._wrappers))):
-            commit = self._commit
-            if commit is not None and commit is seen and commit is not written:
-                written = commit
-                with contextlib.suppress(Exception):  # it may only be a long evaluation
-                    self.write(lambda: None, stop=False)
-                    self.catalog.delete_before(commit.step)
-            seen = commit
+    def _write_early(self) -> None:
+        """Writes while a node is unreachable. Training continues afterwards if the node returns."""
+        if not self._sources.calls_script and (written := self.write(lambda: None, stop=False)):
+            self.catalog.delete_before(written[0])
+
+    def _aborting(self, stop: bool) -> contextlib.AbstractContextManager[None]:
+        """Aborts only if training is over, and if no aborted collective can reach a tensor that is to be written."""
+        is_over = stop or nccl_errors.has_failed()
+        if self._device.type == "cuda" and is_over and self._buffers.are_all_copied:
+            return nccl_errors.abort_after(ABORT_AFTER, self._device)
+        return contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _taking_turns(self, tick: Callable[[], None]) -> Iterator[None]:
+        """Waits for an earlier write, whose progress counts as that of this one."""
+        self._ticks.append(tick)
+        try:
+            with self._turn:
+                yield
+        finally:
+            self._ticks.remove(tick)
+
+    def _tick(self) -> None:
+        for tick in list(self._ticks):
+            tick()
 
     def _write(self, commit: Commit, tick: Callable[[], None]) -> int:
         sources = self._sources
@@ -269,7 +284,8 @@ class JitStore:
         before = [pickle.loads(payloads[rank]) for rank in sorted(payloads)]
         ranks = [rank_state.advance(items, before[self._rank], commit.own, self._strict) for items in before]
         data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
-        tensors = (self._pinned or sources.tensors()) | {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
+        tensors = (self._pinned or sources.tensors()) | commit.buffers
+        tensors |= {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
         layout = plan(tensors)
         # bitsandbytes presents its managed GPU memory as CPU tensors.

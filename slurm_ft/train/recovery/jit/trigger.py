@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import nccl_errors, progress
 
 Writer = Callable[[Callable[[], None], bool], "tuple[int, int] | None"]
 """Takes a progress callback and whether to stop training for good. Returns the step and size, or None if there is
@@ -23,13 +23,18 @@ nothing to write."""
 REPORT_INTERVAL = 0.5
 
 _writers: list[Writer] = []
+_early_writers: dict[Writer, Callable[[], None]] = {}
 _lock = threading.Lock()
 _result: dict[str, Any] = {}
 _wakeup_fd = -1
 
 
-def arm(writer: Writer) -> None:
+def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
+    """`early()` writes a checkpoint that may not be needed, and lets training continue."""
     _writers.append(writer)
+    _early_writers[writer] = early
+    progress.COMMANDS["early_jit"] = lambda _: _write_early()
+    nccl_errors.on_failure = write_now
     progress.COMMANDS["jit"] = lambda _: write_now()
     progress.on_crash = threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start
     _handle_sigterm()
@@ -39,7 +44,9 @@ def arm(writer: Writer) -> None:
 def disarm(writer: Writer) -> None:
     if writer in _writers:
         _writers.remove(writer)
+        del _early_writers[writer]
         if not _writers:
+            nccl_errors.on_failure = None
             progress.on_crash = None
             _release_sigterm()
             _send("off")
@@ -52,6 +59,16 @@ def write_now() -> None:
         if not _result:
             _result.update(_write())
     _send("done", **_result)
+
+
+def _write_early() -> None:
+    """Reports nothing to the agent. If the ranks are stopped after all, `write_now` finds its work done."""
+    print("slurm-ft: a node is unreachable; writing a just-in-time checkpoint in case it is lost", file=sys.stderr)
+    for write in list(_early_writers.values()):
+        try:
+            write()
+        except Exception as error:
+            print(f"slurm-ft: this rank wrote no early checkpoint: {describe(error)}", file=sys.stderr)
 
 
 def _write() -> dict[str, Any]:

@@ -6,7 +6,8 @@
 - A non-blocking copy to pinned memory arrives only when the host waits for it, so every such race is lost.
 - A graph replays kernels on the memory that it captured, and runs no Python.
 - Allocations beyond the device's memory fail.
-- A collective with a lost peer blocks its stream until it is aborted, and alerts the watchdog.
+- A collective with a lost peer blocks its stream until it is aborted, and then leaves garbage. It alerts the watchdog.
+- The ranks of a replica must launch their collectives in one order.
 
 Not emulated: races between compute streams, Triton, the caching allocator, memory shared by processes, and speed.
 """

@@ -1,14 +1,15 @@
 """Runs the NCCL collectives of torch.distributed, which a replica uses internally, over gloo."""
 
 import threading
+import time
 import warnings
 
 import torch
 import torch.distributed as dist
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
+from emulated_gpu import launch_order, watchdog
 from emulated_gpu.library import launch, leak, lib
-from emulated_gpu.watchdog import Watchdog
 
 OPERATORS = (
     "allreduce_", "broadcast_", "allgather_", "_allgather_base_", "_reduce_scatter_base_", "gather_", "scatter_",
@@ -16,7 +17,69 @@ OPERATORS = (
 )  # fmt: skip
 AVG = 1
 PREMUL_SUM = 8
+ABORT_SECONDS = 0.5
 watchdogs = []
+communicators = {}
+"""By the name of their group."""
+
+
+class Communicator:
+    """A collective that fails blocks until it is aborted, and then leaves garbage. NCCL raises nothing in the caller.
+
+    As over sockets, the watchdog sees a peer's death at once.
+    """
+
+    def __init__(self):
+        self.watchdog = watchdog.create(self._abort_kernels)
+        self._changed = threading.Condition()
+        self._aborting = False
+        self._freed = False
+        watchdogs.append(self.watchdog)
+
+    def check_launch(self):
+        self.watchdog.check_launch(has_communicator=not self._freed)
+        if self._aborting:
+            raise dist.DistBackendError("NCCL communicator was aborted")
+
+    def complete(self, work):
+        """Returns False if the collective was aborted."""
+        done = []
+
+        def wait():
+            try:
+                work.wait()
+            except RuntimeError as error:
+                self.watchdog.on_error(error)
+                return
+            with self._changed:
+                done.append(True)
+                self._changed.notify_all()
+
+        threading.Thread(target=wait, daemon=True).start()
+        with self._changed:
+            self._changed.wait_for(lambda: done or self._aborting)
+        return bool(done)
+
+    def abort(self):
+        self.watchdog.on_abort()
+        self._abort_kernels()
+        time.sleep(ABORT_SECONDS)
+        self._freed = True
+
+    def _abort_kernels(self):
+        with self._changed:
+            self._aborting = True
+            self._changed.notify_all()
+
+
+def communicator_of(group):
+    if group.group_name not in communicators:  # it was not created through torch.distributed
+        communicators[group.group_name] = Communicator()
+    return communicators[group.group_name]
+
+
+def fill_with_garbage(tensor):
+    tensor.fill_(0.37 if tensor.is_floating_point() else 0)
 
 
 def host_view(tensor):
@@ -32,7 +95,35 @@ def completed_future(value):
 def init_process_group(backend=None, original=dist.init_process_group, **kwargs):
     """With a backend for the device alone, torch rejects CPU tensors as it does with NCCL."""
     original((backend or "nccl").replace("cuda:nccl", "nccl").replace("nccl", "cuda:gloo"), **kwargs)
-    watchdogs.append(Watchdog(lambda: None))
+
+
+def new_group(*args, original=dist.distributed_c10d._new_process_group_helper, **kwargs):
+    group, store = original(*args, **kwargs)
+    if isinstance(group, dist.ProcessGroup) and "nccl" in get_backend_config(group):
+        communicators[group.group_name] = Communicator()
+    return group, store
+
+
+def get_backend_config(group=None, original=dist.get_backend_config):
+    config = original(group)
+    return config if config == "cpu:gloo,cuda:gloo" else config.replace("cuda:gloo", "cuda:nccl")
+
+
+def abort(group, original=dist.ProcessGroup.abort):
+    communicators[group.group_name].abort() if group.group_name in communicators else original(group)
+
+
+def get_error(backend):
+    groups = [group for group in list(dist.distributed_c10d._world.pg_map) if group.group_name in communicators]
+    owner = next((group for group in groups if group._get_backend(torch.device("cuda")) is backend), None)
+    return watchdog.ErrorType.SUCCESS if owner is None else communicator_of(owner).watchdog.error
+
+
+def record_launch(group):
+    is_default = group is dist.group.WORLD
+    if group in dist.distributed_c10d._world.pg_map:
+        name = None if is_default else f"group {group.group_name} {dist.get_process_group_ranks(group)}"
+        launch_order.record(name, spans_replica=group.size() == dist.get_world_size())
 
 
 def make_kernel(operator):
@@ -40,6 +131,9 @@ def make_kernel(operator):
 
     def kernel(*args):
         group = dist.ProcessGroup.unbox(args[position])
+        communicator = communicator_of(group)
+        communicator.check_launch()
+        record_launch(group)
         on_host = dist.ProcessGroup(dist.HashStore(), group.rank(), group.size())
         backend = group._get_backend(torch.device("cuda"))
         on_host._register_backend(torch.device("cpu"), on_host.BackendType.GLOO, backend)
@@ -54,11 +148,10 @@ def make_kernel(operator):
         def run():
             lib.wait_for_collectives()
             result = operator(*host_args)
-            try:
-                dist.Work.unbox(result[1] if isinstance(result, tuple) else result).wait()
-            except RuntimeError as error:  # NCCL raises nothing in the caller
-                watchdogs[-1].on_error(error)
-                threading.Event().wait()
+            if not communicator.complete(dist.Work.unbox(result[1] if isinstance(result, tuple) else result)):
+                for output in tree_leaves(host_args[0]):
+                    fill_with_garbage(output)
+                return
             for tensor in integers:
                 tensor.div_(group.size(), rounding_mode="trunc")
 
@@ -71,6 +164,10 @@ def make_kernel(operator):
 
 def install(_):
     dist.init_process_group = init_process_group
+    dist.distributed_c10d._new_process_group_helper = new_group
+    dist.get_backend_config = get_backend_config
+    dist.ProcessGroup.abort = abort
+    dist.ProcessGroupGloo.get_error = get_error
     dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP has no timer for this device
     kernels = leak(torch.library.Library("c10d", "IMPL"))
     with warnings.catch_warnings(action="ignore"):

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 
-from emulated_gpu import PERSONALITY, terminate
+from emulated_gpu import PERSONALITY, launch_order, terminate
 from emulated_gpu.collectives import completed_future, host_view
 from emulated_gpu.library import launch, leak, lib
 from emulated_gpu.watchdog import Watchdog
@@ -24,10 +24,11 @@ class Communicator:
     As over sockets, the watchdog sees a peer's death at once. As over InfiniBand, a peer's abort goes unnoticed.
     """
 
-    def __init__(self, store, rank, size):
+    def __init__(self, store, rank, size, quorum):
         if PERSONALITY.hip and os.environ.get("HSA_NO_SCRATCH_RECLAIM") != "1":  # as RCCL does with older firmware
             raise dist.DistBackendError("HSA_NO_SCRATCH_RECLAIM=1 must be set")
         self._device = torch.device("cuda", torch.cuda.current_device())
+        self._name = f"quorum {quorum}" if size > 1 else ""  # a single member launches no kernel
         self._connected = threading.Event()
         self._mutex = threading.Lock()
         self._aborted = False
@@ -75,6 +76,8 @@ class Communicator:
         with self._mutex:  # as in NCCLComm::waitReady, so an abort cannot end this wait
             if self._aborted or not self._connected.wait(float(os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"])):
                 raise dist.DistBackendError("the NCCL communicator was aborted, or did not connect in time")
+        if self._name:
+            launch_order.record(self._name)
         memory = host_view(tensors[0])
         task = None
 
@@ -116,6 +119,6 @@ class Communicator:
 def install(process_group):
     def create(self, store, rank, size):
         self._errored = None
-        return Communicator(store, rank, size)
+        return Communicator(store, rank, size, self._quorum_id)
 
     process_group.ProcessGroupNCCL._create_pg = create

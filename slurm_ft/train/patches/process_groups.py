@@ -1,0 +1,43 @@
+"""Uses the internals of torch.distributed's process groups, for runtime/nccl_errors.py. Importable without torch."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.wrapping import require, wrap
+
+
+@applying("nccl_errors")
+def around_creation(module: Any, create: Callable[[Callable[[], Any]], Any]) -> None:
+    """Creates each process group through `create(original)`. `module` is torch.distributed.distributed_c10d."""
+    require(module._world, "pg_map")
+    require(sys.modules["torch"]._C._distributed_c10d, "ErrorType")  # without it, nobody would notice an error
+
+    def wrapper(original: Any, *args: Any, **kwargs: Any) -> Any:
+        return create(lambda: original(*args, **kwargs))
+
+    wrap(module, "_new_process_group_helper")(wrapper)
+    if hasattr(module.ProcessGroup, "split_group"):
+        wrap(module.ProcessGroup, "split_group")(wrapper)
+
+
+def nccl_groups() -> list[Any]:
+    """Returns the NCCL and RCCL groups of torch.distributed that have not been destroyed, oldest first."""
+    distributed = sys.modules["torch.distributed"]
+    groups = []
+    for group in list(distributed.distributed_c10d._world.pg_map):
+        try:
+            if "nccl" in distributed.get_backend_config(group):
+                groups.append(group)
+        except (KeyError, RuntimeError, ValueError):  # another thread is creating or destroying it
+            continue
+    return groups
+
+
+def error_of(group: Any) -> str:
+    """Returns `TIMEOUT`, `COMM_ERROR` or `REMOTE_ERROR` once the group's watchdog has seen one, and otherwise ""."""
+    name = str(group._get_backend(sys.modules["torch"].device("cuda")).get_error().name)
+    return "" if name == "SUCCESS" else name

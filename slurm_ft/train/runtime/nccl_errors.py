@@ -1,0 +1,173 @@
+"""Ends a rank after an NCCL or RCCL error, in place of torch, and only once its state is saved.
+
+torch's watchdog would end the process 60 s after the error, or within 15 s with nccl2, the default backend from torch
+2.15. A group reads that setting when it is created, before anybody knows whether the program can save. So every group
+that would end the process is created without error handling. Its watchdog still notices errors and timeouts, and a
+thread here polls for them. Nothing is aborted meanwhile, so the training cannot continue with incomplete data.
+
+The old backend also has a monitor, which ends the process 8 minutes after an error unless the groups are aborted. It
+stays on, because it needs no GIL.
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import faulthandler
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from slurm_ft.train.patches import process_groups
+from slurm_ft.train.patches.registry import warn
+
+ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+MODES_THAT_END_THE_PROCESS = ("1", "3")
+POLL_INTERVAL = 0.25
+DESCRIPTIONS = {"TIMEOUT": "a collective has timed out"}
+
+on_failure: Callable[[], None] | None = None
+"""Saves the rank's state before it ends. It may take any time."""
+
+_watched: weakref.WeakSet[Any] = weakref.WeakSet()
+_poller: threading.Thread | None = None
+_exiting = threading.Event()
+_failed = threading.Event()
+_aborted = threading.Event()
+
+
+def install(module: Any) -> None:
+    """Applies to all groups that are created from now on. `module` is torch.distributed.distributed_c10d."""
+    process_groups.around_creation(module, _create)
+
+
+def has_failed() -> bool:
+    """Returns whether a group has failed. The rank then ends as soon as `on_failure` has returned."""
+    return _failed.is_set()
+
+
+def wait_if_ending() -> None:
+    """Holds a thread whose exception only follows from the abort, so that the rank's exit names the real cause."""
+    if _failed.is_set() and _aborted.is_set() and _poller is not None:
+        _poller.join()
+
+
+@contextlib.contextmanager
+def abort_after(seconds: float, device: Any) -> Iterator[None]:
+    """Aborts all NCCL groups of this rank if the context lasts longer than `seconds`. `device` is its GPU.
+
+    That ends the blocked kernels. They leave garbage in their outputs, and the training thread continues with it.
+    """
+    timer = threading.Timer(seconds, _abort_all, [device])
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def _abort_all(device: Any) -> None:
+    def abort(group: Any) -> None:
+        with contextlib.suppress(RuntimeError):  # the script has destroyed the group
+            sys.modules["torch"].cuda.set_device(device)
+            group.abort()
+
+    _aborted.set()
+    # An abort waits for the whole device, and so for the aborts of the other groups.
+    for group in process_groups.nccl_groups():
+        threading.Thread(target=abort, args=(group,), name="slurm-ft abort", daemon=True).start()
+
+
+@contextlib.contextmanager
+def environment(values: Mapping[str, str]) -> Iterator[None]:
+    """Sets variables while a group is created. Child processes, which nobody watches, must not inherit them."""
+    before = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        os.environ.update(before)
+        for name in values.keys() - before.keys():
+            os.environ.pop(name, None)
+
+
+def _create(original: Callable[[], Any]) -> Any:
+    if not _may_take_over():
+        return original()
+    with environment({ERROR_HANDLING: "0"}):
+        result = original()
+    group = result[0] if isinstance(result, tuple) else result
+    is_member = hasattr(group, "abort")  # other ranks get a number or None
+    if is_member:
+        _watched.add(group)
+        _start_polling()
+    return result
+
+
+def _may_take_over() -> bool:
+    """Returns False if the program handles errors itself, or if torch wraps its groups to debug them."""
+    mode = _setting("ASYNC_ERROR_HANDLING") or "3"
+    raises_in_wait = _setting("BLOCKING_WAIT").lower() in ("1", "y", "yes", "t", "true")
+    is_debugged = os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
+    uses_gpus = bool(sys.modules["torch"].version.cuda or sys.modules["torch"].version.hip)
+    return uses_gpus and mode in MODES_THAT_END_THE_PROCESS and not raises_in_wait and not is_debugged
+
+
+def _setting(name: str) -> str:
+    """torch also accepts the names that it used before 2.2."""
+    return os.environ.get(f"TORCH_NCCL_{name}") or os.environ.get(f"NCCL_{name}", "")
+
+
+def _start_polling() -> None:
+    global _poller
+    if _poller is None or not _poller.is_alive():  # a forked process has lost the thread
+        _poller = threading.Thread(target=_poll, name="slurm-ft nccl errors", daemon=True)
+        _poller.start()
+        atexit.register(_stop_polling)
+
+
+def _stop_polling() -> None:
+    """A thread that returns from torch during finalization crashes the process."""
+    _exiting.set()
+    if _poller is not None:
+        _poller.join()
+
+
+def _poll() -> None:
+    while not _exiting.wait(POLL_INTERVAL):
+        # nccl2 reports an abort as an error. Whoever has asked for the checkpoint also ends the rank.
+        if (error := _find_error()) and not _aborted.is_set():
+            _end_rank(error)
+
+
+def _find_error() -> str:
+    for group in process_groups.nccl_groups():
+        try:
+            if group in _watched and (error := process_groups.error_of(group)):
+                return error
+        except (AttributeError, RuntimeError) as problem:
+            warn("nccl_errors", f"a failed collective may not end this rank: its group cannot be polled ({problem})")
+    return ""
+
+
+def _end_rank(error: str) -> None:
+    """Exits once the state is saved, and torch has had its usual time to dump the flight recorder."""
+    _failed.set()
+    dumped_at = time.monotonic() + int(_setting("WAIT_TIMEOUT_DUMP_MILSEC") or 15_000) / 1000
+    try:
+        if on_failure is not None:
+            on_failure()
+    finally:
+        time.sleep(max(0.0, dumped_at - time.monotonic()))
+        cause = DESCRIPTIONS.get(error, "a peer or the network has failed")
+        with contextlib.suppress(OSError):
+            faulthandler.dump_traceback(2)
+            os.write(2, f"slurm-ft: NCCL reports that {cause}; this rank ends\n".encode())
+        os._exit(1)

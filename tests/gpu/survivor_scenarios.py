@@ -1,0 +1,187 @@
+"""Scenarios in which NCCL fails within a replica. Two ranks run without an agent, so nothing else ends them."""
+
+import multiprocessing
+import os
+import signal
+import sys
+import tempfile
+import threading
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from emulated_gpu import collectives
+
+from slurm_ft.train.recovery.jit import buffers, store
+from slurm_ft.train.recovery.jit.catalog import Catalog
+from slurm_ft.train.runtime import nccl_errors, progress
+from slurm_ft.train.state.parallelism import find_sources
+from tests.waiting import wait_until
+
+FORK = multiprocessing.get_context("fork")
+TIMEOUT = 60
+NO_DELAYS = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+
+
+def two_ranks(body, backend="legacy", patched=True):
+    """Runs `body(rank)` in two processes, and returns the exit code of rank 1."""
+    os.environ.update(NO_DELAYS, EMULATED_NCCL=backend)
+
+    def run(rank, path):
+        if patched:
+            nccl_errors.install(dist.distributed_c10d)
+        torch.cuda.set_device(rank)
+        dist.init_process_group("nccl", store=dist.FileStore(path, 2), rank=rank, world_size=2)
+        assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "1"
+        body(rank)
+
+    with tempfile.TemporaryDirectory() as folder:
+        ranks = [FORK.Process(target=run, args=(rank, f"{folder}/store")) for rank in range(2)]
+        for process in ranks:
+            process.start()
+        ranks[1].join(TIMEOUT)
+        ranks[0].kill()
+        return ranks[1].exitcode
+
+
+class Model(torch.nn.Linear):
+    """Its forward pass changes a buffer that is too large for the ranks' exchange."""
+
+    def __init__(self):
+        super().__init__(512, 8)
+        self.register_buffer("queue", torch.ones(1024, 512))
+
+    def forward(self, inputs):
+        return super().forward(inputs + self.queue.add_(1)[0])
+
+
+class Training:
+    def __init__(self, folder):
+        torch.manual_seed(0)
+        self.module = Model().cuda()
+        self.model = torch.nn.parallel.DistributedDataParallel(self.module)
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.catalog = Catalog(Path(folder))
+        self.store = store.JitStore(find_sources([self.model], [self.optimizer], {}), self.catalog, [self.model], True)
+
+    def step(self, number, before_backward=lambda: None):
+        loss = self.model(torch.full((2, 512), float(dist.get_rank()), device="cuda")).square().mean()
+        before_backward()
+        loss.backward()
+        dist.all_reduce(loss.detach())
+        with self.store.update(number):
+            self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def state(self):
+        return {name: tensor.cpu().clone() for name, tensor in self.module.state_dict().items()}
+
+
+def assert_checkpoint_holds(folder, step):
+    """Restores it in new ranks, and compares it with the state that rank 1 had after that step."""
+
+    def restore(_):
+        training = Training(folder)
+        (checkpoint,) = store.collectives.replica().broadcast(training.catalog.candidates)
+        training.store.restore(checkpoint)
+        assert checkpoint.step == step
+        torch.testing.assert_close(training.state(), torch.load(f"{folder}/expected"), rtol=0, atol=0)
+        dist.barrier()
+
+    assert two_ranks(restore) == 0
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def survivor_outlives_nccl(backend, place, patched=True):
+    """The write is so slow that the survivor aborts, and that its training thread runs into the abort."""
+    store.ABORT_AFTER = 0.0
+    released = threading.Event()
+
+    def train(rank):
+        training = Training(folder)
+        training.step(1)
+        training.step(2)  # DDP arranges its buckets in this one
+        if rank == 0:
+            die() if place == "forward" else training.step(3, before_backward=die)
+        torch.save(training.state(), f"{folder}/expected")
+        write = training.store._write
+        training.store._write = lambda *args: released.wait() and write(*args)
+        try:
+            training.step(3)
+        finally:
+            released.set()
+            nccl_errors.wait_if_ending()
+
+    with tempfile.TemporaryDirectory() as folder:
+        assert two_ranks(train, backend, patched) == 1
+        assert_checkpoint_holds(folder, 2)
+
+
+def uncopied_buffers_are_not_exposed_to_an_abort():
+    buffers.MAX_BYTES = 0
+    store.ABORT_AFTER = 0.0
+
+    def train(rank):
+        training = Training(folder)
+        training.step(1)
+        training.step(2)
+        if rank == 0:
+            die()
+        torch.save(training.state(), f"{folder}/expected")
+        nccl_errors.abort_after = None
+        training.step(3)
+
+    with tempfile.TemporaryDirectory() as folder:
+        assert two_ranks(train) == 1
+        assert_checkpoint_holds(folder, 2)
+
+
+def early_write_lets_training_continue():
+    """Rank 0 is unreachable until rank 1 has written."""
+    store.ABORT_AFTER = 0.0
+
+    def train(rank):
+        training = Training(folder)
+        training.step(1)
+        if rank == 0:
+            wait_until(lambda: list(Path(folder).glob("step-1.*/complete.json")), TIMEOUT)
+        else:
+            torch.save(training.state(), f"{folder}/expected")
+            threading.Thread(target=progress.COMMANDS["early_jit"], args=({},)).start()
+        training.step(2)
+        training.step(3)
+        assert not any(watchdog.stopped for watchdog in collectives.watchdogs)
+        dist.barrier()
+
+    with tempfile.TemporaryDirectory() as folder:
+        assert two_ranks(train, "nccl2") == 0
+        assert_checkpoint_holds(folder, 1)
+
+
+def hang_ends_a_rank_that_cannot_save(backend):
+    """The hang is in a second group, as with FSDP or torchtitan."""
+
+    def hang(rank):
+        group = dist.new_group()
+        dist.barrier()
+        if rank == 0:
+            signal.pause()
+        group._get_backend(torch.device("cuda"))._set_default_timeout(timedelta(seconds=0.2))
+        dist.all_reduce(torch.ones(1, device="cuda"), group=group)
+        print("the training has continued with garbage", file=sys.stderr)
+
+    assert two_ranks(hang, backend) == 1
+
+
+def ranks_launch_in_different_orders():
+    def launch(rank):
+        groups = [dist.group.WORLD, dist.new_group()]
+        for group in reversed(groups) if rank else groups:
+            collectives.record_launch(group)
+        dist.barrier()
+
+    assert two_ranks(launch) != 0

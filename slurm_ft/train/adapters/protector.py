@@ -428,10 +428,11 @@ class Protector:
         saved = self._saved = Candidate(DISK, step, path=absolute(path))
         group = collectives.replica()
         fingerprint = self._restoration.fingerprint()
-        ranks = group.gather(self._step_state.pack(step) if self._step_state else None)
-        small_state = list(filter(None, ranks)) if all(ranks) and can_replay else None
+        ranks = group.collect(self._step_state.pack(step) if self._step_state else None)
+        has_trained_weights = group.broadcast(lambda: all(ranks))
+        small_state = list(filter(None, ranks)) if has_trained_weights and can_replay else None
         record = Record(step, group.size, fingerprint, small_state, self._resume.conditions) if fingerprint else None
-        self.checkpoints.add(step, saved.path, record, has_trained_weights=all(ranks))
+        self.checkpoints.add(step, saved.path, record, has_trained_weights)
         self._flushed = flushing.flush_briefly(saved.path)
         is_durable = group.all(flushing.has_succeeded(self._flushed))
         if is_durable and group.rank == 0:

@@ -91,8 +91,7 @@ class Restoration:
         except Exception as error:  # verification must not end a healthy training
             warn("fingerprint", f"checkpoints are unverified, because the state has no fingerprint ({describe(error)})")
             own = None
-        ranks = group.gather(own)
-        return None if None in ranks else fingerprint.combine(filter(None, ranks))
+        return group.reduce(own, lambda ranks: None if None in ranks else fingerprint.combine(filter(None, ranks)))
 
     def verify_checkpoint(self, step: int) -> Record | None:
         """Checks what the framework has loaded, which has put it at `step`. Returns the checkpoint's record."""
@@ -100,7 +99,7 @@ class Restoration:
             return None
         path = self.ordinary.path
         group = collectives.replica()
-        record = group.broadcast(lambda: self.checkpoints.record(path))
+        record = self.checkpoints.distribute_record(path)
         is_newer_file = record is not None and record.step != step and self.checkpoints.was_begun(step, path)
         loaded = self.fingerprint() if record and not is_newer_file else None
         if record is None or loaded is None:
@@ -152,7 +151,7 @@ class Restoration:
             return
         parameters = fingerprint.named_tensors(sources.modules)
         frozen = {name: parameter for name, parameter in parameters.items() if id(parameter) in sources.frozen}
-        current = fingerprint.combine(collectives.replica().gather(fingerprint.of_rank(frozen)))
+        current = collectives.replica().reduce(fingerprint.of_rank(frozen), fingerprint.combine)
         recorded = self._training.notes.get("frozen")
         if resumed is None or resumed.source == DISK or recorded is None:
             self._training.note(frozen=current)

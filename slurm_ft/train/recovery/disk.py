@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.fingerprint import Fingerprint, differences
 from slurm_ft.util import private
@@ -34,7 +35,7 @@ class Record(NamedTuple):
     step: int
     ranks: int
     fingerprint: Fingerprint
-    small_state: list[dict[str, Any]] | None
+    small_state: list[dict[str, Any]] | dict[int, dict[str, Any]] | None
     """Each rank's result of `StepState.pack`, or None if the checkpoint is not from the end of a training step."""
     conditions: dict[str, str]
 
@@ -147,6 +148,18 @@ class Checkpoints:
             stored = retry(read)
             return Record(**stored)
         return None
+
+    def distribute_record(self, path: str) -> Record | None:
+        """Like `record`, but a collective. Each rank receives only its own entry of `small_state`, and none if the
+        number of ranks has changed."""
+        group = collectives.replica()
+        whole = self.record(path) if group.rank == 0 else None
+        record = group.broadcast(lambda: whole and whole._replace(small_state=None))
+        if record is None or record.ranks != group.size:
+            return record
+        entries = whole.small_state if whole else None
+        own = group.scatter(lambda: [entries[rank] if entries else None for rank in range(group.size)])
+        return record._replace(small_state={group.rank: own} if own else None)
 
     @property
     def has_rejected(self) -> bool:

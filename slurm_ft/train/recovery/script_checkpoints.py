@@ -108,7 +108,7 @@ class ScriptCheckpoints:
     def restore(self, step: int) -> bool:
         """Restores the small state that belongs to the script's checkpoint of `step`, if it can. A collective."""
         group = collectives.replica()
-        record = self._unverified = group.broadcast(lambda: self._checkpoints.record(_name(step)))
+        record = self._unverified = self._checkpoints.distribute_record(_name(step))
         if record is None:
             warn("unverified", f"the script's checkpoint of step {step} has no fingerprint, so it is unverified")
             return False

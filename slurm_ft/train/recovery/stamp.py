@@ -58,14 +58,17 @@ class Stamp:
         through `max_norm` of an embedding, it is unknown which one that is, and the tensor is left out.
         """
         shards = {name: _shard_index(tensor) for name, tensor in tensors.items()}
-        gathered = ranks.gather((fingerprint.of_rank(tensors), shards, dict(current)))
-        total = fingerprint.combine(values for values, _, _ in gathered)
-        first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
-        for values, indices, _ in gathered if keeps_one_copy else ():
-            for name, value in values.items():
-                if first_copies.setdefault((name, indices[name]), value) != value:
-                    total.pop(name, None)
-        return Stamp(total, conditions=gathered[0][2], origin=_origin())
+
+        def combine(gathered: list[tuple[Fingerprint, dict[str, tuple[int, ...]]]]) -> Stamp:
+            total = fingerprint.combine(values for values, _ in gathered)
+            first_copies: dict[tuple[str, tuple[int, ...]], list[int]] = {}
+            for values, indices in gathered if keeps_one_copy else ():
+                for name, value in values.items():
+                    if first_copies.setdefault((name, indices[name]), value) != value:
+                        total.pop(name, None)
+            return Stamp(total, conditions=dict(current), origin=_origin())
+
+        return ranks.reduce((fingerprint.of_rank(tensors), shards), combine)
 
     def to_json(self) -> str:
         return json.dumps(vars(self))
@@ -81,7 +84,7 @@ class Stamp:
 
     def differences(self, tensors: Tensors, ranks: ReplicaGroup) -> list[str]:
         """Returns the names of the tensors that differ from the saved ones. A collective."""
-        loaded = fingerprint.combine(ranks.gather(fingerprint.of_rank(tensors)))
+        loaded = ranks.reduce(fingerprint.of_rank(tensors), fingerprint.combine)
         common = [name for name in self.tensors if name in loaded]
         return fingerprint.differences({n: self.tensors[n] for n in common}, {n: loaded[n] for n in common})
 

@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import pickle
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, TypeVar
@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 T = TypeVar("T")
+R = TypeVar("R")
 HEADER = struct.Struct("<qq")
 """The number of the exchange and the length of the payload."""
 RETAINED_EXCHANGES = 4
@@ -33,11 +34,25 @@ class ReplicaGroup(abc.ABC):
 
     @abc.abstractmethod
     def gather(self, value: T) -> list[T]:
-        """Returns the values of all ranks, in the order of the ranks."""
+        """Returns the values of all ranks, in the order of the ranks. For more than a few bytes, see `reduce`."""
 
     @abc.abstractmethod
     def broadcast(self, compute: Callable[[], T]) -> T:
         """Calls `compute` in rank 0, and returns its result in all ranks. Rank 0 may return before the others call."""
+
+    def collect(self, value: T) -> list[T]:
+        """Like `gather`, but only rank 0 receives the values. The others get an empty list."""
+        values = self.gather(value)
+        return values if self.rank == 0 else []
+
+    def scatter(self, compute: Callable[[], Sequence[T]]) -> T:
+        """Calls `compute` in rank 0, which returns one value per rank. Returns this rank's."""
+        return self.broadcast(compute)[self.rank]
+
+    def reduce(self, value: T, combine: Callable[[list[T]], R]) -> R:
+        """Combines the values of all ranks in rank 0, and returns the result in all ranks."""
+        values = self.collect(value)
+        return self.broadcast(lambda: combine(values))
 
     def any(self, condition: bool) -> bool:
         return any(self.gather(condition))
@@ -77,9 +92,30 @@ class DistributedGroup(ReplicaGroup):
         values: list[Any] = [compute() if self.rank == 0 else None]
         if self.size > 1:
             with self._on_device():
-                dist.broadcast_object_list(values, 0, group=self._process_group)
+                dist.broadcast_object_list(values, self._root(), group=self._process_group)
         result: T = values[0]
         return result
+
+    def collect(self, value: T) -> list[T]:
+        values = [value] * self.size if self.rank == 0 else []
+        if self.size > 1:
+            with self._on_device():
+                dist.gather_object(value, values or None, self._root(), group=self._process_group)
+        return values
+
+    def scatter(self, compute: Callable[[], Sequence[T]]) -> T:
+        if self.size == 1:
+            return compute()[0]
+        values = list(compute()) if self.rank == 0 else None
+        own: list[Any] = [None]
+        with self._on_device():
+            dist.scatter_object_list(own, values, self._root(), group=self._process_group)
+        result: T = own[0]
+        return result
+
+    def _root(self) -> int:
+        """Returns the global number of this group's rank 0."""
+        return 0 if self._process_group is None else int(dist.get_global_rank(self._process_group, 0))
 
     def any(self, condition: bool) -> bool:
         if self.size == 1 or not self._can_reduce():

@@ -63,12 +63,13 @@ def _step(environ: Mapping[str, str]) -> Iterator[VariableRow]:
     for name in dropped:
         yield VariableRow("step", name, "dropped", f"srun options are passed explicitly; kept: {kept}")
     for name in sorted(set(step_environment({}, ""))):
-        yield VariableRow(
-            "step", name, "set", MEANINGS.get(name, "distinguishes srun's own failure from the program's")
-        )
+        yield VariableRow("step", name, "set", MEANINGS[name])
 
 
-MEANINGS = {item.name: item.meaning for item in env.VARIABLES}
+MEANINGS = {item.name: item.meaning for item in env.VARIABLES} | {
+    "SLURM_EXIT_ERROR": "distinguishes srun's own failure from the program's",
+    "SLURM_OOM_KILL_STEP": "keeps the other ranks alive when a process runs out of memory",
+}
 
 
 def _rank() -> Iterator[VariableRow]:

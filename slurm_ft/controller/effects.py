@@ -40,6 +40,8 @@ class ClusterEffects:
         """Returns why no job step may be launched now, or ""."""
         if self.staging.busy:
             return BUSY
+        if why := self.steps.hold():
+            return why
         writer = self.recorder.writer
         if writer.flush(FLUSH_TIMEOUT):
             return ""

@@ -139,20 +139,20 @@ class Supervisor:
             due, reasons = decide.decide(self._clock(), self.state, self._policy)
             if self.state.ended is None:  # otherwise the last reasons stay, for the final state.json
                 self.reasons = reasons
-            due = self._drop_held_launches(due)
-            if not due:
+            if not self._perform_unless_held(due):
                 return
-            for action in due:
-                self._perform(action)
 
-    def _drop_held_launches(self, due: list[actions.Action]) -> list[actions.Action]:
-        """Returns the actions, without the launches if those are on hold."""
-        launches = {action.replica for action in due if isinstance(action, actions.LaunchStep)}
-        why = self.effects.hold() if launches else ""
-        if not why:
-            return due
-        self.reasons |= {replica: f"{self.reasons[replica]}, but the launch is on hold: {why}" for replica in launches}
-        return [action for action in due if not isinstance(action, actions.LaunchStep)]
+    def _perform_unless_held(self, due: list[actions.Action]) -> bool:
+        """Performs the actions, except for launches from the first one that is on hold. Returns whether it did any."""
+        has_acted = False
+        why = ""
+        for action in due:
+            if isinstance(action, actions.LaunchStep) and (why := why or self.effects.hold()):
+                self.reasons[action.replica] += f", but the launch is on hold: {why}"
+            else:
+                self._perform(action)
+                has_acted = True
+        return has_acted
 
     def _perform(self, action: actions.Action) -> None:
         match action:

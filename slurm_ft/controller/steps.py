@@ -62,6 +62,10 @@ class Steps:
         self._watch(replica.id, step, handle)
         return Launched(handle.pid, name)
 
+    def hold(self) -> str:
+        """Returns why the cluster should not be asked for another job step now, or ''."""
+        return self._launcher.hold()
+
     def adopt(self, replica: Replica, pid: int) -> None:
         """Takes over a job step that an earlier controller launched."""
         members = StepGroup.members(replica.step_name) or {replica.step_name: pid}

@@ -80,11 +80,12 @@ def supervise_run(
         ) from None
     copy = staging_dir(paths.root, spec.stage, os.environ)
     backend = backend_of(spec.cluster)
-    session = backend.with_resources(Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy))
-    retry(session.write, paths)
+    session = Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy)
     paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
     code = EXIT_FAILED
     try:
+        session = backend.with_resources(session, spec)
+        retry(session.write, paths)
         create_jit_directory(paths, spec)
         if spec.replica.image:
             from slurm_ft.agent.containers.probe import check_container  # most runs use no container

@@ -62,8 +62,8 @@ class Backend(abc.ABC):
 
     # The head
 
-    def with_resources(self, session: Session) -> Session:
-        """Adds what the job's first head can find out about the allocation."""
+    def with_resources(self, session: Session, spec: RunSpec) -> Session:
+        """Adds what the job's first head can find out about the allocation. Raises LaunchError if it is unusable."""
         return session
 
     def is_job_ending(self, job_id: str) -> bool:
@@ -71,7 +71,7 @@ class Backend(abc.ABC):
         return False
 
     def clean_up(self, paths: RunPaths) -> None:
-        """Kills the processes that a run has left. Does nothing where the end of the job kills them."""
+        """Kills the processes that a run has left, unless they can stay until the job ends."""
         return
 
     # An agent during a failover

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
+from slurm_ft.slurm.rate_limit import RateLimit
 from slurm_ft.util.files import read_json, write_json
 
 if TYPE_CHECKING:  # agents import this module, and start faster without these
@@ -32,6 +33,7 @@ class Allocation:
         gpus_per_host: GPUs that the job has on every node.
         options: The site's extra srun options. They come last on the command line, so they take precedence.
         task: The array task ID, such as `100_1`, or '' outside a job array.
+        rate_limit: slurmctld's limit on the user's requests, if it has one.
     """
 
     job_id: str
@@ -39,6 +41,7 @@ class Allocation:
     gpus_per_host: int = 0
     options: tuple[str, ...] = ()
     task: str = ""
+    rate_limit: RateLimit | None = None
 
     @property
     def gpus(self) -> tuple[str, ...]:
@@ -69,6 +72,8 @@ class Session:
         gpus_per_host: GPUs that the job has on every node.
         task: The array task ID, such as `100_1`, or '' outside a job array.
         copy: The node-local directory of the staged Python environment, or '' without staging.
+        rate_limit: slurmctld's limit on the user's requests, if it has one.
+        holds_cores: Whether an idle job step holds the job's cores (slurm/all_gpus.py).
     """
 
     id: str
@@ -78,10 +83,14 @@ class Session:
     gpus_per_host: int = 0
     task: str = ""
     copy: str = ""
+    rate_limit: RateLimit | None = None
+    holds_cores: bool = False
 
     @property
     def allocation(self) -> Allocation:
-        return Allocation(self.job_id, self.cpus_per_host, self.gpus_per_host, task=self.task)
+        return Allocation(
+            self.job_id, self.cpus_per_host, self.gpus_per_host, task=self.task, rate_limit=self.rate_limit
+        )
 
     def write(self, paths: RunPaths) -> None:
         write_json(paths.session, dataclasses.asdict(self))
@@ -91,7 +100,8 @@ class Session:
         """Reads `session.json`. Raises RunFolderError if it is missing or damaged."""
         value = read_json(paths.session)
         try:
-            return Session(**{**value, "hosts": tuple(value["hosts"])})
+            rate_limit = RateLimit(*value["rate_limit"]) if value.get("rate_limit") else None
+            return Session(**{**value, "hosts": tuple(value["hosts"]), "rate_limit": rate_limit})
         except (KeyError, TypeError) as error:
             raise RunFolderError(f"`{paths.session}` cannot be read: {error}", "the file is damaged") from None
 
@@ -277,6 +287,10 @@ class Launcher(abc.ABC):
     @abc.abstractmethod
     def launch(self, request: Request) -> StepHandle:
         """Starts a job step. Raises LaunchError if its first process cannot be created."""
+
+    def hold(self) -> str:
+        """Returns why the cluster should not be asked for another job step now, or ''."""
+        return ""
 
     @abc.abstractmethod
     def adopt(self, request: Request, pid: int) -> StepHandle:

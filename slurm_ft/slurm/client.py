@@ -181,6 +181,16 @@ class SlurmClient:
         result = self._commands.execute("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
         return {} if isinstance(result, Unreachable) or result.code else rows.gpus_by_host(result.out)
 
+    def configuration(self) -> dict[str, str] | Unreachable:
+        """Returns the settings of slurm.conf and cgroup.conf by name. Those that are not set are ''."""
+        result = self._commands.execute("scontrol", "show", "config")
+        if isinstance(result, Unreachable):
+            return result
+        settings = re.findall(r"^(\w+) *= *(.*?) *$", result.out, re.MULTILINE)
+        if not settings:
+            return Unreachable(result.error_line)
+        return {name: "" if value.startswith("(null") else value for name, value in settings}
+
     def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
         """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
         nodes = f"--nodes={compress(sorted(hosts))}"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,6 +22,8 @@ SLURMD_TIMEOUT = 60.0
 """Seconds after which Slurm removes a dead node from the job."""
 KILL_WAIT = 30.0
 UNREACHABLE = "Unable to contact slurm controller (connect failure)"
+REQUESTS = {"scancel": 5}
+"""The RPCs of a command, unless they are two."""
 
 
 @dataclass(eq=False)
@@ -45,6 +49,10 @@ class Slurm:
         self.detached: set[int] = set()  # srun clients whose watchdog was killed
         self.srun_fault: Callable[[Process], int | None] = lambda client: None
         self.on_job_end: Callable[[], None] = lambda: None
+        self.has_rate_limit = False  # Slurm's default: 30 requests, and two more each second
+        self.tokens = 30.0
+        self.throttled = 0  # the number of requests that were refused
+        self._refilled_at = 0
 
     def _answers(self, host: str) -> bool:
         return self.is_up and self._network.is_up(host)
@@ -63,7 +71,22 @@ class Slurm:
             if self._kernel.now > deadline:
                 return False
             sleep(1.0)
+        for _ in range(REQUESTS.get(client.role, 2) if self.has_rate_limit else 0):
+            self._wait_for_token(client)
         return True
+
+    def _wait_for_token(self, client: Process) -> None:
+        for refusals in itertools.count(1):
+            second = math.floor(self._kernel.now)
+            self.tokens = min(30.0, self.tokens + 2 * (second - self._refilled_at))
+            self._refilled_at = second
+            if self.tokens >= 1:
+                self.tokens -= 1
+                return
+            self.throttled += 1
+            if "--verbose" in client.argv:
+                client.write(f"{client.role}: RPC rate limited {refusals} time(s). Sleeping then trying again.")
+            sleep(refusals)
 
     # The job
 
@@ -135,6 +158,8 @@ class Slurm:
             return EXIT_LAUNCH
         step = Step(f"{JOB}.{len(self.steps)}", client.option("job-name"), survives_nodes="--no-kill" in client.argv)
         self.steps.append(step)
+        if "--verbose" in client.argv:
+            client.write(f"srun: launching StepId={step.id} on host {compress(hosts)}")
         command = next(index for index, word in enumerate(client.argv) if index and not word.startswith("--"))
         for host in hosts:
             environ = {**client.environ, "SLURMD_NODENAME": host, "SLURM_STEP_ID": step.id.partition(".")[2]}
@@ -190,6 +215,8 @@ class Slurm:
             self._scancel(arguments[-1], client.option("signal"))
         elif program == "sinfo":
             client.write("\n".join(f"{host}|allocated|none" for host in self.hosts))
+        elif arguments == ["show", "config"]:
+            client.write(f"SlurmctldParameters     = {'rl_enable' if self.has_rate_limit else '(null)'}")
         elif "--steps" in arguments:
             for step in filter(self._is_listed, self.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")

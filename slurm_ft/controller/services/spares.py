@@ -17,7 +17,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.launch.base import Allocation, Launcher
 from slurm_ft.launch.health_check import check_host
-from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
@@ -170,4 +170,4 @@ def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
     argv = [sys.executable, "-c", "import slurm_ft.agent.main"]
     if allocation is None:
         return argv
-    return helper_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)
+    return helper_argv(allocation, f"sft-probe-{host}", [host], argv, NO_FABRIC, *PROBE_OPTIONS, IMMEDIATE)

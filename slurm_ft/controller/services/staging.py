@@ -156,8 +156,7 @@ class Staging:
         code, _, stderr = await _run(srun_command.sbcast_argv(self._allocation, archive.path, sent), os.environ)
         if code:
             log.warning("sbcast failed, so nodes read the packed environment from the shared file system: %s", stderr)
-        cpus = self._allocation.cpus_per_host
-        self._holders = launch_service_step(replace(request, sent=sent), self._allocation, cpus)
+        self._holders = launch_service_step(replace(request, sent=sent), self._allocation)
         return await self._collect_errors(self._holders, hosts, request.log, offset)
 
     async def _collect_errors(

@@ -11,11 +11,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
+import re
 import signal
 import time
 from collections.abc import Sequence
 from enum import Enum, auto
+from functools import partial
 
 from slurm_ft import env
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
@@ -29,6 +32,7 @@ from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, keeper_argv, step_argv, step_environment
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.slurm.rate_limit import SCANCEL_RPCS, SQUEUE_RPCS, SRUN_RPCS, RpcBudget
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.io_thread import IOThread
 
@@ -53,36 +57,52 @@ POLL_INTERVAL = 60.0
 CANCEL_POLL_INTERVAL = 0.5
 FRESH_LISTING = 0.2
 """The greatest age in seconds of a listing that is used to cancel a job step."""
+ERROR_PREFIXES = ("srun: error", "slurmstepd: error", "srun: fatal")
+THROTTLED = re.compile(r"^srun: RPC rate limited", re.MULTILINE)
+ADMITTED = re.compile(r"^srun: launching ", re.MULTILINE)
+"""These two match lines of `srun --verbose`."""
+THROTTLED_FRACTION = 0.5
+"""The part of the launch timeout after which a throttled srun starts over. The agents need the rest to connect."""
+RATE_LIMITED = "Slurm limits the rate of requests (rl_enable)"
 
 
 class SrunLauncher(Launcher):
     can_probe_hosts = True
     allocation: Allocation
 
-    def __init__(self, allocation: Allocation, staging_dir: str = "") -> None:
+    def __init__(self, allocation: Allocation, staging_dir: str = "", launch_timeout: float = math.inf) -> None:
         super().__init__()
         self.allocation = allocation
         self._staging_dir = staging_dir
-        self._listing = StepListing(allocation.slurm_id)
+        self._budget = RpcBudget(allocation.rate_limit)
+        self._listing = StepListing(allocation.slurm_id, budget=self._budget)
+        self._throttled_timeout = THROTTLED_FRACTION * launch_timeout if allocation.rate_limit else math.inf
+
+    def hold(self) -> str:
+        return "" if self._budget.has(SRUN_RPCS) else RATE_LIMITED
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [list(hosts)]
 
     def start_keepers(self, request: KeeperRequest) -> SrunStep:
+        self._budget.spend(SRUN_RPCS)
         return launch_service_step(request, self.allocation)
 
     def adopt_keepers(self, request: KeeperRequest, pid: int) -> SrunStep:
         return SrunStep(request, StepListing(self.allocation.slurm_id), watch_if_same(pid, KEEPER_MODULE))
 
     def launch(self, request: Request) -> SrunStep:
+        self._budget.spend(SRUN_RPCS)
         environ = step_environment(os.environ, str(request.paths.root))
         try:
             process = start_detached(step_argv(request, self.allocation, self._staging_dir), environ, request.log)
         except OSError as error:
             raise LaunchError(f"cannot start srun: {error.strerror}", "check that srun is on the PATH") from None
-        return SrunStep(request, self._listing, WatchedProcess(process.pid, process), coupled=True)
+        client = WatchedProcess(process.pid, process)
+        return SrunStep(request, self._listing, client, coupled=True, throttled_timeout=self._throttled_timeout)
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
+        self._budget.spend(SRUN_RPCS)
         name = f"sft-check-{host}"
         argv = helper_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
@@ -91,10 +111,10 @@ class SrunLauncher(Launcher):
         return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"), coupled=True)
 
 
-def launch_service_step(request: Request, allocation: Allocation, cpus: int = 1) -> SrunStep:
+def launch_service_step(request: Request, allocation: Allocation) -> SrunStep:
     """Starts a job step for keepers or a similar service. Raises LaunchError if srun cannot start."""
     environ = step_environment(os.environ, str(request.paths.root))
-    client = start_service(keeper_argv(request, allocation, cpus), environ, request.log)
+    client = start_service(keeper_argv(request, allocation), environ, request.log)
     return SrunStep(request, StepListing(allocation.slurm_id), client)
 
 
@@ -105,7 +125,8 @@ class StepListing:
     listing the job steps of a failed node.
     """
 
-    def __init__(self, job_id: str, slurm: SlurmClient | None = None) -> None:
+    def __init__(self, job_id: str, slurm: SlurmClient | None = None, budget: RpcBudget | None = None) -> None:
+        self.budget = budget or RpcBudget()
         self._job_id = job_id
         self._slurm = slurm or SlurmClient(timeout=SLURM_TIMEOUT)
         self._queried_at = float("-inf")
@@ -119,6 +140,7 @@ class StepListing:
         """
         async with self._lock:
             if time.monotonic() - self._queried_at > max_age:
+                self.budget.spend(SQUEUE_RPCS)
                 self._ids = await asyncio.to_thread(self._query)
                 self._queried_at = time.monotonic()
         return None if self._ids is None else self._ids.get(name, [])
@@ -137,6 +159,7 @@ class StepListing:
     async def signal(self, step_id: str, number: signal.Signals) -> None:
         """Sends a signal to a job step. Errors are ignored, because recovery does not depend on the delivery."""
         job, _, step = step_id.rpartition(".")
+        self.budget.spend(SCANCEL_RPCS)
         with contextlib.suppress(SlurmFTError, ValueError):
             await asyncio.to_thread(self._slurm.signal_step, job, int(step), number)
 
@@ -152,8 +175,21 @@ class _Kill(Enum):
 class SrunStep(CoupledStep):
     """A Slurm job step, tracked through its srun client or, once that is gone, by polling Slurm."""
 
-    def __init__(self, request: Request, listing: StepListing, client: WatchedProcess, coupled: bool = False) -> None:
-        """If `coupled`, the failure of one task ends the others."""
+    def __init__(
+        self,
+        request: Request,
+        listing: StepListing,
+        client: WatchedProcess,
+        coupled: bool = False,
+        throttled_timeout: float = math.inf,
+    ) -> None:
+        """If `coupled`, the failure of one task ends the others.
+
+        If Slurm's rate limit keeps the job step from being created for `throttled_timeout` seconds, it ends as
+        unanswered. It is then launched again, and neither its nodes nor its restart budget are charged.
+        """
+        self._throttled_timeout = throttled_timeout
+        self._was_throttled = False
         self._coupled = coupled
         self.pid = client.pid
         self.request = request
@@ -165,20 +201,42 @@ class SrunStep(CoupledStep):
         self._cancel_task: asyncio.Task[None] | None = None
 
     async def wait(self) -> Ended:
-        if self._coupled:  # on SIGTERM, srun sends SIGKILL to its tasks
-            code = await self._wait_coupled(self.request, self._client, AGENT_DIED, signal.SIGTERM)
-        else:
-            code = await self._client.wait()
+        code = await self._wait_for_client()
+        if self._was_throttled:
+            return Ended(EXIT_LAUNCH, f"the job step was not created, because {RATE_LIMITED}", unanswered=True)
         if code is not None and code >= 0:
             return await self._result_of_client(code)
         # The client was killed or belongs to an earlier head, so its exit says nothing about the tasks.
         return await self._wait_detached(describe_exit(code))
 
+    async def _wait_for_client(self) -> int | None:
+        if not self._coupled:
+            return await self._client.wait()
+        watch = asyncio.ensure_future(self._end_if_throttled())
+        try:  # on SIGTERM, srun sends SIGKILL to its tasks
+            return await self._wait_coupled(self.request, self._client, AGENT_DIED, signal.SIGTERM)
+        finally:
+            watch.cancel()
+
+    async def _end_if_throttled(self) -> None:
+        if math.isinf(self._throttled_timeout):
+            return
+        await asyncio.sleep(self._throttled_timeout)
+        text = await self._read_log()
+        if THROTTLED.search(text) and not ADMITTED.search(text):
+            self._was_throttled = True
+            self._client.signal(signal.SIGKILL)
+
+    async def _read_log(self) -> str:
+        """Returns srun's output, or ''. It is read in a thread, because the run folder's file system may hang."""
+        read = partial(self.request.log.read_text, encoding="utf-8", errors="replace")
+        with contextlib.suppress(OSError), contextlib.closing(IOThread("srun log")) as reader:  # and TimeoutError
+            return await wait_for(reader.do(read), LOG_READ_TIMEOUT)
+        return ""
+
     async def _result_of_client(self, code: int) -> Ended:
-        errors: list[str] = []
-        # Read the log in a thread, because the run folder's file system may hang.
-        with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
-            errors = await wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
+        lines = (await self._read_log()).splitlines()
+        errors = [line for line in lines if line.startswith(ERROR_PREFIXES)]  # the exit code does not give the cause
         unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
         what = ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)])
         return Ended(code, what, unanswered)
@@ -226,27 +284,20 @@ class SrunStep(CoupledStep):
         Time during which Slurm is unreachable does not count: a replacement could not start then either.
         """
         remaining = CANCEL_TIMEOUT
+        pause = max(CANCEL_POLL_INTERVAL, self._listing.budget.interval(SQUEUE_RPCS + SCANCEL_RPCS))
         while remaining > 0:
             started = time.monotonic()
             ids = await self._listing.ids(self.request.name, FRESH_LISTING)
             if ids == []:
                 return
             self._start_cancel()
-            await asyncio.sleep(CANCEL_POLL_INTERVAL)
+            await asyncio.sleep(pause)
             if ids is not None:
                 remaining -= time.monotonic() - started
 
     async def _cancel(self, number: signal.Signals) -> None:
         for step_id in await self._listing.ids(self.request.name, FRESH_LISTING) or ():
             await self._listing.signal(step_id, number)
-
-    def _errors(self) -> list[str]:
-        """Returns srun's error lines from the log. The exit code alone does not identify the failure."""
-        try:
-            lines = self.request.log.read_text(encoding="utf-8", errors="replace").splitlines()
-        except OSError:
-            return []
-        return [line for line in lines if line.startswith(("srun: error", "slurmstepd: error", "srun: fatal"))]
 
 
 def root_cause(errors: Sequence[str]) -> list[str]:

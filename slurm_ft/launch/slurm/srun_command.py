@@ -30,6 +30,11 @@ SLURM_HET_SIZE tells srun that the job is heterogeneous, so that it selects the 
 JOB_INFO_VARIABLES = re.compile(r"SLURM_(ARRAY|SUBMIT)_\w+|SLURM_TMPDIR|SLURM_RESTART_COUNT")
 """Variables that describe the job to user programs and that srun does not interpret as options."""
 
+SRUN_SETTINGS = {"SLURM_EXIT_ERROR": str(EXIT_LAUNCH), "SLURM_OOM_KILL_STEP": "0"}
+"""With OOMKillStep, one process out of memory would kill the survivors on all nodes before they have saved.
+
+Slurm before 24.11 ignores that variable, but would refuse the option.
+"""
 
 COUPLED_TASKS = ("--exact", "--kill-on-bad-exit=1", "--wait=60", "--unbuffered")
 """srun options for a job step that should end when one of its tasks does."""
@@ -39,6 +44,12 @@ PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
 """srun options for short checks of nodes. The one-minute limit ends the job step even if its caller has died."""
 OUTPUT_OPTIONS = ("label", "unbuffered", "output", "error")
 """srun options that label, split or redirect the lines that tasks print."""
+NO_FABRIC = "--network=no_vni"
+"""The srun option for a job step that uses only TCP. Slurm ignores it on networks other than Slingshot.
+
+A job step with a virtual network ID reserves part of the Slingshot card for each of its CPUs, and only a few fit.
+"""
+HOLDER_NAME = "sft-hold-cores"
 
 
 def srun_argv(
@@ -49,6 +60,7 @@ def srun_argv(
     Options that Slurm would take from the environment or slurm.conf are explicit, because defaults vary by site and
     version: Slurm 22.05 does not inherit CPUs per task. Job steps share the CPUs and memory of their nodes.
     """
+    site_options = srun_syntax.without(allocation.options, ["network"] if NO_FABRIC in options else [])
     return [
         "srun",
         f"--jobid={allocation.job_id}",
@@ -65,7 +77,7 @@ def srun_argv(
         "--input=none",
         "--export=ALL",
         *options,
-        *allocation.options,
+        *site_options,
         *argv,
     ]
 
@@ -83,21 +95,33 @@ def helper_argv(
 
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
+    options: tuple[str, ...]
     if len(request.hosts) == 1:
         options = (*allocation.gpus, *COUPLED_TASKS)
     else:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
         options = (*allocation.gpus, "--exact", *INDEPENDENT_TASKS, "--unbuffered", "--no-kill")
+    if allocation.rate_limit:  # only then does srun log that it is being throttled
+        options += ("--verbose",)
     argv = start_argv(staging_dir, request.agent_argv())
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
-def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list[str]:
+def keeper_argv(request: Request, allocation: Allocation) -> list[str]:
     """Returns the srun command line for keepers, or for another service that runs beside the replicas.
 
-    This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup.
+    This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup. It shares all
+    CPUs with the ranks, because ConstrainCores would confine all of its threads to those that it requests.
     """
-    options = ("--gres=none", "--exact", "--no-kill", *INDEPENDENT_TASKS)
+    options = ("--gres=none", NO_FABRIC, "--exact", "--no-kill", *INDEPENDENT_TASKS)
+    cpus = allocation.cpus_per_host
     return helper_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
+
+
+def holder_argv(allocation: Allocation, hosts: Sequence[str]) -> list[str]:
+    """Returns the srun command line of an idle job step that takes all of the job's cores for itself (all_gpus.py)."""
+    options = ("--gres=none", NO_FABRIC, "--no-kill", "--immediate=10", *INDEPENDENT_TASKS)
+    argv = helper_argv(allocation, HOLDER_NAME, hosts, ["/bin/sh", "-c", "echo; exec sleep infinity"], *options)
+    return [word for word in argv if word != "--overlap" and not word.startswith("--cpus-per-task=")]
 
 
 def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
@@ -113,7 +137,7 @@ def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]
 
     The head shares all of the node's CPUs with the agent there, and gets no GPUs.
     """
-    options = ("--gres=none", *COUPLED_TASKS)
+    options = ("--gres=none", NO_FABRIC, *COUPLED_TASKS)
     return srun_argv(allocation, f"sft-head-{epoch}", [host], argv, *options, cpus=allocation.cpus_per_host)
 
 
@@ -121,7 +145,7 @@ def step_environment(environ: Mapping[str, str], run: str) -> dict[str, str]:
     inherited = {name: value for name, value in environ.items() if _is_inherited(name)}
     if "SLURM_JOB_NAME" in environ:
         inherited.setdefault(env.JOB_NAME, environ["SLURM_JOB_NAME"])
-    return {**inherited, env.RUN: run, "SLURM_EXIT_ERROR": str(EXIT_LAUNCH)}
+    return {**inherited, env.RUN: run, **SRUN_SETTINGS}
 
 
 def _is_inherited(name: str) -> bool:

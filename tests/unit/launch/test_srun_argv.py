@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch.base import StepRequest
+from slurm_ft.launch.base import KeeperRequest, StepRequest
 from slurm_ft.launch.process import describe_exit
-from slurm_ft.launch.slurm.srun import Allocation
-from slurm_ft.launch.slurm.srun_command import allocation_from, step_argv, step_environment
+from slurm_ft.launch.slurm.srun import Allocation, SrunLauncher
+from slurm_ft.launch.slurm.srun_command import allocation_from, head_argv, keeper_argv, step_argv, step_environment
 from slurm_ft.run_folder.paths import RunPaths
 
 REQUEST = StepRequest(RunPaths("/runs/my run (v2)"), 3, 2, ("node01", "node02", "node04"))
@@ -57,7 +58,7 @@ HOSTILE = {
     "SLURM_UNBUFFEREDIO": "0", "SLURM_EXPORT_ENV": "NONE", "SLURM_EXIT_ERROR": "1", "SLURM_STEP_ID": "0",
     "SLURM_HINT": "nomultithread", "SLURM_NTASKS": "1", "SLURM_NNODES": "1", "SLURM_JOB_NODELIST": "node9",
     "SLURM_WORKING_DIR": "/", "SLURM_TIMELIMIT": "1", "SLURM_LABELIO": "1", "SRUN_CONTAINER": "x",
-    "SBATCH_EXPORT": "NONE", "SRUN_CPUS_PER_TASK": "3",
+    "SBATCH_EXPORT": "NONE", "SRUN_CPUS_PER_TASK": "3", "SLURM_OOM_KILL_STEP": "1",
 }  # fmt: skip
 INHERITED = {"SLURM_CONF": "/cm/slurm.conf", "SLURM_JOB_ID": "4711", "SLURM_CLUSTERS": "a", "PATH": "/bin", "LANG": "C",
         "SLURM_ARRAY_TASK_ID": "3"}  # fmt: skip
@@ -96,8 +97,20 @@ def test_srun_inherits_the_cluster_but_no_options() -> None:
         "SLURM_FT_ADDRESS": "10.0.0.1",
         "SLURM_FT_RUN": "/runs/x",
         "SLURM_EXIT_ERROR": str(EXIT_LAUNCH),
+        "SLURM_OOM_KILL_STEP": "0",
     }
     assert (result["PATH"], result["LANG"]) == ("/bin", "C")
+
+
+def test_only_job_steps_that_may_use_the_fabric_get_a_vni() -> None:
+    allocation = replace(ALLOCATION, options=("--network", "single_node_vni", "--gpu-bind=none"))
+    keepers = KeeperRequest.of(REQUEST.paths, ["a", "b"], 1, 1.0)
+    for argv in (keeper_argv(keepers, allocation), head_argv("a", 2, allocation, []), probe_argv(allocation, "a")):
+        assert [arg for arg in argv if "vni" in arg] == ["--network=no_vni"]
+        assert "--gpu-bind=none" in argv
+    health_check, _ = SrunLauncher(allocation).health_check_command("a", "true")
+    for argv in (step_argv(REQUEST, allocation), health_check):
+        assert [arg for arg in argv if "vni" in arg] == ["single_node_vni"]
 
 
 def test_no_two_steps_of_a_job_have_the_same_name() -> None:

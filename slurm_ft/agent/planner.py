@@ -19,7 +19,7 @@ from slurm_ft.agent.compile_cache import CompileCache, node_cache
 from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
-from slurm_ft.agent.zygote.preload import host_has_gpu, modules_to_preload
+from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.core import timeouts
 from slurm_ft.core.relaunch import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
@@ -85,7 +85,7 @@ class Planner:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
         environ = {**os.environ, **replica.environment}
-        scan = functools.partial(modules_to_preload, replica.command, host_has_gpu(), environ)
+        scan = functools.partial(modules_to_preload, replica.command, environ)
         modules: tuple[str, ...] = ()
         if replica.zygote:
             modules = pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()

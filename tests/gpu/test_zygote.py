@@ -46,7 +46,7 @@ def run_ranks(folder, personality, source, steps=None):
 
     async def main():
         exits = asyncio.Queue()
-        ranks = Ranks(exits.put_nowait, ZygoteSpec(command, steps or modules_to_preload(command, gpu=True), environ))
+        ranks = Ranks(exits.put_nowait, ZygoteSpec(command, steps or modules_to_preload(command), environ))
         try:
             for n, log in enumerate(logs):
                 ranks.start([RankPlan(n, n, command, environ | {"RANK": str(n), "LOCAL_RANK": str(n)}, log, cpus)])
@@ -76,3 +76,36 @@ print(json.dumps([preloaded, torch.ones(3, device="cuda").sum().item()]))
 """
     assert run_ranks(tmp_path, "cuda", source, ["kernels", "torch"]) == [[["torch"], 3]] * 2
     assert "importing kernels initializes a GPU" in capfd.readouterr().err
+
+
+QUERIES = """
+import torch
+from torch._dynamo.device_interface import CudaInterface
+answers = [torch.cuda.get_device_name(), CudaInterface.Worker.get_device_properties().total_memory]
+"""
+REPORT = """
+import json, sys
+preloaded = "kernels" in sys.modules
+import kernels, torch
+torch.cuda.set_device(1)
+cached = kernels.CudaInterface.Worker.get_device_properties()
+print(json.dumps([preloaded, kernels.answers, torch.cuda.current_device(), cached.pci_bus_id]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "reason"),
+    [
+        ("", ""),
+        pytest.param("kept = torch.cuda.get_device_properties(0)", "keeps the", marks=pytest.mark.tier("long")),
+        pytest.param("torch.cuda.get_device_properties(0).pci_bus_id", "initializes", marks=pytest.mark.tier("long")),
+        pytest.param("index = torch.cuda.current_device()", "initializes", marks=pytest.mark.tier("long")),
+    ],
+)
+def test_import_may_ask_for_what_all_gpus_have_in_common(tmp_path, capfd, more, reason):
+    (tmp_path / "kernels.py").write_text(QUERIES + more)
+    for preloaded, (name, memory), device, bus in run_ranks(tmp_path, "cuda", REPORT, ["kernels"]):
+        assert preloaded == (not reason)
+        assert "H100" in name and memory > 2**30
+        assert (device, bus) == (1, 0xC1)
+    assert reason in capfd.readouterr().err

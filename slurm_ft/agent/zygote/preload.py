@@ -33,12 +33,12 @@ def host_has_gpu() -> bool:
     return any(Path(device).exists() for device in GPU_DEVICES)
 
 
-def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Returns the steps for the zygote of a command (see preloader.py), or () if a zygote would not help."""
     if command[0] == "titan":
         from slurm_ft.train import titan
 
-        return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
+        return titan.PRELOAD
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:

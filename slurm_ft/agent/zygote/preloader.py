@@ -16,12 +16,14 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib.util
 import os
 import random
 import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
+from types import ModuleType
 from typing import Any
 
 SEEDED = "?"
@@ -44,6 +46,19 @@ COMPUTE_DEVICES = ("/dev/kfd", "/dev/nvidia-uvm")
 """The GPU runtimes keep these open. /dev/nvidiactl is also opened to count GPUs, which is safe."""
 
 _unseeded: list[random.Random] = []
+
+
+def _load(name: str, path: str) -> ModuleType:
+    """Loads one of slurm-ft's files without its package. `path` is relative to this file."""
+    spec = importlib.util.spec_from_file_location(name, os.path.normpath(os.path.join(os.path.dirname(__file__), path)))
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+_gpu_queries = _load("_slurm_ft_gpu_queries", "gpu_queries.py")
+_import_hooks = _load("_slurm_ft_import_hooks", "../../train/patches/import_hooks.py")
 
 
 class UnsafeImport(Exception):
@@ -95,7 +110,7 @@ def _import(step: str, unknown: set[str]) -> str:
     count = len(sys.modules)
     threads = set(threading.enumerate())
     state = random.getstate()
-    with _observe() as reads:
+    with _observe() as reads, _gpu_queries.answered(_import_hooks):
         try:
             __import__(module, fromlist=[name] if name else [])
         except ModuleNotFoundError:
@@ -111,6 +126,8 @@ def _import(step: str, unknown: set[str]) -> str:
         return "draws random numbers after the program has set a seed"
     if started := set(threading.enumerate()) - threads:
         return f"starts a thread ({started.pop().name})"
+    if _gpu_queries.is_answer_kept():
+        return "keeps the properties of a GPU"
     return "initializes a GPU" if len(sys.modules) != count and _gpu_initialized() else ""
 
 

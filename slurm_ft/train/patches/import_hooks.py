@@ -16,7 +16,7 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
         self._module_name = name
-        self._callback = callback
+        self.callback = callback
         self._searching = False
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
@@ -42,7 +42,7 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         if module.__spec__ is not None:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        self._callback(module)
+        self.callback(module)
 
 
 def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
@@ -52,3 +52,10 @@ def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
         callback(imported)
     else:
         sys.meta_path.insert(0, _AfterImport(name, callback))
+
+
+def cancel(callback: Callable[[ModuleType], None]) -> None:
+    """Removes the hooks that have not called `callback` yet."""
+    for finder in list(sys.meta_path):
+        if isinstance(finder, _AfterImport) and finder.callback is callback:
+            sys.meta_path.remove(finder)

@@ -6,6 +6,6 @@
 Importing this package does not import torch.
 """
 
-from slurm_ft.train.titan.cli import PRELOAD, PRELOAD_WITHOUT_GPU, command, main, needs_check
+from slurm_ft.train.titan.cli import PRELOAD, command, main, needs_check
 
-__all__ = ["PRELOAD", "PRELOAD_WITHOUT_GPU", "command", "main", "needs_check"]
+__all__ = ["PRELOAD", "command", "main", "needs_check"]

@@ -19,10 +19,17 @@ from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.patches.versions import titan_conflict
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule
 
-# Modules that the zygote imports before it forks ranks. torchtitan queries the GPU on import, which is unsafe before a
-# fork, so only nodes without a GPU preload it. The order matters.
-PRELOAD = ("torch", DYNAMO_MODULE, "torchft.local_sgd", "slurm_ft.train.kept", "datasets", "tokenizers")
-PRELOAD_WITHOUT_GPU = (*PRELOAD, "slurm_ft.train.patches.torchtitan_compat", "slurm_ft.train.config_registry")
+PRELOAD = (
+    "torch",
+    DYNAMO_MODULE,
+    "torchft.local_sgd",
+    "slurm_ft.train.kept",
+    "datasets",
+    "tokenizers",
+    "slurm_ft.train.patches.torchtitan_compat",
+    "slurm_ft.train.config_registry",
+)
+"""What the zygote imports before it forks ranks. torchtitan is last: if it is unsafe on a GPU, the others remain."""
 
 DEFAULT_CONFIG = "llama3_debugmodel"
 HELP_HINT = "python -m slurm_ft.train.titan -h lists the options"

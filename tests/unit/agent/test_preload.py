@@ -11,7 +11,7 @@ from slurm_ft.agent.zygote.preload import (
     REPLICATED_MODULE,
     modules_to_preload,
 )
-from slurm_ft.train.titan import PRELOAD, PRELOAD_WITHOUT_GPU
+from slurm_ft.train.titan import PRELOAD
 
 
 def test_preloaded_modules_depend_on_the_command(tmp_path: Path) -> None:
@@ -19,7 +19,7 @@ def test_preloaded_modules_depend_on_the_command(tmp_path: Path) -> None:
     script.write_text(
         "import os\nimport torch.nn as nn\nfrom torchft.local_sgd import DiLoCo\ntry:\n import numpy\nfinally:\n ...\n"
     )
-    assert modules_to_preload(("python", "-u", str(script)), gpu=False) == (
+    assert modules_to_preload(("python", "-u", str(script))) == (
         "torch.nn",
         "torchft.local_sgd:DiLoCo",
         "numpy",
@@ -28,11 +28,10 @@ def test_preloaded_modules_depend_on_the_command(tmp_path: Path) -> None:
         *BOOTSTRAP_MODULES,
     )
     script.write_text("import torch\nfrom slurm_ft.train import ReplicatedOptimizer, report")
-    assert modules_to_preload(("python", str(script)), gpu=False)[:3] == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
-    assert modules_to_preload(("titan",), gpu=False) == PRELOAD_WITHOUT_GPU
-    assert modules_to_preload(("titan",), gpu=True) == PRELOAD
+    assert modules_to_preload(("python", str(script)))[:3] == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
+    assert modules_to_preload(("titan",)) == PRELOAD
     for command in (("python", "-m", "train"), ("./train.sh",), ("python", str(tmp_path / "none.py"))):
-        assert modules_to_preload(command, gpu=False) == ()
+        assert modules_to_preload(command) == ()
 
 
 @pytest.fixture
@@ -42,7 +41,7 @@ def steps(tmp_path, monkeypatch):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(text)
         monkeypatch.chdir(tmp_path)
-        found = modules_to_preload(("python", *command), gpu=True, environ={})
+        found = modules_to_preload(("python", *command), environ={})
         return " ".join(found).partition(f" {DYNAMO_MODULE}")[0]
 
     return steps

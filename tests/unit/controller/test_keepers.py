@@ -87,9 +87,9 @@ class FakeServer:
 def test_keeper_module_is_preloaded_if_the_script_uses_it(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\nfrom slurm_ft.train import keep\n")
-    assert "slurm_ft.train.kept" in modules_to_preload(("python", str(script)), gpu=False)
+    assert "slurm_ft.train.kept" in modules_to_preload(("python", str(script)))
     script.write_text("from slurm_ft.train import progress\n")
-    assert modules_to_preload(("python", str(script)), gpu=False) == ()
+    assert modules_to_preload(("python", str(script))) == ()
 
 
 def test_every_state_source_is_forwarded() -> None:

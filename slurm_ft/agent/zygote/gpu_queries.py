@@ -1,0 +1,142 @@
+"""Answers the questions that imports ask about the GPUs, so that the zygote need not initialize them.
+
+Packages such as torchao choose their kernels by the compute capability. A child process looks that up and exits. Any
+other use of a GPU reaches the real driver, and preloader.py then rejects the import.
+
+This file is loaded by path and uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import json
+import os
+import sys
+import weakref
+from collections.abc import Iterator
+from types import FunctionType, ModuleType
+from typing import Any
+
+MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+IDENTITY = ("uuid", "pci_")
+"""Properties that name a single GPU, and so differ between ranks."""
+
+
+class _Properties:
+    """Stands in for torch's device properties, with the values that all GPUs of the node share."""
+
+    def __getattr__(self, name: str) -> Any:
+        shared = _shared_properties()
+        if name in shared:
+            return shared[name]
+        cuda = sys.modules["torch.cuda"]
+        cuda.init()
+        return getattr(cuda._get_device_properties(0), name)
+
+
+_handed_out: weakref.WeakSet[_Properties] = weakref.WeakSet()
+_originals: dict[FunctionType, Any] = {}
+
+
+@functools.cache
+def _shared_properties() -> dict[str, Any]:
+    """Returns {} if the driver fails."""
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if not pid:
+        try:
+            os.write(writer, json.dumps(_ask_driver()).encode())
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        answer = pipe.read()
+    os.waitpid(pid, 0)
+    return dict(json.loads(answer or "{}"))
+
+
+def _ask_driver() -> dict[str, Any]:
+    _restore()
+    for name in MASKS:  # the zygote has the mask of the first rank
+        os.environ.pop(name, None)
+    cuda = sys.modules["torch.cuda"]
+    cuda.init()
+    first, *others = (cuda.get_device_properties(index) for index in range(cuda.device_count()))
+    values = {name: getattr(first, name) for name in dir(first) if not name.startswith(("_", *IDENTITY))}
+    return {
+        name: value
+        for name, value in values.items()
+        if isinstance(value, (str, int, float)) and all(getattr(other, name) == value for other in others)
+    }
+
+
+def properties(device: Any) -> Any:
+    """Answers `torch.cuda.get_device_properties`."""
+    cuda = sys.modules["torch.cuda"]
+    index = cuda._get_device_index(device, optional=True)
+    if not _shared_properties():
+        cuda.init()  # raises what a rank would see
+    if not 0 <= index < cuda.device_count():
+        raise AssertionError("Invalid device id")
+    answer = _Properties()
+    _handed_out.add(answer)
+    return answer
+
+
+def current_device() -> int:
+    """Answers `torch.cuda.current_device`. torch itself asks only to look up properties. Others may keep the index."""
+    is_torch = sys._getframe(2).f_globals.get("__name__", "").startswith("torch.")
+    if not is_torch or not _shared_properties():
+        sys.modules["torch.cuda"].init()
+    return 0
+
+
+def _get_device_properties(device: Any = None) -> Any:
+    return __import__("sys").modules["_slurm_ft_gpu_queries"].properties(device)
+
+
+def _current_device() -> Any:
+    return __import__("sys").modules["_slurm_ft_gpu_queries"].current_device()
+
+
+def _install(torch: ModuleType) -> None:
+    """Replaces the code of torch's functions, and not the functions: imports keep references to those."""
+    version = getattr(torch, "version", None)
+    if not (getattr(version, "cuda", None) or getattr(version, "hip", None)):
+        return
+    for function, stub in (
+        (torch.cuda.get_device_properties, _get_device_properties),
+        (torch.cuda.current_device, _current_device),
+    ):
+        with contextlib.suppress(AttributeError, ValueError):  # it is no longer a plain function
+            original = function.__code__
+            function.__code__ = stub.__code__
+            _originals.setdefault(function, original)
+
+
+def _restore() -> None:
+    while _originals:
+        function, code = _originals.popitem()
+        function.__code__ = code
+
+
+@contextlib.contextmanager
+def answered(import_hooks: ModuleType) -> Iterator[None]:
+    """Answers the queries of the imports in this block. `import_hooks` is train/patches/import_hooks.py."""
+    import_hooks.after_import("torch", _install)
+    try:
+        yield
+    finally:
+        import_hooks.cancel(_install)
+        _restore()
+        # torch fills this cache again when it needs it.
+        getattr(sys.modules.get("torch._dynamo.device_interface"), "caching_worker_device_properties", {}).clear()
+
+
+def is_answer_kept() -> bool:
+    """Returns whether an import holds on to a stand-in, which ranks must not inherit."""
+    if _handed_out:
+        gc.collect()
+    return bool(_handed_out)

@@ -1,130 +1,256 @@
-"""Measures how long an unmodified Trainer script (hf_trainer.py) takes to return to the step at which it was killed."""
+"""Measures what a killed rank and a lost node cost an unmodified Trainer script (hf_trainer.py).
+
+Each run has two nodes with one rank each, and a spare node. All figures come from outside the launcher: from the
+script's log, the storage's counter and /proc/meminfo.
+"""
 
 from __future__ import annotations
 
 import importlib.util
 import itertools
-import random
+import os
+import signal
+import socket
 import statistics
+import subprocess
+import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from slurm_ft.util import procfs
 from trainings import figure, log, measure, ways
+from trainings.storage import Storage
 from trainings.ways import Run, Setting, Way, World
 
-WITHOUT_ADAPTERS = "slurm-ft --no-adapters"
-STEPS_BETWEEN_KILLS = 2
+LAUNCHERS = ("slurm-ft", "torchrun")
+PARALLELISMS = ("DDP", "FSDP")
+RANK, NODE = FAILURES = ("rank", "node")
+NODES = 2
+WARM_UP_STEPS = 2
+"""A process compiles in its first step, and DDP rebuilds its buckets in the second."""
+RENDEZVOUS = "keep_alive_interval=1,keep_alive_max_attempt=3,last_call_timeout=1"
+"""torchrun then gives up a node after 3 s, as slurm-ft does, instead of 15 s."""
+HEADERS = (
+    "Training", "Failure", "Launcher", "Updates repeated", "Step done (s)", "Own start-up (s)", "Added (s)",
+    "Read (MB)", "Peak memory (MB)", "Step time (s)",
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Case:
+    """One run. `startup`, `compile` and the setting's pace are the script's sleeps, in seconds."""
+
+    parallelism: str
+    megabytes: int
+    launcher: str
+    startup: float
+    compile: float
+
+    @property
+    def name(self) -> str:
+        return f"{self.parallelism} {self.megabytes}MB {self.launcher}"
 
 
 @dataclass(frozen=True)
 class Recovery:
-    """Seconds from a kill until the new rank begins its first step, begins the interrupted step, and has finished it.
-    `repeated` counts the finished steps that it computes again."""
+    """`done` is the seconds from the failure until the interrupted step is done, and `own` the part of them that the
+    script spends on its start-up and compilation. `repeated` counts the finished updates that it computes again."""
 
-    restarted: float
-    back: float
-    finished: float
+    done: float
+    own: float
     repeated: int
 
 
 @dataclass(frozen=True)
 class Result:
-    recoveries: list[Recovery]
-    step_times: list[float]
+    """One failure. `peak_bytes` is the most memory in use since the previous recovery, or since the start."""
+
+    case: Case
+    failure: str
+    recovery: Recovery
+    bytes_read: int
+    peak_bytes: int
+    step_time: float
 
 
-def recovery(lines: Sequence[log.Line], killed: float) -> Recovery | None:
+def recovery(lines: Sequence[log.Line], failed: float, compile_seconds: float) -> Recovery | None:
     """Returns the recovery from one rank's log, or None until it has finished the interrupted step."""
-    last = [line for line in lines if line.t <= killed][-1]
-    new = [line for line in lines if line.t > killed and line.pid != last.pid]
-    if not new or new[-1].step <= last.step:
+    last = [line for line in lines if line.t <= failed][-1]
+    new = [line for line in lines if line.t > failed and line.pid != last.pid]
+    end = next((line for line in new if line.step > last.step), None)
+    if end is None:
         return None
-    back, finished = (next(line.t for line in new if line.step >= last.step + n) - killed for n in (0, 1))
-    return Recovery(new[0].t - killed, back, finished, sum(line.step < last.step for line in new))
+    times = {line.what: line.t for line in new if line.pid == end.pid}
+    repeated = sum(line.what == "begin" and line.step < last.step for line in new)
+    return Recovery(end.t - failed, times["built"] - times["born"] + compile_seconds, repeated)
 
 
-def step_times(lines: Sequence[log.Line], save_steps: int) -> list[float]:
-    """Returns the durations of one rank's paced steps, except those with a checkpoint or DDP's two warm-up steps."""
-    times = []
-    for _, process in itertools.groupby(lines, key=lambda line: line.pid):
-        pairs = itertools.pairwise(list(process)[2:])
-        times += [b.t - a.t for a, b in pairs if a.step > save_steps and a.step % save_steps]
-    return times
+def step_time(lines: Sequence[log.Line], save_steps: int) -> float:
+    """Returns the median duration of the steps of a rank's first process, without warm-up and checkpoints."""
+    steps = [line for line in lines if line.what == "begin" and line.pid == lines[0].pid]
+    pairs = itertools.pairwise(steps[WARM_UP_STEPS:])
+    return statistics.median(after.t - line.t for line, after in pairs if line.step % save_steps)
 
 
-def kill_steps(save_steps: int, count: int) -> list[int]:
-    """Returns the steps to interrupt. They center on the middle of the second checkpoint interval, the average case."""
-    first = save_steps + 1 + max(save_steps // 2 - STEPS_BETWEEN_KILLS * (count - 1) // 2, 1)
-    return [first + STEPS_BETWEEN_KILLS * n for n in range(count)]
+def failure_step(save_steps: int, number: int) -> int:
+    """Returns the step that a run's failure `number` interrupts: half an interval after a checkpoint, the average."""
+    return (number + 1) * save_steps + save_steps // 2 + 1
 
 
-def failures(method: Way, world: World, setting: Setting, count: int, seed: int) -> Result:
-    """Kills one rank `count` times in one run, at the same points for every method. Raises DidNotWork."""
-    rng = random.Random(seed)
-    with measure.running(method, world, setting) as run:
-        recoveries = [_kill(run, step, rng.uniform(0.1, 0.8)) for step in kill_steps(setting.sync, count)]
-        return Result(recoveries, step_times(_victim_lines(run), setting.sync))
+class PeakMemory:
+    """Samples the machine's anonymous and shared memory, in which a page counts once however many processes map it."""
+
+    def __init__(self) -> None:
+        self._before = self._peak = self._in_use()
+
+    @staticmethod
+    def _in_use() -> int:
+        fields = (line.split() for line in Path("/proc/meminfo").read_text().splitlines())
+        return sum(int(field[1]) * 1024 for field in fields if field[0] in ("AnonPages:", "Shmem:"))
+
+    def sample(self) -> None:
+        self._peak = max(self._peak, self._in_use())
+
+    def take(self) -> int:
+        """Returns the peak since the last call, above the level before the run."""
+        peak = self._peak - self._before
+        self._peak = self._before
+        return peak
 
 
-def _victim_lines(run: Run) -> list[log.Line]:
-    return [line for line in run.lines() if line.replica == measure.VICTIM]
+def measure_case(
+    case: Case, failures: Sequence[str], world: World, setting: Setting, storage: Storage
+) -> Iterator[Result]:
+    """Causes the failures one after another in one run. Raises DidNotWork."""
+    memory = PeakMemory()
+    start = _start_slurm_ft if case.launcher == "slurm-ft" else _start_torchrun
+    timeout = measure.START_SECONDS + case.startup + case.compile + 2 * setting.sync * setting.pace
+    with measure.running(Way(case.name, partial(start, case, storage)), world, setting) as run:
+
+        def lines() -> list[log.Line]:
+            memory.sample()
+            return [line for line in run.lines() if line.replica == measure.VICTIM]
+
+        def fail(failure: str, step: int) -> Result:
+            if failure == NODE and isinstance(run, TorchrunRun):
+                run.add_node()  # no earlier, because a spare would take part in the restart after a killed rank
+            measure.wait(run, lambda: any(line.step >= step for line in lines()), timeout, f"step {step} begins")
+            time.sleep(setting.pace / 2)
+            read_before = storage.bytes_read()
+            failed = time.monotonic()
+            if failure == RANK:
+                run.kill(measure.VICTIM)
+            else:
+                _lose_node(run, world)
+            measure.wait(run, lambda: recovery(lines(), failed, case.compile), timeout, f"step {step} ends")
+            recovered = recovery(lines(), failed, case.compile)
+            assert recovered is not None
+            read = storage.bytes_read() - read_before
+            return Result(case, failure, recovered, read, memory.take(), step_time(lines(), setting.sync))
+
+        for number, failure in enumerate(failures):
+            yield fail(failure, failure_step(setting.sync, number))
 
 
-def _kill(run: Run, step: int, fraction: float) -> Recovery:
-    timeout = measure.START_SECONDS + 2 * run.setting.sync * run.setting.pace
-    measure.wait(run, lambda: any(line.step >= step for line in _victim_lines(run)), timeout, f"step {step} begins")
-    time.sleep(fraction * run.setting.pace)
-    killed = time.monotonic()
-    run.kill(measure.VICTIM)
-    measure.wait(run, lambda: recovery(_victim_lines(run), killed), timeout, f"step {step} ends after the kill")
-    result = recovery(_victim_lines(run), killed)
-    assert result is not None
-    return result
+def _lose_node(run: Run, world: World) -> None:
+    rank = run.victim(measure.VICTIM)
+    if isinstance(run, TorchrunRun):
+        os.kill(procfs.stat(rank).parent, signal.SIGKILL)
+        os.kill(rank, signal.SIGKILL)
+    else:
+        assert world.cluster is not None
+        world.cluster.kill_host(procfs.environ(rank)["SLURMD_NODENAME"])
 
 
-def table(results: Mapping[str, Result]) -> str:
-    """Returns a row for each method, followed by the adapters' overhead."""
+def table(results: Sequence[Result]) -> str:
+    """Returns a row for each result, with the launchers next to each other."""
     rows = []
-    medians = {}
-    for name, result in results.items():
-        fields = ("restarted", "back", "finished")
-        cells = [figure.seconds(log.middle(getattr(item, field) for item in result.recoveries)) for field in fields]
-        cells.append(f"{statistics.median(item.repeated for item in result.recoveries):g}")
-        if step := log.middle(result.step_times):
-            medians[name] = step[0]
-        rows.append([name, *cells, "{:.3f} ({:.3f}-{:.3f})".format(*step) if step else "-"])
-    text = figure.table(("Method", "Restarted", "Back at the step", "Step done", "Steps repeated", "Step time"), rows)
-    if (on := medians.get("slurm-ft")) and (off := medians.get(WITHOUT_ADAPTERS)):
-        text += f"\n\nThe adapters change the median step time by {1000 * (on - off):+.1f} ms ({on / off - 1:+.2%})."
-    return text
+    for result in sorted(results, key=lambda each: (each.case.parallelism, each.case.megabytes, each.failure == NODE)):
+        case = result.case
+        done = result.recovery.done
+        own = result.recovery.own
+        rows.append(
+            [
+                f"{case.parallelism}, {case.megabytes} MB",
+                result.failure,
+                case.launcher,
+                str(result.recovery.repeated),
+                *(f"{seconds:.1f}" for seconds in (done, own, done - own - result.step_time)),
+                f"{result.bytes_read / 1e6:.1f}",
+                f"{result.peak_bytes / 1e6:.0f}",
+                f"{result.step_time:.3f}",
+            ]
+        )
+    return figure.table(HEADERS, rows)
 
 
-def _program(folder: Path, setting: Setting) -> list[str]:
-    return [str(ways.HERE / "hf_trainer.py"), str(folder / "log"), setting.size, str(setting.pace), str(setting.sync)]
-
-
-def _start_slurm_ft(options: Sequence[str], world: World, setting: Setting) -> Run:
-    folder = world.place()
-    arguments = ["--replicas", "1", "--ranks-per-node", str(setting.replicas), *options]
-    return ways.start_slurm_ft(world, setting, folder, [*arguments, "--", "python", *_program(folder, setting)])
-
-
-def _start_launcher(command: Callable[[Setting], list[str]], world: World, setting: Setting) -> Run:
-    folder = world.place()
-    return Run(folder, setting, [*command(setting), *_program(folder, setting)])
-
-
-def _missing() -> str:
+def missing() -> str:
     installed = all(map(importlib.util.find_spec, ("transformers", "accelerate")))
     return "" if installed else "no Trainer: pip install transformers accelerate"
 
 
-METHODS = (
-    Way("slurm-ft", partial(_start_slurm_ft, ()), _missing, own=True),
-    Way(WITHOUT_ADAPTERS, partial(_start_slurm_ft, ("--no-adapters",)), _missing, own=True),
-    Way(ways.TORCHRUN, partial(_start_launcher, ways.torchrun_command), _missing),
-    Way(ways.NVRX, partial(_start_launcher, ways.nvrx_command), lambda: _missing() or ways.nvrx_missing()),
-)
+def _prepare(case: Case, storage: Storage, world: World, setting: Setting) -> tuple[Path, list[str]]:
+    """Returns a working directory on the storage, and the script's command line. Its log is not on the storage."""
+    local = world.place()
+    folder = storage.path / local.name
+    folder.mkdir()
+    (folder / "log").symlink_to(local / "log")
+    options = {
+        "log-file": local / "log",
+        "parallelism": case.parallelism,
+        "megabytes": case.megabytes,
+        "save-steps": setting.sync,
+        "startup": case.startup,
+        "compile": case.compile,
+        "pace": setting.pace,
+    }
+    return folder, [str(ways.HERE / "hf_trainer.py"), *(f"--{name}={value}" for name, value in options.items())]
+
+
+def _start_slurm_ft(case: Case, storage: Storage, world: World, setting: Setting) -> Run:
+    folder, program = _prepare(case, storage, world, setting)
+    layout = ["--replicas", "1", "--nodes-per-replica", str(NODES), "--ranks-per-node", "1", "--spares", "1"]
+    return ways.start_slurm_ft(world, setting, folder, [*layout, "--", "python", *program], GLOO_SOCKET_IFNAME="eth0")
+
+
+class TorchrunRun(Run):
+    """One torchrun for each node. The first serves the rendezvous, and has rank 0 because its pid is the lowest."""
+
+    def __init__(self, folder: Path, setting: Setting, program: list[str]) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            self._endpoint = f"127.0.0.1:{unused.getsockname()[1]}"
+        self._program = program
+        super().__init__(folder, setting, self._command(is_host=True))
+
+    def _command(self, is_host: bool) -> list[str]:
+        return [
+            sys.executable, "-m", "torch.distributed.run", "--nnodes", str(NODES), "--nproc-per-node", "1",
+            "--local-addr", "127.0.0.1", "--max-restarts", "1000", "--monitor-interval", "0.1",
+            "--rdzv-backend", "c10d", "--rdzv-endpoint", self._endpoint,
+            "--rdzv-conf", f"{RENDEZVOUS},is_host={int(is_host)}", *self._program,
+        ]  # fmt: skip
+
+    def add_node(self) -> None:
+        node = subprocess.Popen(
+            self._command(is_host=False), env=ways.ENVIRONMENT, cwd=self.folder, start_new_session=True,
+            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+        )  # fmt: skip
+        self._others.append(node)
+
+    def end(self) -> None:
+        for process in (self._process, *self._others):  # leaving the rendezvous would take seconds
+            if process.poll() is None:
+                process.kill()
+                process.wait()
+        super().end()
+
+
+def _start_torchrun(case: Case, storage: Storage, world: World, setting: Setting) -> Run:
+    folder, program = _prepare(case, storage, world, setting)
+    run = TorchrunRun(folder, setting, program)
+    for _ in range(NODES - 1):
+        run.add_node()
+    return run

@@ -94,7 +94,7 @@ class Run:
     def __init__(self, folder: Path, setting: Setting, command: list[str], **environment: str) -> None:
         self.folder = folder
         self.setting = setting
-        self.out = folder / "log"
+        self.out = (folder / "log").resolve()
         self.output: list[tuple[float, str]] = []
         environment = {**ENVIRONMENT, **slow_files(setting.slow_files, folder), **environment}
         self._process = subprocess.Popen(

@@ -1,25 +1,26 @@
 """The figures that the Trainer benchmark derives from a log."""
 
 from trainings.log import Line
-from trainings.unmodified import Recovery, Result, kill_steps, recovery, step_times, table
+from trainings.unmodified import Case, Recovery, Result, failure_step, recovery, step_time, table
 
 
-def process(pid, start, steps):
-    return [Line(start + n, pid, 1, "begin", step) for n, step in enumerate(steps)]
+def process(pid, start, steps, pace=1):
+    start_up = [Line(start, pid, 1, "born", 0), Line(start + 2, pid, 1, "built", 0)]
+    return start_up + [Line(start + 3 + n * pace, pid, 1, "begin", step) for n, step in enumerate(steps)]
 
 
 def test_recovery_includes_the_repeated_steps():
-    lines = process(1, 0, range(1, 8)) + process(2, 10, range(5, 9))
-    assert recovery(lines, 6.5) == Recovery(restarted=3.5, back=5.5, finished=6.5, repeated=2)
-    assert recovery(lines[:-1], 6.5) is None
-    assert step_times(lines, save_steps=4) == [1, 1, 1]
+    lines = process(1, 0, range(1, 8)) + process(2, 10, range(5, 9), pace=2)
+    assert recovery(lines, 9.5, compile_seconds=0.5) == Recovery(done=9.5, own=2.5, repeated=2)
+    assert recovery(lines[:-1], 9.5, compile_seconds=0.5) is None
+    assert step_time(lines, save_steps=4) == 1
 
 
-def test_kills_center_on_half_a_checkpoint_interval():
-    assert (kill_steps(20, 1), kill_steps(20, 3)) == ([31], [29, 31, 33])
+def test_failures_come_half_an_interval_after_a_checkpoint():
+    assert [failure_step(4, 0), failure_step(4, 1), failure_step(20, 0)] == [7, 11, 31]
 
 
-def test_table_states_the_overhead():
-    recoveries = [Recovery(1, 2, 3, 1)]
-    results = {"slurm-ft": Result(recoveries, [1.005]), "slurm-ft --no-adapters": Result(recoveries, [1.0])}
-    assert "+5.0 ms (+0.50%)" in table(results)
+def test_table_states_what_the_launcher_adds():
+    result = Result(Case("DDP", 25, "torchrun", 2, 1), "node", Recovery(10, 3, 2), 25e6, 900e6, 1.5)
+    cells = [cell.strip() for cell in table([result]).splitlines()[-1].strip("|").split("|")]
+    assert cells == ["DDP, 25 MB", "node", "torchrun", "2", "10.0", "3.0", "5.5", "25.0", "900", "1.500"]

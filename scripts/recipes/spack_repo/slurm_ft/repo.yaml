@@ -1,0 +1,3 @@
+repo:
+  namespace: slurm_ft
+  api: v2.0

@@ -206,7 +206,8 @@ class Top(App[None]):
 
     def __init__(self, watch: Watch) -> None:
         super().__init__(ansi_color=True)  # the terminal's own colors, or none with NO_COLOR
-        self.theme = "ansi-dark"
+        # Spack and EasyBuild have textual 5.3, where the theme has its older name.
+        self.theme = "ansi-dark" if "ansi-dark" in self.available_themes else "textual-ansi"
         self._watch = watch
         self._quitting = threading.Event()
         self._rows: list[tuple[str, ...]] = []

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from textual.pilot import Pilot
+from textual.theme import BUILTIN_THEMES
 
 from slurm_ft.cli import top as command
 from slurm_ft.core.events import Event, Kind
@@ -215,6 +216,14 @@ def call(monkeypatch: pytest.MonkeyPatch, term: str) -> Result:
     monkeypatch.setenv("TERM", term)
     monkeypatch.setattr(command, "sys", type("sys", (), {"stdin": Terminal(), "stdout": Terminal()}))
     return CliRunner().invoke(command.top_command, [], standalone_mode=False)
+
+
+def test_starts_with_the_themes_of_an_older_textual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    themes = {"textual-dark": BUILTIN_THEMES["textual-dark"]}
+    themes["textual-ansi"] = replace(themes["textual-dark"], name="textual-ansi")
+    monkeypatch.setattr("textual.app.BUILTIN_THEMES", themes)
+    paths = write_run(tmp_path / "titan", healed_run())
+    assert Top(Watch(paths)).theme == "textual-ansi"
 
 
 def test_missing_terminal_or_textual_suggests_an_alternative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.state import parallelism
+from slurm_ft.train.state import parallelism, readback
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.state.training_state import TrainingState
@@ -38,6 +38,7 @@ class TrainerReplay:
         self.hooks = patches.Hooks(module, trainer, self)
         self._position = DataPosition()
         self._loss: Any = 0.0
+        self._loss_on_host: readback.Readback[float] | None = None
         self._logged = 0
         self._epoch_step = 0
         self._updates = 0
@@ -160,6 +161,7 @@ class TrainerReplay:
         loss = compute()
         if isinstance(loss, torch.Tensor):
             self._loss = self._loss + loss.detach()
+            self._loss_on_host = readback.number(self._loss)  # reading it after the update would wait for that
         return loss
 
     def begin_update(self) -> None:
@@ -194,7 +196,8 @@ class TrainerReplay:
             protector.begin_hooks()
             callbacks()
         protector.reach(step, STEP_DONE)
-        self.adapter.end_step(self._trainer.control, float(self._loss))
+        self.adapter.end_step(self._trainer.control, self._loss_on_host.result() if self._loss_on_host else 0.0)
+        self._loss_on_host = None
         self._loss = 0.0
 
 

@@ -37,7 +37,8 @@ class ScriptCheckpoints:
         self._sources = sources
         self._jit = jit
         self._step_state = StepState(sources, jit)
-        self._first_save: Commit | None = None  # the first save of the last step that has one
+        self._saved_step: int | None = None
+        self._first_save: rank_state.Items = {}  # the state at the first save of that step
         self._unsettled: set[str] = set()  # the `extra` objects that have changed since
         self._unverified: Record | None = None
         self._epochs = epochs
@@ -75,7 +76,7 @@ class ScriptCheckpoints:
     def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
         current = rank_state.RankState(self._sources).capture()
-        self._compare_with_first_save(commit._replace(own=dict(current)))
+        self._compare_with_first_save(commit.step, dict(current))
         if current.get(DATA) != committed[0][DATA]:  # it holds a batch that it has yet to train
             return None
         current[MODES] = committed[0][MODES]  # an evaluation may not have switched back yet
@@ -94,14 +95,15 @@ class ScriptCheckpoints:
         shared = own | {"epoch_ended": self._epochs.has_ended, "omitted": self._unsettled}
         return [shared | {"items": {k: v for k, v in items.items() if k not in self._unsettled}} for items in ranks]
 
-    def _compare_with_first_save(self, save: Commit) -> None:
+    def _compare_with_first_save(self, step: int, own: rank_state.Items) -> None:
         """A step may be saved as the best model and, after the schedule has advanced, as the last checkpoint. It is
         unknown which of them the script will load, so it must restore such an object by itself."""
-        if self._first_save is None or self._first_save.step != save.step:
-            self._first_save = save
+        if step != self._saved_step:
+            self._saved_step = step
+            self._first_save = own
             self._unsettled = set()
-        first = self._first_save.own
-        self._unsettled |= {k for k, v in save.own.items() if k.startswith(rank_state.EXTRA) and first.get(k) != v}
+        first = self._first_save
+        self._unsettled |= {k for k, v in own.items() if k.startswith(rank_state.EXTRA) and first.get(k) != v}
 
     # Resuming
 

@@ -33,7 +33,7 @@ class StepState:
         """Follows each commit of the state."""
         self._marked = None
         if self._jit is None or self._jit.last_commit() is None:
-            self._marked = Commit(step, stage, self._state.capture(), 0, tensor_bytes.sample(self._sampled), {})
+            self._marked = Commit(step, stage, self._state.start_capture(self._sampled), 0, {})
 
     def pack(self, step: int) -> Packed | None:
         """Returns this rank's state at `step`, or None if the training has moved on from there."""

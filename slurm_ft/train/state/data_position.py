@@ -17,6 +17,7 @@ import torch
 from slurm_ft.train.patches import data_loader
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State
 
@@ -33,7 +34,7 @@ class DataPosition:
         self._loaders: Sequence[Any] = ()
         self._start: State = {}
         self._marks: list[State] = []  # before each of the last two fetches, because a loader may be one batch ahead
-        self._digest = 0
+        self._digest = _digest(None)
         self._expected: int | None = None
 
     def state_dict(self) -> State:
@@ -44,7 +45,7 @@ class DataPosition:
             "fetched": self.fetched,
             "start": self._start,
             "marks": self._marks,
-            "digest": self._digest,
+            "digest": self._digest.result(),
         }
 
     def load_state_dict(self, state: State) -> None:
@@ -73,7 +74,7 @@ class DataPosition:
         self.fetched += 1
         self._marks = [*self._marks[-1:], mark]
         self._digest = _digest(batch)
-        if self._expected not in (None, self._digest):
+        if self._expected is not None and self._expected != self._digest.result():
             warn(
                 "data_position",
                 "the data loader did not resume exactly: its random transforms or its order differ from before the "
@@ -207,8 +208,9 @@ class _SkippingSampler:
         return elapsed >= self._seconds * max(done, 0.3)  # starting the workers takes part of the time
 
 
-def _digest(batch: Any) -> int:
-    return zlib.crc32(tensor_bytes.sample(tensor_bytes.spread(_tensors(batch))))
+def _digest(batch: Any) -> Readback[int]:
+    views = tensor_bytes.sample_views(tensor_bytes.spread(_tensors(batch)))
+    return Readback(views, lambda raw: zlib.crc32(b"".join(raw)))
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+import itertools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.readback import Readback
+from slurm_ft.train.state.tensor_bytes import Encoding
 from slurm_ft.train.state.training_state import BUFFER, DATA, OWN_VALUES, RNG, TrainingState
 
 Items = dict[str, bytes]
@@ -20,10 +24,14 @@ MAX_BYTES = 1 << 20
 counts as replicated, like the parameters."""
 
 
+class Captured(NamedTuple):
+    items: Items
+    sample: bytes
+
+
 class RankState:
     def __init__(self, sources: TrainingState) -> None:
         self._sources = sources
-        self._device = sources.device()
         self.buffer_names: list[str] = []
         total = 0
         buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
@@ -39,32 +47,35 @@ class RankState:
 
     def capture(self) -> Items:
         """Returns the state, or only ERROR: this rank must take part in the exchange even if that fails."""
-        try:
-            return self._capture_values() | self._capture_buffers()
-        except Exception as error:
-            return {ERROR: f"the training state cannot be serialized ({type(error).__name__}: {error})".encode()}
+        return self.start_capture().result().items
 
-    def _capture_values(self) -> Items:
-        sources = self._sources
-        values = sources.own_values()
-        items = {name: tensor_bytes.pack(*tensor_bytes.split(value)) for name, value in values.items()}
-        for name, part in sources.extra.items():
+    def start_capture(self, sampled: Sequence[torch.Tensor] = ()) -> Readback[Captured]:
+        """Like `capture`, but does not wait for the device. It also takes a sample of the tensors in `sampled`."""
+        try:
+            encodings = self._encodings()
+        except Exception as error:
+            message = f"the training state cannot be serialized ({type(error).__name__}: {error})".encode()
+            encodings = {ERROR: Encoding([], lambda _: message)}
+        views = [view for encoding in encodings.values() for view in encoding.views]
+        encoders = [(name, encoding.encode, len(encoding.views)) for name, encoding in encodings.items()]
+
+        def decode(raw: list[bytes]) -> Captured:  # it must not keep the tensors alive
+            remaining = iter(raw)
+            items = {name: encode(list(itertools.islice(remaining, count))) for name, encode, count in encoders}
+            return Captured(items, sample=b"".join(remaining))
+
+        return Readback(views + tensor_bytes.sample_views(sampled), decode)
+
+    def _encodings(self) -> dict[str, Encoding]:
+        values = self._sources.own_values()
+        encodings = {name: tensor_bytes.packing(*tensor_bytes.split(value)) for name, value in values.items()}
+        for name, part in self._sources.extra.items():
             data, tensors = tensor_bytes.split(part.state_dict())
             if sum(tensor.nbytes for tensor in tensors if tensor.is_floating_point()) > MAX_BYTES:
-                items[LARGE + name] = tensor_bytes.sample([max(tensors, key=torch.numel)])
+                encodings[LARGE + name] = Encoding(tensor_bytes.sample_views([max(tensors, key=torch.numel)]))
             else:
-                items[EXTRA + name] = tensor_bytes.pack(data, tensors)
-        return items
-
-    def _capture_buffers(self) -> Items:
-        views = {name: tensor_bytes.as_bytes(buffer).to(self._device) for name, buffer in self._buffers().items()}
-        raw = torch.cat(list(views.values())).cpu().numpy().tobytes() if views else b""
-        items = {}
-        offset = 0
-        for name, view in views.items():
-            items[name] = raw[offset : offset + len(view)]
-            offset += len(view)
-        return items
+                encodings[EXTRA + name] = tensor_bytes.packing(data, tensors)
+        return encodings | {name: Encoding([tensor_bytes.as_bytes(t)]) for name, t in self._buffers().items()}
 
     def large(self, items: Items) -> dict[str, Any]:
         """Returns the current state of the `extra` objects that `items` omits."""

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
+from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.tensor_layout import dense_stride
 
 SAMPLED_TENSORS = 12
 SAMPLED_BYTES = 256
+
+
+class Encoding(NamedTuple):
+    """The views from which a value is read, and the function that serializes their bytes."""
+
+    views: list[torch.Tensor]
+    encode: Callable[[list[bytes]], bytes] = b"".join
 
 
 def is_dense(tensor: torch.Tensor) -> bool:
@@ -32,13 +40,21 @@ def spread(items: Sequence[Any]) -> Sequence[Any]:
     return items[:: max(1, len(items) // SAMPLED_TENSORS) | 1]  # an odd stride meets both weights and biases
 
 
-def sample(tensors: Sequence[torch.Tensor]) -> bytes:
-    """Returns a few bytes of each tensor, to detect changes cheaply. It only copies, and launches no GPU kernel."""
-    parts = []
+def sample_views(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns views of a few bytes of each tensor, to detect changes cheaply."""
+    views = []
     for data in map(as_bytes, tensors):
         middle = max(0, (len(data) - SAMPLED_BYTES) // 2)
-        parts += [data[:SAMPLED_BYTES], data[middle : middle + SAMPLED_BYTES]]
-    return b"".join(part.cpu().numpy().tobytes() for part in parts)
+        views += [data[:SAMPLED_BYTES], data[middle : middle + SAMPLED_BYTES]]
+    return views
+
+
+def sample(tensors: Sequence[torch.Tensor]) -> bytes:
+    """Reads `sample_views`. It launches no kernel and pins no memory, so it works while another stream is blocked.
+
+    It waits for the device many times. Code that runs at each step uses a `Readback`.
+    """
+    return b"".join(view.cpu().numpy().tobytes() for view in sample_views(tensors))
 
 
 def _tensor_number(number: int) -> int:
@@ -84,12 +100,21 @@ def join(data: bytes, tensors: Sequence[torch.Tensor]) -> Any:
 
 def pack(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
     """Serializes the result of `split`. Unlike with torch.save, equal values give equal bytes."""
+    return Readback(*packing(data, tensors)).result()
+
+
+def packing(data: bytes, tensors: Sequence[torch.Tensor]) -> Encoding:
+    """Returns what `pack` reads, and how it serializes that."""
     if not all(map(is_plain, tensors)):
         raise TypeError("a sparse, sharded or quantized tensor cannot be copied")
-    copies = [
-        (t.dtype, tuple(t.shape), t.device.type, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors
-    ]
-    return pickle.dumps((data, copies))
+    if any(tensor.is_meta for tensor in tensors):
+        raise TypeError("a tensor on the meta device has no value")
+    descriptions = [(tensor.dtype, tuple(tensor.shape), tensor.device.type) for tensor in tensors]
+
+    def encode(raw: list[bytes]) -> bytes:
+        return pickle.dumps((data, [(*fields, value) for fields, value in zip(descriptions, raw, strict=True)]))
+
+    return Encoding([as_bytes(tensor.contiguous()) for tensor in tensors], encode)
 
 
 def unpack(packed: bytes) -> Any:

@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -57,10 +58,30 @@ def fault(place, step, parameter=None):
             os.kill(os.getpid(), signal.SIGTERM if how == "term" else signal.SIGKILL)
 
 
+def host_waits():
+    """Returns how often the host has waited for the emulated GPU."""
+    library = sys.modules.get("emulated_gpu.library")
+    return library.lib.host_wait_count() if library else 0
+
+
+class SlowEvent(torch.cuda.Event):
+    """For the training thread, the GPU is always behind: work has finished only if the host has waited since."""
+
+    waits = -1
+
+    def record(self, *args):
+        self.waits = host_waits()
+        super().record(*args)
+
+    def query(self):
+        is_behind = threading.current_thread() is threading.main_thread() and host_waits() == self.waits
+        return not is_behind and super().query()
+
+
 def after_update(optimizer, *_):
     step = Training.done() + 1
     fault("update", step, next(p for group in optimizer.param_groups for p in group["params"]))
-    log("update", step=step)
+    log("update", step=step, waits=host_waits())
     fault("after", step)
 
 
@@ -123,6 +144,8 @@ def main(train):
     """`train(folder, **recipe)` returns the model and any other result to compare."""
     register_optimizer_step_post_hook(after_update)
     torch.save = save
+    if torch.cuda.is_available():
+        torch.cuda.Event = SlowEvent
     for name, recipe in json.loads(sys.argv[1]).items():
         faults = recipe.pop("faults").split()
         for variant in ("plain", "protected"):

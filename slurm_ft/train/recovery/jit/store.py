@@ -15,6 +15,7 @@ import pickle
 import secrets
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,6 +32,7 @@ from slurm_ft.train.runtime import collectives, nccl_errors
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
 from slurm_ft.train.state.training_state import TrainingState
@@ -40,6 +42,7 @@ HOOK_TIMEOUT = 2.0
 EXCHANGE_TIMEOUT = 0.25
 """Seconds that the writer waits for the training thread to finish an update, the hooks that follow it, or an exchange.
 After that, the thread counts as stuck in a collective."""
+POLL_INTERVAL = 0.005
 ABORT_AFTER = 10.0
 """Seconds after which the last write aborts the collectives. ROCm's streams share hardware queues, so a blocked kernel
 may hold up the copies. The abort also keeps torch's monitor from ending a long write."""
@@ -48,14 +51,27 @@ DEFERRED = "deferred."
 
 
 class Commit(NamedTuple):
-    """A consistent state. `exchange` is the number of the last exchange, and `sample` is taken from the parameters."""
+    """A state that is consistent once `captured` has arrived from the device.
+
+    `exchange` is the number of the last exchange. `earlier` is the previous stage of the same step, in case hooks have
+    since launched a collective that never ends.
+    """
 
     step: int
     stage: int
-    own: rank_state.Items
+    captured: Readback[rank_state.Captured]
     exchange: int
-    sample: bytes
     buffers: dict[str, torch.Tensor]
+    earlier: Commit | None = None
+
+    @property
+    def own(self) -> rank_state.Items:
+        return self.captured.result().items
+
+    @property
+    def sample(self) -> bytes:
+        """A few bytes of the parameters."""
+        return self.captured.result().sample
 
 
 class JitStore:
@@ -119,7 +135,7 @@ class JitStore:
     def begin(self) -> None:
         """Precedes an update. A collective."""
         with self._section(EXCHANGE_TIMEOUT):
-            exchange = self._exchange(pickle.dumps(self._state.capture()))
+            exchange = self._send(self._state.capture())
             self._check_passes()
             self._invalidate()
         if not self._last_exchange:
@@ -127,6 +143,11 @@ class JitStore:
             for order in self._orders:
                 order.stop()
         self._last_exchange = exchange
+
+    def _send(self, own: rank_state.Items) -> int:
+        if rank_state.ERROR in own:
+            self._report_off(own[rank_state.ERROR].decode())
+        return self._exchange(pickle.dumps(own))
 
     def _check_passes(self) -> None:
         """Checks once whether the forward or backward pass changes parameters, as a momentum encoder does."""
@@ -149,19 +170,23 @@ class JitStore:
         if not self._last_exchange:  # no update since the start or resume
             self.leave()
             return
-        own = self._state.capture()
-        if rank_state.ERROR in own:
-            self._report_off(own[rank_state.ERROR].decode())
         buffers = self._buffers.copy()
-        # Sampling waits for the device, which proves that the update and these copies are complete.
-        self._commit = Commit(step, stage, own, self._last_exchange, self._sample(), buffers)
+        # This is last in the stream, so its arrival proves that the update and these copies are complete.
+        captured = self._state.start_capture(self._sampled_tensors())
+        earlier = self._commit
+        if earlier is not None and buffers:  # wait, instead of holding two copies of them
+            captured.result()
+            earlier = None
+        elif earlier is not None and earlier.captured.has_arrived():
+            earlier = earlier._replace(earlier=None)
+        self._commit = Commit(step, stage, captured, self._last_exchange, buffers, earlier)
         self.leave()
 
     def exchange_again(self) -> None:
         """Follows a commit after code that may have changed a rank's own state. A collective."""
         if self._commit is not None:
-            self._last_exchange = self._exchange(pickle.dumps(self._commit.own))
-            self._commit = self._commit._replace(exchange=self._last_exchange)
+            self._last_exchange = self._send(self._commit.own)
+            self._commit = self._commit._replace(exchange=self._last_exchange, earlier=None)
 
     def last_commit(self, check_weights: bool = False) -> Commit | None:
         """With `check_weights`, returns None if the parameters have changed since."""
@@ -222,8 +247,11 @@ class JitStore:
             self.leave()
             raise
 
+    def _sampled_tensors(self) -> list[torch.Tensor]:
+        return [tensor for module in self._sources.modules for tensor in self._sampled[id(module)]]
+
     def _sample(self) -> bytes:
-        return tensor_bytes.sample([t for module in self._sources.modules for t in self._sampled[id(module)]])
+        return tensor_bytes.sample(self._sampled_tensors())
 
     # The writing thread
 
@@ -240,6 +268,8 @@ class JitStore:
         try:
             if not self._last_exchange:
                 return None
+            with _own_stream(self._device):
+                commit = _newest_arrived(commit, tick)
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
             with self._aborting(stop), self._taking_turns(tick), torch.no_grad(), _own_stream(self._device):
@@ -368,6 +398,22 @@ class JitStore:
     def replay_gradient_orders(self, orders: list[list[int]]) -> None:
         for order, indexes in zip(self._orders, orders, strict=False):
             order.replay(indexes)
+
+
+def _newest_arrived(commit: Commit | None, tick: Callable[[], None]) -> Commit | None:
+    """Gives the device time to finish the update and each later stage. Returns the last one that it has finished."""
+    if commit is None:
+        return None
+    earlier = _newest_arrived(commit.earlier, tick)
+    if earlier is not commit.earlier:
+        return earlier
+    deadline = time.monotonic() + (UPDATE_TIMEOUT if earlier is None else HOOK_TIMEOUT)
+    while not commit.captured.has_arrived():
+        if time.monotonic() > deadline:
+            return earlier
+        time.sleep(POLL_INTERVAL)
+        tick()
+    return commit
 
 
 def _check_plain(tensors: dict[str, torch.Tensor]) -> None:

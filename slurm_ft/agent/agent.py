@@ -28,6 +28,7 @@ from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.exit_reports import ExitReports
 from slurm_ft.agent.failover import HeadFailover
+from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.keeper_requests import KeeperRequests
 from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.layout_reports import LayoutReports
@@ -128,9 +129,7 @@ class Agent:
         self._socket = RankSocket(self._on_packet, self._on_launch_request)
         self._gpus: list[str] = []  # bus IDs of the job step's GPUs; device indexes differ between nodes
         self._oom = OomWatch()
-        self._cleaner = Cleaner(
-            self._paths.root, host, replica, lambda: list(self._ranks.pids.values()), lambda: bool(self._gpus)
-        )
+        self._cleaner = Cleaner(self._paths.root, host, replica, lambda: list(self._ranks.pids.values()))
         self._layout = LayoutReports(self._socket.broadcast, link.request_heartbeat)
         self._keeper = KeeperRequests(self._paths, self._spec, host, link.request_heartbeat)
         self._port_reservation = contextlib.ExitStack()
@@ -151,6 +150,9 @@ class Agent:
         gpus = await asyncio.to_thread(all_gpus)
         platform = next((gpu.platform for gpu in gpus), "")
         self._gpus = bus_ids(os.environ, gpus, platform)
+        keeps_live_state = "live" in env.KEEPER_MODES.get(self._spec.replica.keeper, ())
+        shares_gpus = self._spec.replicas > 1 and backend_of(self._spec.cluster).is_one_machine
+        self._gpu_memory = GpuMemory(self._gpus, others_hold_some=keeps_live_state or shares_gpus)
         self._lighthouse = await self._proxy.start()
         self._planner = Planner(
             paths=self._paths,
@@ -170,7 +172,7 @@ class Agent:
             self._ranks = self._standby_ranks
         self._ranks.on_exit = self._on_rank_exit
         self._ranks.attached_pid = self._socket.attached_pid
-        healthy, _ = await asyncio.gather(self._check_health(), self._prepare_node())
+        healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
         if healthy:
             self._send_hello()
             self._spawn(self._receive_loop())
@@ -321,6 +323,13 @@ class Agent:
             on_training=self._attempt.protection.on_unattached,
         )
         self._spawn(self._attachment.run())
+
+    async def _check_new_node(self) -> bool:
+        """Like `_check_health`, for a new job step. The previous one may have run on these GPUs a moment ago."""
+        follows_ranks = self._identity["step"] > 1 and self._standby_ranks is None
+        if held := await self._gpu_memory.wait(follows_ranks):
+            print(f"slurm-ft agent: {held}", file=sys.stderr)
+        return await self._check_health()
 
     async def _check_health(self) -> bool:
         """Returns whether the node passes the run's health check. If not, reports the node and shuts the agent down."""
@@ -493,7 +502,7 @@ class Agent:
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
         is_swept = self._cleared == attempt - 1
-        summary = "" if is_swept else await self._cleaner.sweep(attempt)
+        summary = "" if is_swept else await self._sweep(attempt)
         unlocked = await self._cleaner.release_for_other_nodes(attempt, self._hosts) if attempt > 1 else ""
         for text in filter(None, (summary, unlocked)):
             print(f"slurm-ft agent: before attempt {attempt}: {text}", file=sys.stderr)
@@ -543,7 +552,7 @@ class Agent:
         if attempt < self._attempt.number:
             return
         await self._ranks.clear(grace, self._attempt.jit.write)
-        summary = await self._cleaner.sweep(attempt + 1)
+        summary = await self._sweep(attempt + 1)  # first, or the check would take the GPUs for occupied
         if not await self._check_health():
             return
         self._cleared = attempt
@@ -551,6 +560,12 @@ class Agent:
         if summary:
             message["leftovers"] = summary
         self._link.report(message)
+
+    async def _sweep(self, attempt: int) -> str:
+        """Frees the node of all attempts before this one. Returns a summary, or ''."""
+        summary = await self._cleaner.sweep(attempt)
+        held = await self._gpu_memory.wait() if attempt > 1 else ""
+        return "; ".join(filter(None, (summary, held)))
 
     async def _write_stacks(self) -> None:
         """Dumps the stacks of all ranks into their logs. Only connected ranks get the signal, because it would kill

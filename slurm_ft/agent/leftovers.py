@@ -20,7 +20,6 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent.shared_memory import SharedMemory
 from slurm_ft.agent.stale_locks import remove_lock
-from slurm_ft.node import gpus
 from slurm_ft.run_folder.holdings import read_holdings
 from slurm_ft.util import procfs
 from slurm_ft.util.aio import wait_for
@@ -154,36 +153,31 @@ def _describe_locks(paths: list[str]) -> list[str]:
 SWEEP_TIMEOUT = 5.0
 RELEASE_TIMEOUT = 3.0
 """Seconds to wait for the removal of files, which then goes on in the background."""
-GPU_RELEASE_TIMEOUT = 30.0
 SCAN_INTERVAL = 10.0
 
 
 class Cleaner:
     """Tracks the shared memory of a replica's ranks and cleans up between attempts.
 
-    `pids` returns the PIDs of the running ranks, and `has_gpus` returns whether they use GPUs.
+    `pids` returns the PIDs of the running ranks.
     """
 
-    def __init__(
-        self, run: Path, host: str, replica: int, pids: Callable[[], list[int]], has_gpus: Callable[[], bool]
-    ) -> None:
+    def __init__(self, run: Path, host: str, replica: int, pids: Callable[[], list[int]]) -> None:
         self._run = run
         self._host = host
         self._replica = replica
         self._pids = pids
-        self._has_gpus = has_gpus
         self._proc = IOThread("leftovers")  # reading the /proc entry of a hung process can block
         self._files = IOThread("holdings")  # the run folder's file system may hang
         self._memory = SharedMemory()
 
     async def sweep(self, attempt: int) -> str:
-        """Cleans up after all earlier attempts and waits for their GPU memory. Returns a summary, or ''."""
+        """Cleans up after all earlier attempts. Returns a summary, or ''."""
         with contextlib.suppress(TimeoutError):
             work = self._proc.do(partial(sweep, self._id(attempt), self._memory, SWEEP_TIMEOUT))
             result = await wait_for(work, 2 * SWEEP_TIMEOUT)
             released = await self.release(attempt)
-            held = await _wait_for_gpu_memory(result.killed) if self._has_gpus() and result.killed else ""
-            return "; ".join(part for part in (result.summary, released, held) if part)
+            return "; ".join(part for part in (result.summary, released) if part)
         return f"the search for leftover processes timed out after {2 * SWEEP_TIMEOUT:.0f} s"
 
     async def release(self, attempt: int) -> str:
@@ -210,16 +204,3 @@ class Cleaner:
         while True:
             await asyncio.sleep(SCAN_INTERVAL)
             await self.scan_shared_memory()
-
-
-async def _wait_for_gpu_memory(pids: list[int]) -> str:
-    """Waits until the processes hold no GPU memory. Returns a warning on timeout, otherwise ''."""
-    deadline = time.monotonic() + GPU_RELEASE_TIMEOUT
-    while True:
-        holders = await asyncio.to_thread(gpus.holders)
-        held = [holder for holder in holders if holder.pid in pids]
-        if not held:
-            return ""
-        if time.monotonic() > deadline:
-            return f"killed processes still hold memory on GPUs {', '.join(h.bus_id for h in held)}"
-        await asyncio.sleep(1.0)

@@ -83,6 +83,7 @@ def _agent_joined(replica: Replica, event: Event) -> Replica:
         untested=_without(replica.untested, host),
         agents={**replica.agents, index: int(event.data["port"])},
         addresses={**replica.addresses, index: str(event.data.get("address", ""))},
+        has_gpus=replica.has_gpus or bool(event.data.get("gpus")),
         unanswered=0,
         launch_at=0.0,
     )

@@ -18,6 +18,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, IN_PLACE, SPARE, Replica, RunState, State
+from slurm_ft.core.timeouts import GPU_RELEASE_TIMEOUT
 
 
 def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
@@ -52,7 +53,8 @@ def _clearing_deadline(replica: Replica, policy: Policy) -> float:
     since = replica.since
     if replica.jit.since and replica.jit.attempt == replica.attempt:
         since = max(since, replica.jit.since + policy.jit_timeout)
-    return since + policy.kill_grace + policy.agent_timeout
+    gpu_release = GPU_RELEASE_TIMEOUT if replica.has_gpus else 0.0
+    return since + policy.kill_grace + gpu_release + policy.agent_timeout
 
 
 def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:

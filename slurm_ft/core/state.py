@@ -118,6 +118,7 @@ class Replica:
         step_name: Slurm's name for the job step, if that began as a standby on a spare node.
         agents: Maps the index of each ready node to the rendezvous port that it offers for the next attempt.
         addresses: Maps the index of each connected node to its network address.
+        has_gpus: Whether its agents have reported GPUs.
         then: The state that follows ENDING.
         restarts: The time and the level of every restart.
         streak: The number of failures since the last progress.
@@ -154,6 +155,7 @@ class Replica:
     step_name: str = ""
     agents: Mapping[int, int] = field(default_factory=dict)
     addresses: Mapping[int, str] = field(default_factory=dict)
+    has_gpus: bool = False
     done_ranks: frozenset[int] = frozenset()
     then: State = State.PENDING
     restarts: tuple[tuple[float, str], ...] = ()

@@ -22,6 +22,8 @@ HANG_AFTER = 300.0
 """Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""
 MIN_STARTUP_TIMEOUT = 120.0
 """The minimum time in seconds that a program gets for imports and for loading its data and model."""
+GPU_RELEASE_TIMEOUT = 30.0
+"""The most seconds that a restart waits for the driver to release the GPU memory of the previous ranks."""
 
 MAX_JOIN_FRACTION = 0.8
 """Limits the join timeout to this fraction of `quorum_timeout`, so that ranks waiting for a late peer do not fail."""

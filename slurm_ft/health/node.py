@@ -17,9 +17,6 @@ from slurm_ft.node import gpus
 
 GIB = 1 << 30
 MIB = 1 << 20
-IDLE_BYTES = 512 * MIB
-"""GPU memory that the driver may use on an idle GPU. NVIDIA's resiliency extension waits for the same threshold
-before it restarts a job."""
 SHM_WITH_GPUS = GIB
 """Free bytes needed in /dev/shm. NCCL's troubleshooting guide recommends this for containers (--shm-size=1g)."""
 SHM_WITHOUT_GPUS = 64 * MIB
@@ -74,7 +71,7 @@ def gpu_faults(requirements: NodeRequirements) -> list[str]:
         others = [item for item in users if item.pid not in job_pids]
         if others:
             faults += [f"process {item.pid} holds {item.bytes / GIB:.1f} GiB of GPU {gpu.bus_id}" for item in others]
-        elif not users and not live_keeper and gpu.used > IDLE_BYTES:
+        elif not users and not live_keeper and gpu.used > gpus.IDLE_BYTES:
             faults.append(f"{gpu.used / GIB:.1f} GiB of GPU {gpu.bus_id} are in use by an unknown process")
     return faults
 

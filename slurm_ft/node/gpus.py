@@ -16,6 +16,9 @@ SMI_TIMEOUT = 20
 SMI_DEVICES = ("--query-gpu=pci.bus_id,name,memory.total,memory.used", "--format=csv,noheader,nounits")
 SMI_PROCESSES = ("--query-compute-apps=pid,gpu_bus_id,used_memory", "--format=csv,noheader,nounits")
 MIB = 1 << 20
+IDLE_BYTES = 512 * MIB
+"""GPU memory that the driver may use on an idle GPU. NVIDIA's resiliency extension waits for the same threshold
+before it restarts a job."""
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying, forward_warnings
-from slurm_ft.train.replicas import nccl, survivors
+from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.runtime import (
     attachment,
     checkpoint_guard,
@@ -92,6 +92,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     after_import("torchft.process_group", survivors.install_store)
     after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
     after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))
+    after_import("torchft.manager", launch_order.install)
 
 
 def _on_abort(command: Any) -> None:

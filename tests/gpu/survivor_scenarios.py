@@ -6,15 +6,21 @@ import signal
 import sys
 import tempfile
 import threading
+import time
 from datetime import timedelta
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torchft
 from emulated_gpu import collectives
+from torchft.coordination import LighthouseServer
 
+from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.recovery.jit import buffers, store
 from slurm_ft.train.recovery.jit.catalog import Catalog
+from slurm_ft.train.replicas import launch_order, nccl, survivors
+from slurm_ft.train.replicas.optimizer import sync_step
 from slurm_ft.train.runtime import nccl_errors, progress
 from slurm_ft.train.state.parallelism import find_sources
 from tests.waiting import wait_until
@@ -177,11 +183,39 @@ def hang_ends_a_rank_that_cannot_save(backend):
     assert two_ranks(hang, backend) == 1
 
 
-def ranks_launch_in_different_orders():
-    def launch(rank):
-        groups = [dist.group.WORLD, dist.new_group()]
-        for group in reversed(groups) if rank else groups:
-            collectives.record_launch(group)
-        dist.barrier()
+def late_quorum_keeps_the_launch_order(patched):
+    """A replica of two DDP ranks reduces gradients during its backward pass. Rank 1 learns of each quorum late."""
+    sync_step.QUORUM_PATIENCE = 0.05
+    addresses = FORK.SimpleQueue()
+    nccl.install(torchft.process_group, survivors.configure_aborted)
+    if patched:
+        launch_order.install(torchft.manager)
 
-    assert two_ranks(launch) != 0
+    def train(rank):
+        if rank == 0:
+            lighthouse = LighthouseServer("127.0.0.1:0", 1)
+            server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+            for _ in range(2):
+                addresses.put((lighthouse.address().rpartition(":")[2], server.port))
+        lighthouse_port, store_port = addresses.get()
+        manager = ft.Manager(
+            torchft.ProcessGroupNCCL(), None, None, 1, rank=rank, world_size=2, store_addr="127.0.0.1",
+            store_port=store_port, hostname="127.0.0.1", replica_id="replica_0",
+            lighthouse_addr=f"http://127.0.0.1:{lighthouse_port}",
+        )  # fmt: skip
+        if rank == 1:
+            request = manager._async_quorum
+            manager._async_quorum = lambda **options: (request(**options), time.sleep(0.3))
+        layers = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(4))).cuda()
+        model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.2)
+        optimizer = ReplicatedOptimizer(model, torch.optim.SGD(model.parameters(), lr=0.1), manager=manager)
+        for _ in range(4):
+            optimizer.zero_grad()
+            model(torch.ones(1, 256, device="cuda")).sum().backward()
+            has_overlapped = bool(optimizer.sync._reducer._reductions)
+            optimizer.step()
+        assert manager.current_step() == 4 and (has_overlapped or not patched)
+        dist.barrier()
+        os._exit(0)
+
+    assert two_ranks(train) == 0

@@ -69,6 +69,7 @@ def run(server, tmp_path):
         ("rocm", "survivor_outlives_nccl", "nccl2", "backward"),
         ("cuda", "uncopied_buffers_are_not_exposed_to_an_abort"),
         ("cuda", "early_write_lets_training_continue"),
+        ("rocm", "late_quorum_keeps_the_launch_order", True),
     ],
     ids=lambda scenario: "-".join(map(str, scenario)),
 )
@@ -99,6 +100,6 @@ def test_hang_ends_a_rank_that_cannot_save_and_counts_as_a_network_failure(run, 
     assert known_errors.classify({"traceback": log.splitlines()[-1]}) == known_errors.NETWORK
 
 
-def test_emulator_notices_different_launch_orders(run):
-    code, log = run("cuda", "ranks_launch_in_different_orders")
-    assert code == 0 and "in different places" in log, log
+def test_ranks_launch_in_different_orders_without_the_patch(run):
+    code, log = run("rocm", "late_quorum_keeps_the_launch_order", False)
+    assert code != 0 and "in different places" in log, log

@@ -199,6 +199,12 @@ PATCHES = {
         reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
         without="torch's NCCL watchdog can kill a rank when a peer dies",
     ),
+    "launch_order": Patch(
+        package="torchft",
+        target="Manager.start_quorum",
+        reason="Waits for the quorum if a replica of several ranks uses NCCL, so that they launch in one order.",
+        without="collectives within and between replicas can deadlock",
+    ),
     "abortable_work": Patch(
         package="torchft",
         target="ProcessGroupGloo._wrap_work",

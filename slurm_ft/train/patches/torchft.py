@@ -100,6 +100,16 @@ def wrap_nccl_group(module: Any, create: Callable[..., Any], abort: Callable[...
     wrap(module.ProcessGroupNCCL, "abort")(abort)
 
 
+@applying("launch_order")
+def after_quorum_request(module: Any, callback: Callable[[Any], None]) -> None:
+    """Passes a Manager to `callback` after each of its start_quorum() calls. `module` is torchft.manager."""
+
+    @wrap(module.Manager, "start_quorum")
+    def start_quorum(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        callback(self)
+
+
 @applying("abortable_work")
 def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
     """Makes the collectives of a torchft process group return `wrapper(work)`."""

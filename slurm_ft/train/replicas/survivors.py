@@ -128,8 +128,17 @@ class WatchedManager:
 
 def is_gloo(group: Any) -> bool:
     """Returns whether `group` is, or wraps, torchft's in-process gloo group."""
+    return _is_or_wraps(group, "ProcessGroupGloo")
+
+
+def is_nccl(group: Any) -> bool:
+    """Returns whether `group` is, or wraps, torchft's in-process NCCL or RCCL group."""
+    return _is_or_wraps(group, "ProcessGroupNCCL")
+
+
+def _is_or_wraps(group: Any, class_name: str) -> bool:
     while group is not None:
-        if any(kind.__name__ == "ProcessGroupGloo" for kind in type(group).__mro__):
+        if any(kind.__name__ == class_name for kind in type(group).__mro__):
             return True
         group = inner_group(group)
     return False

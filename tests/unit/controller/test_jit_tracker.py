@@ -6,9 +6,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from slurm_ft.agent.jit import JitWrites
 from slurm_ft.controller import steps
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.jit import JitTracker
+from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
@@ -111,13 +113,30 @@ def test_a_group_of_job_steps_is_killed_only_after_the_write():
 
 
 @pytest.mark.parametrize(("armed", "seconds"), [(True, 120), (False, 900)])
-def test_armed_survivors_do_not_wait_for_an_unreachable_node_until_nccl_times_out(armed, seconds):
+def test_survivors_that_have_saved_wait_less_for_an_unreachable_node(armed, seconds):
     world = Training()
     world.take(Kind.AGENT_UNREACHABLE, 0, step=1, index=1, host="node1", survivors_armed=armed)
     world.wait(seconds - 1)
     assert not world.asked
     world.wait(2)
     assert world.asked == {0: "end"}
+
+
+def test_survivors_write_as_soon_as_a_node_is_unreachable_and_keep_running():
+    world = Training()
+    to_ranks = []
+    socket = SimpleNamespace(send=lambda rank, packet: to_ranks.append((rank, packet["type"])), ranks=lambda: [0])
+    node = JitWrites(1, 60.0, socket, lambda: [0], report=pytest.fail, on_change=lambda: None)
+    node.handle_packet(0, {"state": "armed"})
+    commands = []
+    world.peers._server.send = lambda name, command: commands.append((name, command))
+    spec = SimpleNamespace(policy=world.policy, cluster="slurm")
+    prober = SimpleNamespace(is_unreachable=lambda address: address == "10.0.0.1", probe=lambda address: None)
+    world.peers.mark_seen(world.peers.get(b"0"), 100.0)
+    LivenessMonitor(spec, world.supervisor, world.peers, prober, can_probe=False).check(100.0)
+    assert commands == [(b"0", {"type": "early_jit"})] and not world.asked
+    node.write_early()
+    assert to_ranks == [(0, "early_jit")] and node.state == "armed"
 
 
 @pytest.mark.parametrize("source", ["jit", "snapshot"])

@@ -38,6 +38,19 @@ class DataParallelRanks:
     def __contains__(self, parameter: torch.Tensor) -> bool:
         return parameter in self._owners
 
+    def span_replica(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """Returns whether DDP or FSDP spreads each of these over all ranks, which then run the same backward pass.
+
+        The stages of a pipeline do not: if one waited for the quorum in its pass, the others could not request it.
+        """
+
+        def ranks(parameter: torch.Tensor) -> int:
+            if parameter in self:
+                return int(self._owners[parameter].process_group.size())
+            return parameter.device_mesh.size() if isinstance(parameter, DTensor) else 1
+
+        return all(ranks(parameter) == dist.get_world_size() for parameter in parameters if parameter.requires_grad)
+
     def share(self, parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the part of a parameter's gradient `tensor` that this rank reduces across replicas."""
         flat = local_shard(tensor).reshape(-1)

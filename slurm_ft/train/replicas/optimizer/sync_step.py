@@ -27,7 +27,7 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.replicas import collectives
+from slurm_ft.train.replicas import collectives, launch_order
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
@@ -241,7 +241,6 @@ class SyncStep:
             self.state.load_from_peer(state)
             self._last_request.is_healed = True
             self._commits = 0
-            self._overlap_from = 0
 
     def join(self) -> bool:
         """Waits for the quorum and heals this rank if it is behind. Returns whether its gradients are still valid."""
@@ -265,9 +264,12 @@ class SyncStep:
         if (pending := self._view.pending_state_dict) is not None:
             self._load_peer_state(pending["user"][KEY])
         self.state.reserve(())
-        self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass()
+        keeps_order = not launch_order.matters(self.manager) or self.ddp.span_replica(self.state.optimized())
+        self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass() and keeps_order
         healed, jumped = self.in_any_rank(self._last_request.is_healed, self._step != self.manager.current_step())
         self._step = self.manager.current_step()
+        if healed:  # in all ranks, so that they request the next quorum in the same place
+            self._overlap_from = 0
         if jumped and not self._last_request.is_healed:  # the previewed peers are gone
             self.state.load_loop_state(self.state.loop_state())
         starts_with_peers = not self.manager.last_quorum.max_step and self.member[1] > 1

@@ -95,6 +95,7 @@ def completed_future(value):
 def init_process_group(backend=None, original=dist.init_process_group, **kwargs):
     """With a backend for the device alone, torch rejects CPU tensors as it does with NCCL."""
     original((backend or "nccl").replace("cuda:nccl", "nccl").replace("nccl", "cuda:gloo"), **kwargs)
+    launch_order.begin()
 
 
 def new_group(*args, original=dist.distributed_c10d._new_process_group_helper, **kwargs):

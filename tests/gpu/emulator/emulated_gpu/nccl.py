@@ -28,7 +28,7 @@ class Communicator:
         if PERSONALITY.hip and os.environ.get("HSA_NO_SCRATCH_RECLAIM") != "1":  # as RCCL does with older firmware
             raise dist.DistBackendError("HSA_NO_SCRATCH_RECLAIM=1 must be set")
         self._device = torch.device("cuda", torch.cuda.current_device())
-        self._name = f"quorum {quorum}" if size > 1 else ""  # a single member launches no kernel
+        self._name = f"quorum {quorum}"
         self._connected = threading.Event()
         self._mutex = threading.Lock()
         self._aborted = False
@@ -76,8 +76,7 @@ class Communicator:
         with self._mutex:  # as in NCCLComm::waitReady, so an abort cannot end this wait
             if self._aborted or not self._connected.wait(float(os.environ["TORCH_NCCL_NONBLOCKING_TIMEOUT"])):
                 raise dist.DistBackendError("the NCCL communicator was aborted, or did not connect in time")
-        if self._name:
-            launch_order.record(self._name)
+        launch_order.record(self._name)
         memory = host_view(tensors[0])
         task = None
 

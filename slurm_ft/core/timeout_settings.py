@@ -172,7 +172,7 @@ SETTINGS = {
     "reconnect": Setting(
         "reconnect_timeout",
         "how long an unreachable node that cannot be replaced keeps its ranks",
-        "at most 180 s if the other nodes can write a just-in-time checkpoint",
+        "at least `outage` if nothing else holds the training state",
         OFF,
         needs=Feature.NETWORK,
     ),

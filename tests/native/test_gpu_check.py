@@ -25,7 +25,7 @@ def gpu_check(folder: Path, environ: dict[str, str], *arguments: str) -> "subpro
         cwd=folder,
         capture_output=True,
         text=True,
-        timeout=4 * toolchain.LIMIT,  # up to 13 parts, several of which import torch
+        timeout=4 * toolchain.LIMIT,  # up to 14 parts, several of which import torch
     )
 
 
@@ -35,12 +35,16 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("platform", "only", "count"),
-    [("rocm", "^(?!titan|stream)", 12), pytest.param("cuda", "memory|titan", 5, marks=pytest.mark.tier("long"))],
+    ("platform", "nccl", "only", "count"),
+    [
+        ("rocm", "nccl2", "^(?!titan|stream)", 13),
+        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=pytest.mark.tier("long")),
+    ],
 )
-def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
+def test_every_check_runs_and_is_reported(platform: str, nccl: str, only: str, count: int, tmp_path: Path) -> None:
     """The stream-ordered flag needs kernels that run asynchronously, which the emulated GPU lacks."""
-    completed = gpu_check(tmp_path, emulated_gpu(platform, driver=True), "--only", only, "--timeout=400")
+    environ = emulated_gpu(platform, driver=True) | {"EMULATED_NCCL": nccl}
+    completed = gpu_check(tmp_path, environ, "--only", only, "--timeout=400")
     table = rows(completed.stdout)
     assert completed.returncode == 0, completed.stdout + completed.stderr
     assert (tmp_path / "gpu_check.md").read_text() == completed.stdout

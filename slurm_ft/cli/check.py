@@ -15,7 +15,7 @@ from slurm_ft import env
 from slurm_ft.cli import common
 from slurm_ft.cli.memory_options import memory_options
 from slurm_ft.core.memory import Workload, gigabytes
-from slurm_ft.errors import UsageError
+from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
@@ -39,7 +39,12 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option("--network", is_flag=True, help="Check network interfaces, InfiniBand ports and the network plugin.")
 @click.option("--storage", is_flag=True, help="Check the run folder and the scratch directory.")
 @click.option("--native", is_flag=True, help="Check slurm-ft's native libraries.")
-@click.option("--collectives", is_flag=True, help="Check the result and speed of an all-reduce across the node's GPUs.")
+@click.option(
+    "--collectives",
+    is_flag=True,
+    help="Check the result and speed of all-reduces across the node's GPUs and, with --hosts, between nodes.",
+)
+@click.option("--slurm", is_flag=True, help="Name the cluster's Slurm settings that reduce protection, with remedies.")
 @click.option(
     "--versions", is_flag=True, help="Print the versions of the Python on PATH and its libraries, and test them."
 )
@@ -74,14 +79,15 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     """Run health checks on this node.
 
     Prints nothing and exits with code 0 if the node is healthy. Otherwise prints one `ERROR: ...` line per problem and
-    exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan.
+    exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan and,
+    outside a job, about Slurm settings that reduce protection.
     """
     areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
     python = options["python"] or (software.python_on_path() if options["versions"] else None)
     if python and options["hosts"]:
         raise UsageError("--versions checks this node only", "run it without --hosts, under srun for other nodes")
-    if not areas and not options["native"] and not options[COLLECTIVES] and not python:
-        common.warn(*software.version_warnings())
+    if not areas and not python and not any(options[name] for name in ("native", COLLECTIVES, "slurm")):
+        common.warn(*software.version_warnings(), *_site_warnings())
         areas = frozenset({"node"})
     if options[COLLECTIVES] and env.HURRY not in os.environ:
         areas |= {COLLECTIVES}
@@ -111,6 +117,8 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         faults += [{"host": "", "fault": fault} for fault in found.faults]
         if not as_json:
             _print_software(python, found)
+    if options["slurm"]:
+        value["slurm"] = _check_site(as_json)
     if options["native"] or verbose:
         from slurm_ft import native
 
@@ -125,6 +133,33 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         for item in faults:
             click.echo(f"ERROR: {item['host']}: {item['fault']}" if item["host"] else f"ERROR: {item['fault']}")
     sys.exit(1 if faults else 0)
+
+
+def _site_warnings() -> list[str]:
+    """In a job, the command may be the health check of every node, which must neither load nor wait for slurmctld."""
+    if os.environ.keys() & {"SLURM_JOB_ID", env.RUN}:
+        return []
+    from slurm_ft.health.site import findings, read_site
+    from slurm_ft.slurm.client import SlurmClient, Unreachable
+
+    site = read_site(SlurmClient(timeout=CHECK_TIMEOUT))
+    return [] if isinstance(site, Unreachable) else [str(finding) for finding in findings(site)]
+
+
+def _check_site(as_json: bool) -> list[dict[str, str]]:
+    """Returns the findings, and prints them unless `as_json`. They are no faults of a node."""
+    from slurm_ft.health.site import findings, read_site
+    from slurm_ft.slurm.client import SlurmClient, Unreachable, cluster_of
+
+    site = read_site(SlurmClient(cluster=cluster_of(os.environ)))
+    if isinstance(site, Unreachable):
+        raise LaunchError(f"cannot read Slurm's settings: {site.reason}", "check that `scontrol show config` works")
+    found = findings(site)
+    if not as_json:
+        common.warn(*map(str, found))
+    if not as_json and not found:
+        click.echo("no Slurm setting of this cluster is known to reduce protection")
+    return [finding._asdict() for finding in found]
 
 
 def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:

@@ -147,17 +147,18 @@ def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size:
     with Communicator.create(library, group, rank, count, device=rank) as comm:
         comm.wait(TIMEOUT)
         with Memory.create(library, 2 * size, device=rank) as memory:
-            results = [_measure(comm, memory, rank, range(count))]
+            results = [measure_all_reduce(comm, memory, rank, range(count))]
             for pairs in neighbor_rounds(count) if Feature.SPLIT in library.features else ():
                 colors = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
                 if pairs and (pair_comm := comm.split(colors.get(rank, -1), key=rank)):
                     with pair_comm:
                         pair_comm.wait(TIMEOUT)
-                        results.append(_measure(pair_comm, memory, rank, pairs[colors[rank]]))
+                        results.append(measure_all_reduce(pair_comm, memory, rank, pairs[colors[rank]]))
             return results
 
 
-def _measure(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:
+def measure_all_reduce(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:
+    """`gpus` are the ranks that take part, which determine the expected sum."""
     gpus = frozenset(gpus)
     half = memory.bytes // 2
     memory.write(_test_pattern(rank + 1, half))

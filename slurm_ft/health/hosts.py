@@ -10,18 +10,23 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from slurm_ft import __version__, env
+from slurm_ft.health.checks import COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
 from slurm_ft.health.peers import clock_faults
 from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
 from slurm_ft.health.storage import folder_faults
 from slurm_ft.health.worker import decode_responses
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus, release_holder
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
+from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.util.capacity import nearest_existing
 
 TOTAL_TIMEOUT = 45.0
@@ -42,6 +47,35 @@ def check_hosts(
     Returns the (node, fault) pairs, and for each node a description of the state transport to the next node. The latter
     is measured only with `transport` and the `network` area.
     """
+    allocation = site_allocation(os.environ)
+    holds_cores = ensure_all_gpus(allocation, hosts)
+    try:
+        pair_faults: list[Fault] = []
+        if COLLECTIVES in areas and len(hosts) > 1:
+            pair_faults, hosts = _check_pairs(allocation, hosts, requirements, seconds)
+        faults, transports = _check_each(hosts, requirements, areas, seconds, transport) if hosts else ([], {})
+    finally:
+        if holds_cores:
+            release_holder(allocation)
+    return pair_faults + faults, transports
+
+
+def _check_pairs(
+    allocation: Allocation, hosts: Sequence[str], requirements: NodeRequirements, seconds: float
+) -> tuple[list[Fault], list[str]]:
+    """Returns the faults, and the nodes that have responded. Any other would keep a common job step from starting."""
+    from slurm_ft.health.isolation import find_faults  # this imports the native library
+    from slurm_ft.health.pairs import PairTester
+
+    allocation = replace(allocation, rate_limit=SlurmClient().rate_limit())
+    tester = PairTester(allocation, step_environment(requirements.environ, ""), seconds)
+    faults = find_faults(hosts, tester.measure)
+    return faults, [host for host in hosts if host in tester.responded]
+
+
+def _check_each(
+    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool
+) -> tuple[list[Fault], dict[str, str]]:
     folder = None
     if areas & NEEDS_FOLDER and requirements.shared:
         # Check in a subprocess first, so that an unresponsive file server cannot hang this process.

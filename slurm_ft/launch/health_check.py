@@ -1,7 +1,8 @@
 """Runs a node's health check command.
 
 Any shell command can be a health check. Exit code 0 means healthy. Otherwise its output gives the reason: the first
-line that starts with `ERROR: `, as printed by `slurm-ft check`, or else the last line.
+line that starts with `ERROR: `, as printed by `slurm-ft check` and NHC; the last one with `CRITICAL`, as printed by GCM
+and Nagios plugins; or else the last line.
 """
 
 from __future__ import annotations
@@ -87,8 +88,9 @@ def failure_reason(text: str, code: int) -> str:
     if code == 0:
         return ""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
-    errors = [line.removeprefix(ERROR_PREFIX) for line in lines if line.startswith(ERROR_PREFIX)]
+    errors = [line.removeprefix(ERROR_PREFIX).strip() for line in lines if line.startswith(ERROR_PREFIX)]
     if errors:
         more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
         return errors[0][:MAX_REASON_CHARS] + more
+    lines = [line for line in lines if "CRITICAL" in line] or lines
     return lines[-1][:MAX_REASON_CHARS] if lines else f"the check exited with code {code}"

@@ -27,6 +27,8 @@ from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.slurm import json_rows, rows
 from slurm_ft.slurm.commands import TIMEOUT, CommandResult, Commands, Run
 from slurm_ft.slurm.hostlist import compress, expand
+from slurm_ft.slurm.rate_limit import RateLimit
+from slurm_ft.slurm.rate_limit import parse as parse_rate_limit
 from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime, read_time
@@ -190,6 +192,35 @@ class SlurmClient:
         if not settings:
             return Unreachable(result.error_line)
         return {name: "" if value.startswith("(null") else value for name, value in settings}
+
+    def partitions(self) -> list[dict[str, str]] | Unreachable:
+        """Returns the fields of each partition. Those that are not set are ''."""
+        result = self._commands.execute("scontrol", "--all", "--oneliner", "show", "partition")
+        if isinstance(result, Unreachable):
+            return result
+        if result.code:
+            return Unreachable(result.error_line)
+        lines = [line for line in result.out.replace("=(null)", "=").splitlines() if line.startswith("PartitionName=")]
+        return [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
+
+    def qos(self) -> list[dict[str, str]] | Unreachable:
+        """Returns the fields of each QOS that concern preemption."""
+        fields = ("Name", "GraceTime", "PreemptMode", "Preempt")
+        arguments = ("--noheader", "--parsable2", "show", "qos", f"format={','.join(fields)}")
+        result = self._commands.execute("sacctmgr", *arguments, clustered=False)
+        if isinstance(result, Unreachable):
+            return result
+        lines = [line.split("|") for line in result.out.splitlines()]
+        records = [dict(zip(fields, values, strict=True)) for values in lines if len(values) == len(fields)]
+        return records if records and not result.code else Unreachable(result.error_line)
+
+    def rate_limit(self) -> RateLimit | None:
+        """Returns slurmctld's limit on the user's requests, if it has one."""
+        settings = self.configuration()
+        if isinstance(settings, Unreachable):
+            is_throttled = "scontrol timed out" in settings.reason  # it gives up sooner on a slurmctld that is down
+            return RateLimit() if is_throttled else None
+        return parse_rate_limit(settings.get("SlurmctldParameters", ""))
 
     def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
         """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""

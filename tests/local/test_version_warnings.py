@@ -37,6 +37,7 @@ def test_each_warning_appears_once_for_all_ranks(run):
 
 @pytest.mark.parametrize("command", [("check",), ("submit", "--cluster=local", "--dry-run", "--", PYTHON, "-c", "0")])
 def test_version_is_checked_without_importing_torch(run, command):
+    run.environment["SLURM_CONF"] = "/dev/null"  # so that scontrol looks for no cluster
     install(run, "torch", "9.0.0", "raise SystemExit")
     assert run.call(*command).stderr.count(UNTESTED) == 1
 

@@ -16,7 +16,6 @@ from slurm_ft.launch.base import Allocation, Launcher, Request, Session
 from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.slurm import srun_command
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm import rate_limit
 
 CANCEL_RETRY_INTERVAL = 30.0
 
@@ -37,6 +36,7 @@ class SlurmBackend(Backend):
 
     def with_resources(self, session: Session, spec: RunSpec) -> Session:
         from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus
+        from slurm_ft.slurm.client import SlurmClient
 
         allocation = srun_command.allocation_from(os.environ, spec.host.srun_args)
         return replace(
@@ -44,7 +44,7 @@ class SlurmBackend(Backend):
             cpus_per_host=allocation.cpus_per_host,
             gpus_per_host=allocation.gpus_per_host,
             task=_confirmed_array_task(allocation),
-            rate_limit=_site_rate_limit(),
+            rate_limit=SlurmClient().rate_limit(),
             holds_cores=ensure_all_gpus(allocation, session.hosts),
         )
 
@@ -92,16 +92,6 @@ class SlurmBackend(Backend):
 def allocation_of(spec: RunSpec, session: Session) -> Allocation:
     """Returns the session's job, with the run's extra srun options."""
     return replace(session.allocation, options=tuple(spec.host.srun_args))
-
-
-def _site_rate_limit() -> rate_limit.RateLimit | None:
-    from slurm_ft.slurm.client import SlurmClient, Unreachable
-
-    settings = SlurmClient().configuration()
-    if isinstance(settings, Unreachable):
-        is_throttled = "scontrol timed out" in settings.reason  # it gives up sooner on a slurmctld that is down
-        return rate_limit.RateLimit() if is_throttled else None
-    return rate_limit.parse(settings.get("SlurmctldParameters", ""))
 
 
 def _confirmed_array_task(allocation: Allocation) -> str:

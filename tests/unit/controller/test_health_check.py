@@ -35,6 +35,12 @@ def run_check(command: str, seconds: float = 5.0) -> str:
         ("noise\nERROR: no GPUs\nERROR: no room\n", 1, "no GPUs (and 1 more)"),
         ("first\n\nlast words \n", 3, "last words"),
         ("", 3, "the check exited with code 3"),
+        ("ERROR:  nhc:  Health check failed:  no /data\n", 1, "nhc:  Health check failed:  no /data"),
+        (
+            "CRITICAL - nvidia smi. GPU 2 has ECC errors\nrow_remap check: OK\n",
+            2,
+            "CRITICAL - nvidia smi. GPU 2 has ECC errors",
+        ),
     ],
 )
 def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, message: str) -> None:

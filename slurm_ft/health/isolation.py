@@ -1,0 +1,105 @@
+"""Finds the node or link that is to blame for broken or slow communication, by testing pairs of nodes.
+
+Every node is tested with both of its neighbors in a ring. One good pair clears a node. A node without one is tested
+again with a cleared node, and is blamed if that fails too. A bad pair of two cleared nodes is repeated, and then their
+link is blamed. So nothing is blamed for a single measurement, and N nodes take about N tests in a few rounds.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from slurm_ft.health.collectives import MIN_DIFFERENCE, SLOW_FACTOR, neighbor_rounds
+
+Pair = tuple[str, str]
+
+
+class Measurement(NamedTuple):
+    """The result of testing a pair: why it failed, or the `seconds` that each GPU took with its counterpart."""
+
+    error: str = ""
+    seconds: tuple[float, ...] = ()
+
+
+MeasureRound = Callable[[Sequence[Pair]], Sequence[Measurement]]
+"""Tests pairs that have no node in common, at the same time."""
+
+
+def find_faults(hosts: Sequence[str], measure: MeasureRound) -> list[tuple[str, str]]:
+    """Returns (node, fault) pairs. `hosts` has at least two nodes."""
+    ring: dict[Pair, Measurement] = {}
+    for pairs in _ring_rounds(hosts):
+        ring.update(zip(pairs, measure(pairs), strict=True))
+    usual = _usual_seconds(ring.values())
+    problems = {pair: _problem(measurement, usual) for pair, measurement in ring.items()}
+    bad = [pair for pair, problem in problems.items() if problem]
+    cleared = {host for pair in ring if pair not in bad for host in pair}
+    if not cleared:
+        host, peer = bad[0]
+        unclear = "either node may be at fault" if len(hosts) == 2 else "no other pair of nodes works either"
+        return [(host, f"communication with {peer} {problems[host, peer]}; {unclear}")]
+
+    links = [pair for pair in bad if cleared.issuperset(pair)]
+    partners = itertools.cycle([host for host in hosts if host in cleared])
+    suspects = [(host, _new_partner(host, partners, len(cleared), bad)) for host in hosts if host not in cleared]
+    repeated: dict[Pair, str] = {}
+    for pairs in _disjoint_rounds(suspects + links):
+        repeated.update(zip(pairs, (_problem(measurement, usual) for measurement in measure(pairs)), strict=True))
+
+    faults = []
+    for host, peer in suspects:
+        if problem := repeated[host, peer]:
+            peers = sorted({name for pair in bad if host in pair for name in pair} - {host} | {peer})
+            faults.append((host, f"communication {problem} (tested with {', '.join(peers)})"))
+    for host, peer in links:
+        if problem := repeated[host, peer]:
+            faults.append((host, f"communication with {peer} {problem}, although both work with other nodes"))
+    return faults
+
+
+def _ring_rounds(hosts: Sequence[str]) -> list[list[Pair]]:
+    rounds = [[(0, 1)]] if len(hosts) == 2 else neighbor_rounds(len(hosts))
+    return [[(hosts[first], hosts[second]) for first, second in pairs] for pairs in rounds if pairs]
+
+
+def _new_partner(host: str, partners: Iterator[str], count: int, tested: Sequence[Pair]) -> str:
+    """Returns the next of `count` partners with which `host` has not been tested, or else any."""
+    for partner in itertools.islice(partners, count):
+        if (host, partner) not in tested and (partner, host) not in tested:
+            return partner
+    return next(partners)
+
+
+def _disjoint_rounds(pairs: Iterable[Pair]) -> list[list[Pair]]:
+    """Two tests that shared a node would slow each other down."""
+    rounds: list[list[Pair]] = []
+    for pair in pairs:
+        free = next((pairs for pairs in rounds if not any(set(pair) & set(other) for other in pairs)), None)
+        if free is None:
+            rounds.append([pair])
+        else:
+            free.append(pair)
+    return rounds
+
+
+def _usual_seconds(measurements: Iterable[Measurement]) -> list[float]:
+    """Returns each GPU's time in a healthy pair: the lower quartile, because one slow node spoils two pairs."""
+    by_gpu = zip(*(measurement.seconds for measurement in measurements if not measurement.error), strict=True)
+    return [sorted(times)[len(times) // 4] for times in by_gpu]
+
+
+def _problem(measurement: Measurement, usual: Sequence[float]) -> str:
+    """Returns what is wrong with a pair, as a predicate of "communication"; or ''."""
+    if measurement.error:
+        return f"failed: {measurement.error}"
+    factors = {
+        gpu: seconds / expected
+        for gpu, (seconds, expected) in enumerate(zip(measurement.seconds, usual, strict=False))
+        if seconds > SLOW_FACTOR * expected and seconds - expected > MIN_DIFFERENCE
+    }
+    if not factors:
+        return ""
+    where = f" on GPU {', '.join(map(str, factors))}" if len(factors) < len(usual) else ""
+    return f"is slow{where}: it takes {max(factors.values()):.0f} times as long as between other nodes"

@@ -1,0 +1,142 @@
+"""Tests the communication between pairs of a job's nodes (pair_task.py), for `check --collectives --hosts`.
+
+Each pair has a job step of its own, so that a node that hangs or is cut off affects no other pair.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from slurm_ft.health.isolation import Measurement, Pair
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv
+from slurm_ft.slurm.rate_limit import SRUN_RPCS, RpcBudget
+from slurm_ft.util.aio import wait_for
+
+MAX_CONCURRENT_PAIRS = 64
+EXIT_TIMEOUT = 2.0
+"""Seconds for srun to exit, before each signal."""
+
+
+class PairTester:
+    """A pair has `timeout` seconds to start, and then as long again for its test.
+
+    `responded` has the nodes on which a task has started.
+    """
+
+    def __init__(self, allocation: Allocation, environ: Mapping[str, str], timeout: float) -> None:
+        self.responded: set[str] = set()
+        self._allocation = allocation
+        self._environ = environ
+        self._timeout = timeout
+        self._tasks = allocation.gpus_per_host or 1  # on each node
+        self._budget = RpcBudget(allocation.rate_limit)
+
+    def measure(self, pairs: Sequence[Pair]) -> list[Measurement]:
+        return asyncio.run(self._measure_all(pairs))
+
+    async def _measure_all(self, pairs: Sequence[Pair]) -> list[Measurement]:
+        slots = asyncio.Semaphore(MAX_CONCURRENT_PAIRS)
+
+        async def measure(pair: Pair) -> Measurement:
+            async with slots:
+                while not self._budget.has(SRUN_RPCS):  # a throttled srun would look like a hung node
+                    await asyncio.sleep(self._budget.interval(SRUN_RPCS))
+                self._budget.spend(SRUN_RPCS)
+                return await self._measure(pair)
+
+        return await asyncio.gather(*map(measure, pairs))
+
+    def _argv(self, pair: Pair) -> list[str]:
+        allocation = self._allocation
+        medium = "gpu" if allocation.gpus_per_host else "tcp"
+        argv = [sys.executable, "-m", "slurm_ft.health.pair_task", medium, f"{2 * self._timeout:g}"]
+        minutes = math.ceil(2 * self._timeout / 60)  # ends the job step even if this process dies
+        options = [*allocation.gpus, f"--ntasks={2 * self._tasks}", f"--ntasks-per-node={self._tasks}"]
+        options += ["--distribution=block", "--input=all", f"--time={minutes}", *INDEPENDENT_TASKS]
+        cpus = allocation.cpus_per_host // self._tasks
+        if cpus == 0:
+            options.append("--overcommit")
+        return helper_argv(allocation, "sft-check-pair", pair, argv, *options, cpus=max(cpus, 1))
+
+    async def _measure(self, pair: Pair) -> Measurement:
+        try:
+            client = await asyncio.create_subprocess_exec(
+                *self._argv(pair),
+                env=dict(self._environ),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+            )
+        except OSError as error:
+            return Measurement(f"cannot start srun: {error.strerror}")
+        measurement = Measurement("interrupted")
+        try:
+            measurement = await self._collect(client)
+        finally:
+            await _end(client, has_finished=not measurement.error)
+        return measurement
+
+    async def _collect(self, client: asyncio.subprocess.Process) -> Measurement:
+        """Forwards the invitations, and returns at the first error or once all tasks have reported."""
+        assert client.stdin is not None and client.stdout is not None
+        results: list[dict[str, Any]] = []
+        finished = [0] * self._tasks  # by GPU, the number of its two tasks that have reported
+        has_started = False
+        srun_error = ""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._timeout
+        while len(results) < 2 * self._tasks:
+            try:
+                line = await wait_for(client.stdout.readline(), deadline - loop.time())
+            except TimeoutError:
+                hung = [gpu for gpu, count in enumerate(finished) if count < 2]
+                where = f" on GPU {', '.join(map(str, hung))}" if len(hung) < self._tasks else ""
+                return Measurement(
+                    f"the test did not {'end' if has_started else 'start'}{where} within {self._timeout:g} s"
+                )
+            if not line:
+                return Measurement(srun_error or "the test ended without a result")
+            message = _parse(line)
+            if message:
+                self.responded.add(message["host"])
+            if "error" in message:
+                where = f", GPU {message['gpu']}" if self._allocation.gpus_per_host else ""
+                return Measurement(f"{message['error']} (on {message['host']}{where})")
+            if "seconds" in message:
+                results.append(message)
+                finished[message["gpu"]] += 1
+            elif "invitation" in message:
+                client.stdin.write(line)
+                deadline = deadline if has_started else loop.time() + self._timeout
+                has_started = True
+            elif line.startswith(b"srun: error: "):
+                srun_error = srun_error or line.decode(errors="replace").strip()
+        by_gpu = [[result["seconds"] for result in results if result["gpu"] == gpu] for gpu in range(self._tasks)]
+        return Measurement(seconds=tuple(map(max, by_gpu)))
+
+
+def _parse(line: bytes) -> dict[str, Any]:
+    """Returns a task's message, or {} for the output of srun or of a library."""
+    with contextlib.suppress(ValueError):
+        message = json.loads(line)
+        if isinstance(message, dict) and {"host", "gpu"} <= message.keys():
+            return message
+    return {}
+
+
+async def _end(client: asyncio.subprocess.Process, has_finished: bool) -> None:
+    """On SIGTERM, srun kills its tasks. It then waits for them, which takes long if their node is cut off."""
+    endings = [client.terminate, client.kill]
+    for end in [lambda: None, *endings] if has_finished else endings:
+        with contextlib.suppress(ProcessLookupError):
+            end()
+        with contextlib.suppress(TimeoutError):
+            await wait_for(client.communicate(), EXIT_TIMEOUT)
+            return

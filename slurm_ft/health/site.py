@@ -92,7 +92,7 @@ def _preemption(site: Site) -> Iterator[Finding]:
         effect = f"a preempted run has only {grace + kill_wait} s, including KillWait, to finish its step and save"
         yield Finding(f"GraceTime={grace} in {place}", effect, "pass --save-every, or ask for a GraceTime of minutes")
         if action_name == "CANCEL":
-            effect = "Slurm ends a preempted job before the run can requeue it"
+            effect = "Slurm may end a preempted job before the run can requeue it"
             yield Finding(
                 f"PreemptMode=CANCEL in {place}", effect, "submit with --chain, or ask for PreemptMode=REQUEUE"
             )

@@ -61,6 +61,7 @@ nav:
       - kubernetes.md
       - python.md
       - administration.md
+      - nodes.md
   - Reference:
       - commands.md
       - settings.md

@@ -55,6 +55,9 @@ CHECK = "SLURM_FT_CHECK"
 HURRY = "SLURM_FT_HURRY"
 HEALTH_CHECK = "SLURM_FT_HEALTH_CHECK"
 SPARE_CHECK = "SLURM_FT_SPARE_CHECK"
+NODE_RECORDS = "SLURM_FT_NODE_RECORDS"
+SHARE_RECORDS = "SLURM_FT_SHARE_RECORDS"
+BAD_NODES = "SLURM_FT_BAD_NODES"
 SAVE_EVERY = "SLURM_FT_SAVE_EVERY"
 ON_EVENT = "SLURM_FT_ON_EVENT"
 IMAGE = "SLURM_FT_IMAGE"
@@ -213,6 +216,9 @@ VARIABLES = (
     Variable(IMAGE, "user", "the default for the option of the same name"),
     Variable(CONTAINER_RUNTIME, "user", "the default for the option of the same name"),
     Variable(SPARE_CHECK, "user", "overrides the setting `spare_check`"),
+    Variable(NODE_RECORDS, "user", "overrides the setting `node_records`"),
+    Variable(SHARE_RECORDS, "user", "overrides the setting `share_records`"),
+    Variable(BAD_NODES, "user", "overrides the setting `bad_nodes`"),
     Variable(ROOT, "module", "the install prefix; its etc/slurm-ft/config.toml is the site file, if present"),
     Variable(LINES, "submit", "the `# SLURM_FT` lines of a script, for the `slurm-ft run` in it"),
     Variable(CHAIN, "submit", "the number of this job in its chain, from 1"),

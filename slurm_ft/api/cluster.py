@@ -102,6 +102,7 @@ class Cluster:
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
             settings = config.settings(os.environ, Path.cwd())
+            spec = replace(spec, host=settings.with_node_records(spec.host, os.environ)).validate()
             defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
             named, flags = _sbatch_options({**defaults, **self._options})
             job = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)

@@ -35,6 +35,7 @@ COMMANDS = {
     "metrics": "Export a run's metrics to Prometheus.",
     "save": "Save a checkpoint now.",
     "replace": "Move a node's ranks to a spare node.",
+    "nodes": "Show failures by node and cause, and name the nodes to drain.",
     "check": "Run node health checks.",
     "stop": "Stop a run gracefully, saving a checkpoint first.",
     "cancel": "Cancel a run without waiting for a checkpoint.",

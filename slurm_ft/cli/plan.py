@@ -53,6 +53,8 @@ from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 @click.option("--mtbf-host", type=DURATION_WITH_UNIT, help="Mean time between failures of one node, over all causes.")
 @click.option("--failures", type=click.Path(path_type=Path), metavar="FILE.toml",
               help="Failure rates by cause.  [default: published rates]")  # fmt: skip
+@click.option("--records", metavar="SINCE",
+              help="Use the failure rates that `slurm-ft nodes --since SINCE` shows, such as 90d.")  # fmt: skip
 @click.option(
     "--restart", type=DURATION_WITH_UNIT, help="Time that restarted ranks need to initialize the model and GPUs."
 )
@@ -107,12 +109,16 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     """Returns the PlanInputs for the options, taking missing values from the --from run."""
     from dataclasses import replace
 
+    from slurm_ft.cli.nodes import read_records
     from slurm_ft.observe import runs
     from slurm_ft.plan import rates
     from slurm_ft.plan.advice import PlanInputs
     from slurm_ft.plan.simulate import Recovery
 
     table = options.pop("failures")
+    since = options.pop("records")
+    if table and since:
+        raise UsageError("--failures and --records both give the failure rates", "remove one of them")
     mtbf = options.pop("mtbf_host")
     times = {"start": options.pop("restart"), "connect": options.pop("reconnect")}
     given = {name: value for name, value in options.items() if value is not None}
@@ -140,6 +146,9 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     if missing:
         hint = "for example `slurm-ft plan --hosts 512 --step 4s --state 80GB`, or --from RUN"
         raise UsageError(f"a plan needs {', '.join(missing)}", hint)
+    if since:
+        reading = read_records(since, None, runs_folder)
+        measured_rates = rates.from_records(reading.summary, reading.source)
     failure_rates = rates.read_table(table) if table or measured_rates is None else measured_rates
     return PlanInputs(
         **{"state": None, **given, "gpus": given["gpus"] or 8},

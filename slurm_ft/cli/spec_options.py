@@ -167,7 +167,7 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
         return HostSpec(
             **typed, rank_cpus=options.get("rank_cpus", ""), spare_check=settings.single["spare_check"].value
         )
-    return HostSpec(
+    host = HostSpec(
         gpu_cpus=options["gpu_cpus"],
         srun_args=(*settings.get_list("srun_args"), *options.get("srun_args", ())),
         rank_cpus=options.get("rank_cpus", ""),
@@ -178,6 +178,7 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
         container_runtime=options["container_runtime"],
         stage=options["stage"],
     )
+    return settings.with_node_records(host, os.environ)
 
 
 def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> RunSpec:

@@ -23,7 +23,7 @@ from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import check_image, check_program, make_spec, spec_options
 from slurm_ft.cli.submit_follow import follow_run
 from slurm_ft.cli.submit_script import SBATCH, build_submission
-from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.spec import HostSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.health.software import run_warnings
 from slurm_ft.launch.clusters import backend_of
@@ -35,7 +35,7 @@ from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.placement import local_placement
-from slurm_ft.submit.script_submission import as_chain_link, submit_script
+from slurm_ft.submit.script_submission import as_chain_link, avoiding_bad_nodes, submit_script
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
@@ -176,7 +176,8 @@ def _existing_log_size(run_dir: str | None) -> int:
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
     """Submits the user's sbatch script and follows its run."""
     request, run_dir, nodes = build_submission(script, options)
-    check_allowed(options["sbatch_args"], config.settings(os.environ, Path.cwd()).get_list("allowed_sbatch_args"))
+    settings = config.settings(os.environ, Path.cwd())
+    check_allowed(options["sbatch_args"], settings.get_list("allowed_sbatch_args"))
     if options["dry_run"]:
         for name, value in request.variables.items():
             click.echo(f"{name}={shlex.quote(value)} \\")
@@ -184,6 +185,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
         return
     if not options["local_run_dir"]:
         slurm_job.check_shared(Path(run_dir), nodes)
+    request = avoiding_bad_nodes(request, settings.with_node_records(HostSpec(), os.environ))
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
         return submit_script(as_chain_link(request, number, run_dir.replace("%j", first), after) if number else request)

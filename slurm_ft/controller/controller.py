@@ -45,6 +45,7 @@ from slurm_ft.controller.requests import poll_requests
 from slurm_ft.controller.save_requests import SaveRequests
 from slurm_ft.controller.services.job_comment import JobComment
 from slurm_ft.controller.services.keepers import Keepers
+from slurm_ft.controller.services.node_records import NodeRecords
 from slurm_ft.controller.services.notify import Notifier
 from slurm_ft.controller.services.spares import ReturnWatch, SpareWatch
 from slurm_ft.controller.services.staging import Staging
@@ -116,7 +117,7 @@ class Controller:
         self._create_monitors()
         self._create_actors(copy)
         self._create_inputs(session)
-        self._create_outputs()
+        self._create_outputs(session)
         self.services = self._list_services()
 
     def _create_monitors(self) -> None:
@@ -211,10 +212,11 @@ class Controller:
             checkpoints=self.checkpoints,
         )
 
-    def _create_outputs(self) -> None:
+    def _create_outputs(self, session: str) -> None:
         """Creates the parts that inform the user, and subscribes the observers of new events."""
         spec = self._spec
         self.notifier = Notifier(spec.on_event, self.paths, spec.name, spec.policy.on_event_timeout)
+        self.node_records = NodeRecords(self.paths, spec.host, session, self._launcher.allocation, self.supervisor.note)
         self.state_writer = StateWriter(
             path=self.paths.state,
             files=self.files,
@@ -248,6 +250,7 @@ class Controller:
             partial(watch_drains, spec, state, record),
             partial(self.state_writer.run, self.lease, self.peers.heartbeat_interval),
             self.startup.refresh_history_cache,
+            self.node_records.run,
             SpareWatch(spec, self._launcher, state, record).run,
             ReturnWatch(self._launcher.allocation, self._clock, state, record).run,
             partial(self.standbys.run, state, self._effects.hold),
@@ -363,5 +366,6 @@ class Controller:
         self.state_writer.queue_final_write()
         if not self.recorder.writer.close() or not self.files.drain(FINAL_WRITE_TIMEOUT):
             log.error("the run folder cannot be written: the last events are lost")
-        await asyncio.gather(self.notifier.end(), self.state_writer.comment.end(self.state_writer.summary()))
+        summary = self.state_writer.summary()
+        await asyncio.gather(self.notifier.end(), self.state_writer.comment.end(summary), self.node_records.end())
         self.server.close()

@@ -35,9 +35,12 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.node.affinity import few_cpus_warning
+from slurm_ft.node_records import marks
+from slurm_ft.node_records.marks import NO_MARKS, Marks
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_cached, last_timestamp
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.hostlist import compress
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 
@@ -79,7 +82,7 @@ class Startup:
         await asyncio.to_thread(history.catch_up, follower)
         adopted = self.restore(history)
         if not adopted:
-            self.start_session(history, hosts, job_id, host)
+            self.start_session(history, hosts, job_id, host, await self._marked_nodes(hosts))
             await self._record_resume(history)
         self.supervisor.record(Kind.CONTROLLER_STARTED, pid=os.getpid(), host=host, endpoint=endpoint, adopted=adopted)
         self.keepers.start(hosts)
@@ -124,7 +127,16 @@ class Startup:
         """Returns whether the last controller of this session has ended its job steps and changed the layout."""
         return history.session == self.session and history.state.relaunch == self.spec.replicas
 
-    def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
+    async def _marked_nodes(self, hosts: list[str]) -> Marks:
+        """Reads the site's records, unless the job needs all its nodes anyway."""
+        has_choice = len(hosts) > self.spec.replicas * self.spec.replica.hosts
+        if not has_choice or not self.spec.host.node_records:
+            return NO_MARKS
+        return await asyncio.to_thread(marks.load, self.spec.host)
+
+    def start_session(
+        self, history: History, hosts: list[str], job_id: str, host: str, marked: Marks = NO_MARKS
+    ) -> None:
         spec = self.spec
         previous = history.state
         previous_start = history.started.data if history.started else {}
@@ -132,7 +144,8 @@ class Startup:
         relaunched = self._is_relaunch(history)
         missing = {*previous.lost, *previous.removed} if relaunched else set()
         avoided = bad_hosts | missing
-        hosts = sorted(hosts, key=lambda name: name in avoided)  # those become the last spares
+        badness = {name: place for place, name in enumerate(reversed(marked.nodes), 1)}
+        hosts = sorted(hosts, key=lambda name: (name in avoided, badness.get(name, 0)))  # those become the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         self.supervisor.record(
             Kind.RUN_STARTED,
@@ -159,6 +172,12 @@ class Startup:
         )
         self._note_version_change(previous_start)
         self._note_setup()
+        if set_aside := [name for name in layout.spares if name in badness]:
+            self.supervisor.note(
+                f"keeping {compress(set_aside)} as the last spare: `slurm-ft nodes` shows a bad record"
+            )
+        if marked.warning:
+            self.supervisor.note(marked.warning)
 
     def _note_setup(self) -> None:
         spec = self.spec

@@ -24,6 +24,7 @@ CLUSTERS = ("slurm", "local", "kubernetes")
 SAVE_SIGNALS = ("SIGUSR1", "SIGUSR2", "SIGHUP", "SIGINT", "SIGTERM")
 ON_DIVERGENCE = ("note", "heal", "stop")
 CONTAINER_RUNTIMES = ("apptainer", "podman", "pyxis", "oci")
+BAD_NODES = ("spare", "exclude", "use")
 BIND = re.compile(r"/[^:,]*(:/[^:,]*(:(ro|rw))?)?")
 
 MIN_HEAD_TIMEOUT = 3.0
@@ -53,6 +54,11 @@ class HostSpec:
         stage: A node-local directory to copy the Python environment to. Empty disables staging.
         rank_cpus: The CPUs of each local rank, in the format of `gpu_cpus`. From srun's `--cpu-bind`.
         container_args: Extra srun options for the job step of a Pyxis container.
+        node_records: The site's directory of node records. Empty for none.
+        share_records: Whether the run leaves its own record there.
+        bad_nodes: What to do with nodes that have a bad record: `spare` makes them the last spare nodes, `exclude` also
+            passes them to sbatch's `--exclude`, and `use` ignores the records.
+        bad_nodes_for: Seconds for which a failure counts against a node.
     """
 
     gpu_cpus: str = ""
@@ -64,6 +70,10 @@ class HostSpec:
     stage: str = ""
     rank_cpus: str = ""
     container_args: tuple[str, ...] = ()
+    node_records: str = ""
+    share_records: bool = True
+    bad_nodes: str = "spare"
+    bad_nodes_for: float = 7 * 86_400.0
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""
@@ -78,6 +88,8 @@ class HostSpec:
             (invalid is not None, f"srun_args contains `{invalid}`", "join option and value, as in --gpu-bind=none"),
             (self.stage and self.stage[0] not in "/~$", f"--stage is `{self.stage}`", "use an absolute path"),
             (self.spare_check < 0, f"spare_check is {self.spare_check:g}", "a time in seconds, or 0 to turn it off"),
+            (self.bad_nodes not in BAD_NODES, f"bad_nodes is `{self.bad_nodes}`", f"one of {', '.join(BAD_NODES)}"),
+            (not 0 <= self.bad_nodes_for < math.inf, f"bad_nodes_for is {self.bad_nodes_for:g}", "a time, such as 7d"),
             (self.container_runtime not in ("", *CONTAINER_RUNTIMES),
              f"--container-runtime is `{self.container_runtime}`", f"one of {', '.join(CONTAINER_RUNTIMES)}"),
         )  # fmt: skip

@@ -95,7 +95,7 @@ class Backend(abc.ABC):
 
     def drain_command(self, host: str, reason: str) -> str:
         """Returns the command with which an administrator keeps new jobs off a node. The default is Slurm's."""
-        return f"scontrol update NodeName={host} State=DRAIN Reason={shlex.quote(reason)}"
+        return f"scontrol update NodeName={shlex.quote(host)} State=DRAIN Reason={shlex.quote(reason)}"
 
     def exclude_hint(self, host: str) -> str:
         """Returns what keeps the user's next run off a node, or '' if there is no other node."""

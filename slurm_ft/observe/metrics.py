@@ -223,10 +223,10 @@ def _quoted(text: str) -> str:
     return '"' + text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n") + '"'
 
 
-def text(by_name: Mapping[str, Sequence[Sample]]) -> str:
+def text(by_name: Mapping[str, Sequence[Sample]], definitions: Mapping[str, Definition] = METRICS) -> str:
     """Formats samples in the Prometheus text format, which node exporter's textfile collector also reads."""
     lines = []
-    for name, definition in METRICS.items():
+    for name, definition in definitions.items():
         if samples := by_name.get(name):
             lines += [f"# HELP {name} {definition.help}", f"# TYPE {name} {definition.kind}"]
         for sample in samples or ():

@@ -1,4 +1,4 @@
-"""Failure rates and recovery times, from a table or measured in an earlier run."""
+"""Failure rates and recovery times, from a table, from node records or measured in an earlier run."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from typing import NamedTuple
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
+from slurm_ft.node_records import record
+from slurm_ft.node_records.summary import Summary
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
@@ -25,6 +27,16 @@ from slurm_ft.util.text_files import decode_text, parse_toml
 DAY = 86_400.0
 NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")
 """The values of `Incident.cause` that mean a lost node."""
+RECORDED_CAUSES = {
+    record.Cause.NODE_LOST: Cause.HOST,
+    record.Cause.GPU_ERROR: Cause.GPU,
+    record.Cause.HEALTH_CHECK: Cause.GPU,
+    record.Cause.REPEATED_CRASH: Cause.GPU,
+    record.Cause.NON_FINITE: Cause.GPU,
+    record.Cause.CRASH: Cause.PROCESS,
+    record.Cause.HANG: Cause.HANG,
+}
+"""Leaves out the programs' own errors, and stragglers and outages, for which the simulation has no model."""
 
 
 class Rates(NamedTuple):
@@ -58,6 +70,23 @@ def read_table(file: Path | None = None) -> Rates:
     if not (0 < days < float("inf") and min(counts.values(), default=-1.0) >= 0 < sum(counts.values()) < float("inf")):
         raise UsageError(f"`{file}` needs host_days above 0, at least one failure and no negative count", hint)
     return Rates({cause: n / days / DAY for cause, n in counts.items()}, str(value.get("source", file)))
+
+
+def from_records(summary: Summary, source: str) -> Rates:
+    """Returns the rates in node records. Raises UsageError if they have no failure."""
+    counts = Counter[Cause]()
+    for cause, count in summary.total.causes.items():
+        if cause in RECORDED_CAUSES:
+            counts[RECORDED_CAUSES[cause]] += count
+    seconds = summary.node_seconds
+    hours = f"{seconds / 3600:,.0f} node hours"
+    if not counts or not seconds:
+        raise UsageError(
+            f"the {hours} of {source} had no failure, so the failure rate is unknown",
+            "give --records a longer time, or omit it",
+        )
+    description = f"{plural(counts.total(), 'failure')} in {hours} of {source}"
+    return Rates({cause: count / seconds for cause, count in counts.items()}, description)
 
 
 @dataclass(frozen=True)

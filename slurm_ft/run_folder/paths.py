@@ -76,6 +76,7 @@ class RunPaths:
         self.pinned = self.secret / "pinned"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
+        self.tally = self.secret / "tally"
         self.control = self.root / "control"
         self.keepers = self.root / "keepers"
         self.copies = self.root / "copies"

@@ -13,6 +13,7 @@ click handles the options and receives all other layers as its default_map.
 from __future__ import annotations
 
 import difflib
+import os
 import re
 import string
 import tomllib
@@ -23,6 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft import env
+from slurm_ft.core.spec import BAD_NODES, HostSpec
 from slurm_ft.core.timeout_settings import parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.util.text_files import parse_toml, read_text_file
@@ -33,7 +35,7 @@ SITE_FILE = "/etc/slurm-ft/config.toml"
 
 
 class Key(NamedTuple):
-    """A setting. `kind` is text, count, duration or texts (a list). The first of `variables` that is set wins."""
+    """A setting. `kind` is text, flag, count, duration or texts (a list). The first set one of `variables` wins."""
 
     name: str
     kind: str
@@ -68,6 +70,12 @@ KEYS = (
         (env.HEALTH_CHECK,),
     ),
     Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
+    Key("node_records", "text", "shared directory of node failures: see `slurm-ft docs nodes`", (env.NODE_RECORDS,)),
+    Key("share_records", "flag", "false keeps your runs out of node_records", (env.SHARE_RECORDS,), True),
+    Key(
+        "bad_nodes", "text", f"what to do with bad nodes: {', '.join(BAD_NODES)}", (env.BAD_NODES,), HostSpec.bad_nodes
+    ),
+    Key("bad_nodes_for", "duration", "how long a failure counts against a node", (), int(HostSpec.bad_nodes_for)),
     Key("image", "text", "the container image that ranks run in: see `slurm-ft docs containers`", (env.IMAGE,)),
     Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
@@ -81,6 +89,7 @@ KEYS = (
     Key("allowed_sbatch_args", "texts", "options that --sbatch-arg may pass; empty allows all"),
 )
 BY_NAME = {key.name: key for key in KEYS}
+FLAGS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 TABLES = ("network", "sources")
 
 
@@ -120,6 +129,23 @@ class Settings:
     def variables(self) -> dict[str, str]:
         """Returns the `network` variables. They apply only if the user has not set them."""
         return {name: item.value for name, item in self.network.items()}
+
+    def node_records(self, environ: Mapping[str, str]) -> str:
+        """Returns the directory of node records as an absolute path, or ''."""
+        item = self.single.get("node_records")
+        return os.path.abspath(expand_path(item.value, environ)) if item and item.value else ""
+
+    def with_node_records(self, host: HostSpec, environ: Mapping[str, str]) -> HostSpec:
+        """Adds the settings for node records, unless `host` has a directory of its own. An opt-out always applies."""
+        host = replace(host, share_records=host.share_records and self.single["share_records"].value)
+        if host.node_records:
+            return host
+        return replace(
+            host,
+            node_records=self.node_records(environ),
+            bad_nodes=self.single["bad_nodes"].value,
+            bad_nodes_for=self.single["bad_nodes_for"].value,
+        )
 
     def defaults(self) -> dict[str, Any]:
         """Returns the scalar settings for click's default_map."""
@@ -224,7 +250,7 @@ def _timeouts(table: Any, origin: str) -> dict[str, float]:
 
 def _validate(key: Key, value: Any, origin: str) -> Any:
     match key.kind, value:
-        case "text", str():
+        case ("text", str()) | ("flag", bool()):
             return value
         case "text", int() if key.name == "save_every":  # a number of steps
             return str(value)
@@ -236,6 +262,7 @@ def _validate(key: Key, value: Any, origin: str) -> Any:
             return value
     expected = {
         "text": 'a string such as "value"',
+        "flag": "true or false",
         "count": "a whole number",
         "duration": 'a number of seconds or a duration such as "5m"',
         "texts": 'a list of strings such as ["a", "b"]',
@@ -291,6 +318,10 @@ def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
         value: Any = environ[variable]
         if key.kind == "duration":
             value = _duration(value, f"invalid ${variable}")
+        if key.kind == "flag":
+            if value.lower() not in FLAGS:
+                raise UsageError(f"invalid ${variable} `{value}`", "use true or false")
+            value = FLAGS[value.lower()]
         if key.kind == "count" and not (value.isascii() and value.isdigit()):
             raise UsageError(f"invalid ${variable} `{value}`", "use a whole number")
         yield key.name, Value(int(value) if key.kind == "count" else value, f"${variable}")
@@ -305,7 +336,7 @@ def expand_path(text: str, environ: Mapping[str, str]) -> str:
 
 def sample() -> str:
     """Returns a settings file with every setting commented out."""
-    placeholders = {"text": '"..."', "count": "0", "duration": '"5m"', "texts": '["..."]'}
+    placeholders = {"text": '"..."', "flag": "false", "count": "0", "duration": '"5m"', "texts": '["..."]'}
     lines = [
         "# Settings of slurm-ft; see `slurm-ft config --show-origin` for the effective values.",
         f'# profile = "..."      # one of {", ".join(profiles())}',

@@ -222,6 +222,13 @@ class SlurmClient:
             return RateLimit() if is_throttled else None
         return parse_rate_limit(settings.get("SlurmctldParameters", ""))
 
+    def node_names(self) -> frozenset[str] | Unreachable:
+        """Returns the nodes of all partitions that the user can see."""
+        result = self._commands.execute("sinfo", "--noheader", "--Node", "--format=%N")
+        if isinstance(result, Unreachable):
+            return result
+        return Unreachable(result.error_line) if result.code else frozenset(result.out.split())
+
     def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
         """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
         nodes = f"--nodes={compress(sorted(hosts))}"

@@ -19,8 +19,10 @@ from pathlib import Path
 import click
 
 from slurm_ft import env
+from slurm_ft.core.spec import HostSpec
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SubmittedJob
+from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.sbatch import (
     nodes_unavailable_warning,
@@ -91,11 +93,28 @@ def as_chain_link(request: Submission, number: int, run_dir: str, options: tuple
     return replace(request, run_args=request.run_args + run_args, options=request.options + options, chain=number)
 
 
-def submit_script(request: Submission) -> SubmittedJob:
-    """Submits the script and returns its job. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
+def avoiding_bad_nodes(request: Submission, host: HostSpec) -> Submission:
+    """Adds an --exclude for the nodes with a bad record, if the settings in `host` ask for it."""
+
+    def is_rejected(more: tuple[str, ...]) -> bool:
+        trial = replace(request, options=request.options + more)
+        with _submittable_path(request.script) as path:
+            result = run_sbatch(trial.argv("--test-only", path=path), environ=_sbatch_environment(trial))
+        return result.returncode != 0
+
+    more = exclude_options(host, options_with(request.script, request.options), is_rejected)
+    return replace(request, options=request.options + more)
+
+
+def _sbatch_environment(request: Submission) -> dict[str, str]:
     # Keep SBATCH_* variables, as plain sbatch would. Command-line options override them anyway.
     dropped = {name for name in variables_to_drop(os.environ, request.options) if not name.startswith("SBATCH_")}
-    environ = {name: value for name, value in os.environ.items() if name not in dropped} | request.variables
+    return {name: value for name, value in os.environ.items() if name not in dropped} | request.variables
+
+
+def submit_script(request: Submission) -> SubmittedJob:
+    """Submits the script and returns its job. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
+    environ = _sbatch_environment(request)
     with _submittable_path(request.script) as path:
         preflight_error = rejection_reason(run_sbatch(request.argv("--test-only", path=path), environ=environ))
         result = run_sbatch(request.argv(path=path), environ=environ)

@@ -27,6 +27,7 @@ from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.client import SubmittedJob
+from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
@@ -278,6 +279,7 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
 
     if not shared:
         check_shared(Path(request.run_dir), request.spec.hosts)
+    request = _avoiding_bad_nodes(request)
     with reserve_run_folder(request.run_dir, request.spec):
         links = submit_chain(count, link)
     paths = RunPaths(request.run_dir.replace("%j", links[0].job_id))
@@ -285,6 +287,15 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
         open_run(paths, request.spec)
         record_chain(paths, links)
     return Submitted(links[0].job_id, paths, links[0].cluster)
+
+
+def _avoiding_bad_nodes(request: JobRequest) -> JobRequest:
+    def with_options(more: tuple[str, ...]) -> JobRequest:
+        return replace(request, options=request.options + more)
+
+    options = sbatch_lines.parse_options(arg for option in request.options for arg in option.split())
+    with submission_environment(request.options):
+        return with_options(exclude_options(request.spec.host, options, lambda more: preflight(with_options(more))))
 
 
 @contextlib.contextmanager

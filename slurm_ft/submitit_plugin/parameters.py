@@ -7,6 +7,7 @@ Manager. So unless the parameters specify a layout, a multi-node job starts as o
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Iterable, Mapping
@@ -15,6 +16,7 @@ from typing import Any
 
 from slurm_ft.core.spec import Budget, HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.settings import config
 from slurm_ft.submit.time_limit import WARNING_SECONDS
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, SlurmFTJobEnvironment
 
@@ -102,13 +104,14 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
     replica = ReplicaSpec(command, replica_nodes, ranks, save_signal=f"SIG{SlurmFTJobEnvironment.USR_SIG}")
     # If one replica spans all nodes, its job step must survive the first node, so that an agent can start a new head.
     no_kill = ("--no-kill",) if replica_nodes > 1 else ()
+    host = HostSpec(srun_args=(*no_kill, *_join_srun_options(values.get("srun_args") or ())))
     return RunSpec(
         re.sub(r"[^\w.=+-]", "_", str(values.get("job_name", "submitit")))[:100],
         replica,
         replicas=max(1, (nodes - values["spares"]) // max(1, replica_nodes)),
         spares=values["spares"],
         policy=policy,
-        host=HostSpec(srun_args=(*no_kill, *_join_srun_options(values.get("srun_args") or ()))),
+        host=config.settings(os.environ, Path.cwd()).with_node_records(host, os.environ),
     )
 
 

@@ -59,6 +59,7 @@ def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option(
         "--netns", is_flag=True, help="Give each node a network namespace. Needs root and iproute2."
     )(command)
+    command = click.option("--all-users", is_flag=True, help="Let every user submit jobs. Needs root.")(command)
     command = click.option("--accounting", is_flag=True, help="Run slurmdbd and MariaDB, for sacct.")(command)
     return click.option("--slurm-root", default="", metavar="DIR", help="Run the Slurm in DIR/bin, DIR/sbin.")(command)
 

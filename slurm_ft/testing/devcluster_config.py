@@ -118,6 +118,7 @@ class Shape:
     stepmgr: bool = False
     proctrack: str = "linuxproc"
     extra_conf: str = ""
+    all_users: bool = False
 
     def __post_init__(self) -> None:
         minimums = {"hosts": 1, "gpus": 0, "cpus": 1, "memory": 1, "node_timeout": 3, "kill_wait": 1}
@@ -229,6 +230,16 @@ def write_files(folder: Path, shape: Shape, ports: list[int]) -> None:
     (folder / "plugstack.conf").touch()
     (folder / "gres.conf").write_text(gres_conf(folder, shape))
     (folder / "slurm.conf").write_text(slurm_conf(folder, shape, ports))
+    if shape.all_users:
+        _open_to_all_users(folder, shape)
+
+
+def _open_to_all_users(folder: Path, shape: Shape) -> None:
+    """Lets others reach munge's socket, the configuration and their batch scripts. The key stays private."""
+    for name in (".", "spool", *(f"spool/{host}" for host in shape.names)):
+        (folder / name).chmod(0o755)
+    for name in ("slurm.conf", "gres.conf", "plugstack.conf"):
+        (folder / name).chmod(0o644)
 
 
 def write_marker(folder: Path, shape: Shape, ports: list[int]) -> None:

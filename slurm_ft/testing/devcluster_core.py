@@ -52,6 +52,7 @@ class DevCluster(FolderCluster):
         proctrack: With "linuxproc", Slurm's signals reach all processes of a job step. With "pgid" they spare the
             ranks, as on a cluster with cgroups.
         extra_conf: More lines for slurm.conf, such as partitions that preempt each other.
+        all_users: Let every user of this machine submit jobs, which run as that user. Needs root.
 
     Raises:
         UsageError: A size or timeout is too small.
@@ -75,6 +76,7 @@ class DevCluster(FolderCluster):
         stepmgr: bool = False,
         proctrack: str = "linuxproc",
         extra_conf: str = "",
+        all_users: bool = False,
     ) -> None:
         root = os.path.abspath(slurm_root) if slurm_root else ""
         size = (hosts, gpus, cpus, memory, node_timeout, kill_wait)
@@ -86,6 +88,7 @@ class DevCluster(FolderCluster):
             stepmgr=stepmgr,
             proctrack=proctrack,
             extra_conf=extra_conf,
+            all_users=all_users,
         )
         super().__init__(folder, die_with)
 
@@ -138,6 +141,8 @@ class DevCluster(FolderCluster):
 
     def _check_machine(self) -> None:
         config.find_programs(slurm_root=self.shape.slurm_root)
+        if self.shape.all_users and os.geteuid() != 0:
+            raise UsageError("only root can run jobs as other users", hint="omit --all-users")
         if self.shape.accounting:
             devcluster_accounting.find_database(self.shape.slurm_root)
 

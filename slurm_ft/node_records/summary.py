@@ -21,9 +21,12 @@ from slurm_ft.node_records.record import DAY, MAX_NODES, Cause, Failure, Record
 
 MIN_RATE = 1 / (250 * DAY)
 """Failures per node-second that even a good node is allowed: about the rate in plan/failures.toml."""
+MIN_SAMPLE = DAY
+"""Node-seconds. Failures in less use than this do not establish a higher normal rate."""
+UNUSUAL = 0.2
 SUSPICIOUS = 0.05
 CONVINCING = 0.001
-"""Probabilities that a normal node fails this often."""
+"""Probabilities that a normal node fails this often. The first suffices for a user's own runs."""
 MAX_NAMES_PER_USER = 2 * MAX_NODES
 """Bounds the memory and the output that a user who invents node names can cause."""
 
@@ -77,7 +80,7 @@ class Experience:
     def rate_without(self, node: str) -> float:
         """Returns the failure rate of the user's other nodes. A short use of them says little, so it is diluted."""
         on_node = self.seconds.get(node, 0.0)
-        return (self.total_failed - self.failed[node]) / max(self.total_seconds - on_node, on_node, 1.0)
+        return (self.total_failed - self.failed[node]) / max(self.total_seconds - on_node, on_node, MIN_SAMPLE)
 
 
 class Score(NamedTuple):
@@ -161,7 +164,7 @@ class Summary:
             scores = self._scores(node)
             if _is_bad_for_all(scores):
                 shared.append(node)
-            elif user in scores and scores[user].chance < SUSPICIOUS:
+            elif user in scores and scores[user].chance < UNUSUAL:
                 own.append(node)
         return shared + own
 

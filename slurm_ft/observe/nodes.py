@@ -27,14 +27,14 @@ MAX_EVIDENCE = 10
 
 METRICS = {
     "slurm_ft_node_failures": Definition("gauge", "Failures that were blamed on a node, by cause"),
-    "slurm_ft_node_hours": Definition("gauge", "Hours for which runs used a node that has failed"),
+    "slurm_ft_node_used_seconds": Definition("gauge", "Time for which runs used a node that has failed"),
     "slurm_ft_node_runs_affected": Definition("gauge", "Runs in which a node failed"),
     "slurm_ft_node_users_affected": Definition("gauge", "Users in whose runs a node failed"),
-    "slurm_ft_node_lost_gpu_hours": Definition("gauge", "GPU hours of downtime that a node caused"),
+    "slurm_ft_node_lost_gpu_seconds": Definition("gauge", "GPU-seconds of downtime that a node caused"),
     "slurm_ft_node_bad": Definition("gauge", "1 if a node has failed the runs of several users, and unusually often"),
     "slurm_ft_site_failures": Definition("gauge", "Failures by cause, including those that blame no node"),
-    "slurm_ft_site_lost_gpu_hours": Definition("gauge", "GPU hours of downtime, by cause"),
-    "slurm_ft_site_node_hours": Definition("gauge", "Node hours of all runs"),
+    "slurm_ft_site_lost_gpu_seconds": Definition("gauge", "GPU-seconds of downtime, by cause"),
+    "slurm_ft_site_used_seconds": Definition("gauge", "Node-seconds of all runs"),
 }
 """All are gauges, because they cover a sliding time range."""
 
@@ -227,16 +227,16 @@ def to_prometheus(summary: Summary) -> str:
 
 
 def _samples(summary: Summary) -> Iterator[Sample]:
-    yield Sample("slurm_ft_site_node_hours", {}, summary.node_seconds / HOUR)
+    yield Sample("slurm_ft_site_used_seconds", {}, summary.node_seconds)
     for cause, losses in sorted(summary.by_cause.items()):
         yield Sample("slurm_ft_site_failures", {"cause": cause}, losses.failures)
-        yield Sample("slurm_ft_site_lost_gpu_hours", {"cause": cause}, losses.gpu_seconds / HOUR)
+        yield Sample("slurm_ft_site_lost_gpu_seconds", {"cause": cause}, losses.gpu_seconds)
     for node in failed_nodes(summary):
         labels = {"node": node.name}
         for cause, count in sorted(node.losses.causes.items()):
             yield Sample("slurm_ft_node_failures", {**labels, "cause": cause}, count)
-        yield Sample("slurm_ft_node_hours", labels, node.hours)
+        yield Sample("slurm_ft_node_used_seconds", labels, node.hours * HOUR)
         yield Sample("slurm_ft_node_runs_affected", labels, len(node.losses.runs))
         yield Sample("slurm_ft_node_users_affected", labels, len(node.losses.users))
-        yield Sample("slurm_ft_node_lost_gpu_hours", labels, node.losses.gpu_seconds / HOUR)
+        yield Sample("slurm_ft_node_lost_gpu_seconds", labels, node.losses.gpu_seconds)
         yield Sample("slurm_ft_node_bad", labels, int(node.is_bad))

@@ -41,7 +41,7 @@ def exclude_options(
         nodes = nodes[: len(nodes) // 2]
 
     if nodes:
-        click.echo(f"note: excluding {compress(sorted(nodes))}, which `slurm-ft nodes` lists as bad", err=True)
+        click.echo(f"note: excluding {compress(sorted(nodes))}: `slurm-ft nodes` shows a bad record", err=True)
     if rest := candidates[len(nodes) :]:
         click.echo(f"note: not excluding {compress(sorted(rest))}, so that the job can start", err=True)
     return _option(own, nodes) if nodes else ()

@@ -70,9 +70,9 @@ class TestSite:
     def test_prometheus(self):
         families = text_string_to_metric_families(invoke("nodes", "--prometheus").stdout)
         values = {(sample.name, *sample.labels.values()): sample.value for item in families for sample in item.samples}
-        assert values["slurm_ft_site_node_hours",] == 9
+        assert values["slurm_ft_site_used_seconds",] == 9 * HOUR
         assert values["slurm_ft_node_failures", "b", "node_lost"] == 1
-        assert values["slurm_ft_node_lost_gpu_hours", "b"] == 8
+        assert values["slurm_ft_node_lost_gpu_seconds", "b"] == 8 * HOUR
         assert values["slurm_ft_node_bad", "b"] == 1
 
     def test_hostlist(self):

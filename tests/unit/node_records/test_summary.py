@@ -24,6 +24,12 @@ def test_one_user_marks_a_node_only_for_their_own_runs():
     assert summary(records).bad_nodes(MALLORY) == ["b"]
 
 
+def test_second_failing_node_does_not_excuse_the_first():
+    records = [(ALICE, record(failed="b c", hours=0.1)), (BOB, record(failed="b", hours=0.1))]
+    assert summary(records).bad_nodes() == ["b"]
+    assert summary(records).bad_nodes(ALICE) == ["b", "c"]
+
+
 def normal_cluster(hours_per_failure):
     """Each job uses one node. Node `busy` gets ten times as many jobs, and fails ten times as often."""
     nodes = ["busy"] * 10 + [f"n{number}" for number in range(20)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import pwd
@@ -84,13 +85,15 @@ def site(request: pytest.FixtureRequest, slurm_programs: None, slurm_root: str) 
     if os.geteuid() != 0 or not set(USERS) <= {account.pw_name for account in pwd.getpwall()}:
         pytest.skip(f"needs root, and the accounts {', '.join(USERS)}")
     centre = request.getfixturevalue("centre")
-    with tempfile.TemporaryDirectory(prefix="sft-", dir="/tmp") as name:
+    with tempfile.TemporaryDirectory(prefix="sft-", dir="/tmp") as name, contextlib.ExitStack() as undo:
         root = Path(name)
         root.chmod(0o755)
-        subprocess.run(["cp", "-a", centre, root / "prefix"], check=True)  # pytest's own folders are private
+        shutil.move(centre, root / "prefix")  # pytest's own folders are private
+        undo.callback(shutil.move, root / "prefix", centre)
         subprocess.run(["install", "-d", "-m", "1777", root / "records"], check=True)
         settings = root / "prefix" / "etc" / "slurm-ft" / "config.toml"
         settings.write_text(f'node_records = "{root}/records"\n')
+        undo.callback(settings.unlink)
         settings.chmod(0o644)
         subprocess.run(["install", "-d", root / "bin"], check=True)
         (root / "bin" / "python").symlink_to(sys.base_exec_prefix + "/bin/python3")

@@ -78,6 +78,7 @@ def test_chain_is_handled_before_the_job_is_cancelled(monkeypatch: pytest.Monkey
 def test_cancel_is_retried_until_slurm_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [Unreachable("busy"), Done()]
     slept = list[float]()
+    monkeypatch.setattr(SlurmClient, "is_ending", lambda self, job: False)
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: answers.pop(0))
     monkeypatch.setattr(takeover.time, "sleep", slept.append)
     takeover.end_job("12")

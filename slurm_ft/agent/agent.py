@@ -298,15 +298,17 @@ class Agent:
         """The layout and the keeper outlast an attempt. All other packets concern only the current one."""
         if packet.get("type") == "replica_use":
             self._layout.handle_packet(packet)
+        elif packet.get("type") == "keeper" and packet.get("handed_over"):
+            self._keeper.note_handover()
         elif packet.get("type") == "keeper":
-            self._spawn(self._provide_keeper(rank, self._attempt.number))
+            self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
         else:
             self._attempt.on_packet(rank, packet)
 
-    async def _provide_keeper(self, rank: int, attempt: int) -> None:
-        path = await self._keeper.get()
+    async def _provide_keeper(self, rank: int, attempt: int, lasting: bool) -> None:
+        path = await self._keeper.get(lasting)
         if attempt == self._attempt.number:
-            self._socket.send(rank, {"type": "keeper", "path": path})
+            self._socket.send(rank, {"type": "keeper", "path": path, "lasting": lasting})
 
     def _watch_attachment(self, attempt: int) -> None:
         def warn(text: str) -> None:
@@ -381,6 +383,8 @@ class Agent:
             heartbeat["sigterm"] = True
         if self._keeper.wanted:
             heartbeat["keeper"] = True
+        if self._keeper.take_handover():
+            heartbeat["handed_over"] = True
         if self._layout.use:
             heartbeat["replica_use"] = self._layout.use
         self._link.send_heartbeat(heartbeat)

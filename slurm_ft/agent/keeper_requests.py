@@ -31,13 +31,29 @@ class KeeperRequests:
         self._host = host
         self._send_heartbeat = send_heartbeat
         self._start_deadline = 0.0
+        self._has_handover = False
         self.wanted = False
         self.allowed = True
         """False in an attempt that must not resume from the keeper."""
 
-    async def get(self) -> str:
-        """Returns the socket path of this node's keeper once it listens, or '' if there will be none."""
+    def note_handover(self) -> None:
+        """Tells the controller of a checkpoint in the keeper. If that is lost, it looks at the next failure or stop."""
+        self._has_handover = True
+        self._send_heartbeat()
+
+    def take_handover(self) -> bool:
+        has_handover = self._has_handover
+        self._has_handover = False
+        return has_handover
+
+    async def get(self, lasting: bool = False) -> str:
+        """Returns the socket path of this node's keeper once it listens, or '' if there will be none.
+
+        With `lasting`, a keeper that would end with this agent's job step does not count.
+        """
         if not (self.allowed and self._spec.replica.on_demand_copies):
+            return ""
+        if lasting and not backend_of(self._spec.cluster).can_overlap_steps:
             return ""
         if not self.wanted:
             self.wanted = True

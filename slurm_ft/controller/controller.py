@@ -20,8 +20,10 @@ from typing import Any
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoints.jit import JitTracker
+from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.controller.detect.drains import watch_drains
 from slurm_ft.controller.detect.failure_detector import FailureDetector
@@ -164,6 +166,10 @@ class Controller:
         self.stopper.check_preemption = self.preemption.on_signal
         save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, self.stopper, self.training, self._clock)
+        self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers)
+        wake = self.recorder.wakeup.set
+        self._last_write = LastWrite(spec.policy, supervisor, self.write_behind, self.save_deadline, wake)
+        supervisor.may_end = self._last_write.may_end
         self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, self.peers, self.training, spawn)
         self.protection = ProtectionTracker(spec, supervisor, self.peers, self.checkpoints, self.keepers.copies)
@@ -188,6 +194,7 @@ class Controller:
             stopper=self.stopper,
             preemption=self.preemption,
             jit=self.jit,
+            write_behind=self.write_behind,
             keepers=self.keepers,
             moves=self.moves,
             layout=self.layout,
@@ -229,6 +236,7 @@ class Controller:
         )
         self.recorder.observers += [
             self.checkpoints.observe,
+            self.write_behind.observe,
             self.training.observe,
             self.failures.votes.observe,
             lambda event: self.notifier.observe(event, self.supervisor.state, self.recorder.job_id),
@@ -258,6 +266,8 @@ class Controller:
             self.checkpoints.catalog.publish,
             self.checkpoints.catalog.prune,
             partial(self.save_deadline.exchange, paths, files),
+            self.write_behind.run,
+            self._last_write.run,
         ]
 
     async def run(self, hosts: list[str], job_id: str, host: str) -> int:
@@ -322,6 +332,7 @@ class Controller:
         """Runs the checks whose cost grows with the number of replicas."""
         self.failures.check(now)
         self.jit.check_all()
+        self.write_behind.check()
         self.checkpoints.request_if_due()
         self.save_deadline.check()
         self.protection.check()

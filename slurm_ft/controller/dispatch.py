@@ -10,6 +10,7 @@ from typing import TypeGuard, get_args
 from slurm_ft.controller.agents import AgentKey, Peer, Peers
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.host_probe import HostProber
@@ -56,6 +57,7 @@ class Dispatcher:
     stopper: Stopper
     preemption: PreemptionCheck
     jit: JitTracker
+    write_behind: WriteBehind
     keepers: Keepers
     moves: MoveCoordinator
     layout: LayoutCheck
@@ -168,6 +170,8 @@ class Dispatcher:
         peer.jit = message.get("jit", "")
         if message.get("keeper"):
             self.keepers.start_on_demand(self.supervisor.state)
+        if message.get("handed_over"):
+            self.write_behind.request()
         if use := message.get("replica_use"):
             self.layout.on_use(use)
         self.failures.on_heartbeat(peer, message, now)

@@ -73,6 +73,8 @@ class Supervisor:
         self.maybe_launched: set[int] = set()
         # The highest job step number that any agent of each replica has reported.
         self.highest_steps: dict[int, int] = {}
+        self.may_end: Callable[[int], bool] = lambda code: True
+        """Returns whether the run may end with this exit code now."""
         self._policy = policy
         self._write = write
         self._clock = clock
@@ -143,13 +145,13 @@ class Supervisor:
                 return
 
     def _perform_unless_held(self, due: list[actions.Action]) -> bool:
-        """Performs the actions, except for launches from the first one that is on hold. Returns whether it did any."""
+        """Performs the actions, except for launches and an end that are on hold. Returns whether it did any."""
         has_acted = False
         why = ""
         for action in due:
             if isinstance(action, actions.LaunchStep) and (why := why or self.effects.hold()):
                 self.reasons[action.replica] += f", but the launch is on hold: {why}"
-            else:
+            elif not isinstance(action, actions.EndRun) or self.may_end(action.code):
                 self._perform(action)
                 has_acted = True
         return has_acted

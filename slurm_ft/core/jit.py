@@ -72,6 +72,8 @@ class JitIndex:
             self.all.append(event)
             if data.get("complete") and type(data.get("step")) is int:
                 self.current[event.replica] = event
+            elif data.get("lost"):  # the keepers have not been able to write it
+                self.current.pop(event.replica, None)
         elif kind is Kind.RUN_ENDED and data.get("code") == 0:
             self.current.clear()
         elif notes.topic(event) is notes.Topic.RANK_WARNING:  # rank 0 says so when it gives a checkpoint up

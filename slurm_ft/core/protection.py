@@ -29,6 +29,7 @@ class Description:
     live: bool = False
     snapshots: bool = False
     snapshot_steps: int = 0
+    one_copy: bool = False
     peers: bool = False
     min_replicas: int = 1
     local_steps: bool = False
@@ -183,11 +184,12 @@ def _assess(state: Description, setup: Setup) -> Statement:
     if state.live:
         after_rank.append(Cost(Loss.NOTHING, "no update", "the node's memory"))
     if state.snapshots:
-        limit = f" (every {state.snapshot_steps} steps or sooner)" if state.snapshot_steps else ""
-        store = "snapshots in the memory of two nodes" if setup.copies > 1 else "snapshots in the node's memory"
-        snapshot = Cost(Loss.SINCE_SNAPSHOT, f"the steps since the last snapshot{limit}", store)
+        store = (
+            "snapshots in the memory of two nodes" if _has_copies(state, setup) else "snapshots in the node's memory"
+        )
+        snapshot = Cost(Loss.SINCE_SNAPSHOT, _snapshot_cost(state), store)
         after_rank.append(snapshot)
-        if setup.copies > 1:
+        if _has_copies(state, setup):
             after_node.append(snapshot)
     if _has_peers(state, setup):
         peers = Cost(Loss.NOTHING, "no update", "the other replicas")
@@ -208,6 +210,17 @@ def _assess(state: Description, setup: Setup) -> Statement:
         causes=tuple(filter(None, causes)),
         delay=_spare_advice(state, setup),
     )
+
+
+def _snapshot_cost(state: Description) -> str:
+    if state.snapshot_steps == 1:
+        return "at most one update"
+    limit = f" (every {state.snapshot_steps} steps or sooner)" if state.snapshot_steps else ""
+    return f"the steps since the last snapshot{limit}"
+
+
+def _has_copies(state: Description, setup: Setup) -> bool:
+    return setup.copies > 1 and not state.one_copy
 
 
 def _has_peers(state: Description, setup: Setup) -> bool:
@@ -243,6 +256,8 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
         return "a single replica has no peer to heal from (use --replicas 2)"
     if state.jit and setup.ranks > 1:
         return "no rank survives the only node (use two nodes)"
+    if state.snapshots and setup.copies > 1 and state.snapshot_steps == 1:
+        return ""
     if state.snapshots and setup.copies > 1:
         return "no other rank has a copy of a rank's state (with DDP, a failure costs no update)"
     if in_memory:

@@ -91,6 +91,7 @@ def rank_timeouts(policy: Policy) -> dict[str, float]:
         "transfer": policy.transfer_timeout,
         "keeper": policy.keeper_timeout,
         "save": policy.save_timeout,
+        "outage": policy.outage_timeout,
     }
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.keeper.address import check_private_directory
 from slurm_ft.keeper.protocol import VERSION, EntryNotFound, KeeperRefused, Packet, close_all, receive, send
+from slurm_ft.run_folder.jit_files import Manifest
 
 if TYPE_CHECKING:
     from typing import Self  # some container images have a Python older than 3.11
@@ -104,6 +105,27 @@ class KeeperClient:
         reply, _ = self._request({"op": "list"})
         entries: dict[str, Packet] = reply["held"]
         return entries
+
+    def copy(self, name: str) -> str | None:
+        """Waits until a neighbor has the entry's newest snapshot. Returns why that has failed, or "".
+
+        Returns None if the run keeps no copies.
+        """
+        reply, _ = self._request({"op": "copy", "name": name})
+        return str(reply["error"]) if reply["is_wanted"] else None
+
+    def admit(self, manifest: Manifest, part: str, size: int) -> bool:
+        """Returns whether the node has `size` bytes for a part of a checkpoint. All ranks get the same answer."""
+        reply, _ = self._request({"op": "admit", "manifest": manifest._asdict(), "name": part, "bytes": size})
+        return bool(reply["yes"])
+
+    def has_piece(self, manifest: Manifest, name: str) -> bool:
+        reply, _ = self._request({"op": "has_piece", "manifest": manifest._asdict(), "name": name})
+        return bool(reply["yes"])
+
+    def put_piece(self, manifest: Manifest, name: str, descriptor: int) -> None:
+        """The caller's descriptor stays open."""
+        self._request({"op": "put_piece", "manifest": manifest._asdict(), "name": name}, [descriptor])
 
     def drop(self, name: str) -> None:
         self._request({"op": "drop", "name": name})

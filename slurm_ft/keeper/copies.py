@@ -1,7 +1,8 @@
 """Replicates snapshots to the keeper on another node (`--copies 2`), so a spare can resume a failed node's state.
 
-Each keeper sends its ranks' snapshots to a neighbor (`run`), stores those that other keepers send (`serve`), and
-fetches a newer remote copy when a rank claims its state (`fetch_if_newer`).
+Each keeper sends its ranks' snapshots to a neighbor: at full speed when a rank asks (`copy_now`), and otherwise in the
+background (`run`). It stores those that other keepers send, and fetches a newer remote copy when a rank claims its
+state (`fetch_if_newer`).
 
 A copy needs as much memory as the original: two snapshots, so that one stays complete while the next arrives. It is
 stored as `copy.NAME` and owned by the keeper process.
@@ -10,25 +11,25 @@ stored as `copy.NAME` and owned by the keeper process.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 import secrets
 import socket
-import socketserver
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from slurm_ft.keeper import network
 from slurm_ft.keeper.memory_format import SnapshotFile, SnapshotInfo
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, Neighbor, rank_neighbors
+from slurm_ft.keeper.network import FAILURES, STALL_TIMEOUT
 from slurm_ft.keeper.protocol import META_BYTES, NAME_PATTERN, KeeperRefused
 from slurm_ft.keeper.sending import (
     ChunkDigests,
     SnapshotOverwritten,
-    allocation_timeout,
     await_ready,
     layout_digest,
     receive_snapshot,
@@ -36,39 +37,18 @@ from slurm_ft.keeper.sending import (
     send_snapshot,
 )
 from slurm_ft.keeper.store import Entry, MemoryStore
-from slurm_ft.wire.peer_stream import (
-    HANDSHAKE_SECONDS,
-    Connection,
-    Refused,
-    TransportError,
-    client_handshake,
-    server_handshake,
-)
+from slurm_ft.wire.peer_stream import Connection
 
-PURPOSE = b"slurm-ft copies of kept state, version 1"
 PREFIX = "copy."
 DUTY_CYCLE = 0.25
-"""The fraction of time that a transfer spends sending. The pauses leave CPU and bandwidth for training."""
+"""The fraction of time that a transfer spends sending, unless a rank waits for it. The pauses leave CPU and bandwidth
+for training."""
 POLL_INTERVAL = 0.2
 """Seconds between checks for new snapshots and for shutdown."""
-STALL_TIMEOUT = 10.0
-CONNECT_TIMEOUT = 2.0
-"""Timeout in seconds for connecting to another keeper."""
 RETRY_DELAY = 30.0
 """Seconds before retrying a keeper that failed or was full. Also the lifetime of the cached neighbor list."""
 STARTUP_DELAY = 3.0
 """Seconds to wait for the other keepers to register. Otherwise all might choose the first one as neighbor."""
-KEEPALIVE = (
-    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
-)
-"""TCP keepalive options that detect a dead node after 11 s, even on an idle connection."""
-MAX_UNAUTHENTICATED = 64
-"""The limit on connections that have not finished the handshake. Further ones are closed immediately."""
-
-FAILURES = (OSError, TransportError, KeeperRefused, ValueError)
 
 
 def latest_common_snapshots(snapshots: Mapping[str, Sequence[SnapshotInfo]]) -> dict[str, SnapshotInfo]:
@@ -98,27 +78,6 @@ class RemoteCopy(NamedTuple):
     digests: ChunkDigests
 
 
-class _Listener(socketserver.ThreadingTCPServer):
-    """Accepts connections from other keepers on an ephemeral port, on all interfaces."""
-
-    daemon_threads = True
-    block_on_close = False
-
-    def __init__(self, replicator: Replicator) -> None:
-        dual = socket.has_dualstack_ipv6()
-        self.address_family = socket.AF_INET6 if dual else socket.AF_INET
-        super().__init__(("", 0), None, bind_and_activate=False)  # type: ignore[arg-type]
-        self.socket.close()
-        self.socket = socket.create_server(("", 0), family=self.address_family, backlog=128, dualstack_ipv6=dual)
-        self._replicator = replicator
-
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        self._replicator.serve(request)
-
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._replicator.unauthenticated < MAX_UNAUTHENTICATED
-
-
 class Replicator:
     """Exchanges snapshots with other keepers. Failed transfers are logged and do not affect training."""
 
@@ -140,24 +99,26 @@ class Replicator:
         self._key = key
         self._stall = stall
         self._multi_node = multi_node
-        self._listener = _Listener(self)
-        self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
+        self.listener = network.Listener(address, key, stall, self._log)
+        self.listener.operations |= {"hold": self._receive_copy, "give": self._return_copy, "drop": self._drop}
+        self._address = KeeperAddress(address, self.listener.port, switch)
         self._last_message = ""
 
         # Shared by the threads that serve other keepers, and changed only under the lock.
         self._lock = threading.Lock()
-        self.unauthenticated = 0
         self._writers: dict[str, Connection] = {}
         self._write_locks: dict[str, threading.Lock] = {}
 
-        # Only the sending thread uses these. The keys are entry names.
+        # The keys are entry names. An entry is sent by one thread at a time, which holds its lock.
+        self._send_locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
         self._copied: dict[str, SnapshotInfo] = {}
         self._remote_copies: dict[str, RemoteCopy] = {}
         self._unthrottled: set[str] = set()  # their last snapshot was overwritten while it was being sent
         self._snapshot_cache: dict[str, tuple[tuple[int, int], list[SnapshotInfo]]] = {}
 
-        # The sending thread's choice of a neighbor.
+        # The choice of a neighbor.
         self._neighbor = ""
+        self._last_failure = "no other node has a keeper"
         self._candidates: list[Neighbor] = []
         self._candidates_expire = 0.0
         self._retry_at: dict[str, float] = {}  # by node
@@ -165,20 +126,16 @@ class Replicator:
 
     def listen(self) -> None:
         """Starts accepting copies from other keepers, and publishes this keeper's address."""
-        threading.Thread(
-            target=self._listener.serve_forever, args=(POLL_INTERVAL,), name="receive copies", daemon=True
-        ).start()
+        self.listener.start()
         self._registry.register(self._host, self._address)
 
     def start(self) -> None:
-        """Starts the background threads that receive and send copies."""
-        self.listen()
+        """Starts sending copies in the background."""
         threading.Thread(target=self.run, name="send copies", daemon=True).start()
 
     def close(self) -> None:
         """Stops accepting connections."""
-        self._listener.shutdown()
-        self._listener.server_close()
+        self.listener.close()
 
     def _log(self, message: str) -> None:
         """Logs `message`, unless it repeats the previous one."""
@@ -196,7 +153,8 @@ class Replicator:
 
     def send_new(self) -> None:
         """Sends the local ranks' snapshots that have not been copied yet."""
-        entries = {name: entry for name, entry in self._store.owned().items() if not name.startswith(PREFIX)}
+        owned = self._store.owned().items()
+        entries = {name: entry for name, entry in owned if not name.startswith(PREFIX) and not entry.meta.get("asks")}
         snapshots = {}
         for name, entry in entries.items():
             with contextlib.suppress(ValueError, OSError):
@@ -205,17 +163,19 @@ class Replicator:
         latest = latest_common_snapshots(snapshots)
         new = {name: item for name, item in latest.items() if self._copied.get(name) != item}
         for name, snapshot in new.items():
-            self._copy(name, entries[name], snapshot)
+            self._copy(name, entries[name], snapshot, 1.0 if name in self._unthrottled else DUTY_CYCLE)
         # The replica's other nodes hold two snapshots, so a copy that is two behind is useless. Have the ranks leave
         # time for all copies of this node.
         if self._multi_node:
             for name in new:
                 seconds = 2 * (time.monotonic() - started + POLL_INTERVAL)
                 SnapshotFile(entries[name].descriptors[0]).set_copy_seconds(seconds)
-        for name, snapshot in latest.items():
-            source = SnapshotFile(entries[name].descriptors[0])
-            if source.copy_wanted and source.commit_word == snapshot.number:
-                source.report_copy(self._copied.get(name) == snapshot)
+
+    def copy_now(self, name: str) -> str:
+        """Copies an entry's newest snapshot at full speed, in the caller's thread. Returns why that failed, or ""."""
+        entry, _ = self._store.get(name, 0, claim=False, wait=0.0)
+        snapshots = SnapshotFile(entry.descriptors[0]).snapshots()
+        return self._copy(name, entry, snapshots[0], 1.0) if snapshots else "there is no snapshot"
 
     def _snapshots(self, name: str, source: SnapshotFile) -> list[SnapshotInfo]:
         """Returns the complete snapshots in `source`, cached until its commit word changes."""
@@ -224,29 +184,39 @@ class Replicator:
             self._snapshot_cache[name] = version, source.snapshots()
         return self._snapshot_cache[name][1]
 
-    def _copy(self, name: str, entry: Entry, snapshot: SnapshotInfo) -> None:
+    def _copy(self, name: str, entry: Entry, snapshot: SnapshotInfo, duty_cycle: float) -> str:
+        """Returns why no neighbor has the snapshot, or ""."""
+        with self._lock:
+            send_lock = self._send_locks[name]
         source = SnapshotFile(entry.descriptors[0])
         started = time.monotonic()
-        for host, peer in self._neighbors():
-            try:
-                self._send(name, entry, source, snapshot, host, peer)
-            except SnapshotOverwritten:
-                # Ask the rank to take snapshots less often, and send the next one without pauses.
-                source.set_copy_seconds(2 * (time.monotonic() - started))
-                if name in self._unthrottled:
-                    self._log(f"snapshots of {name} come faster than they can be copied; increase keep(every=...)")
-                self._unthrottled.add(name)
-                return
-            except FAILURES as error:
-                self._retry_at[host] = time.monotonic() + RETRY_DELAY
-                self._remote_copies.pop(name, None)
-                self._log(f"cannot copy {name} to {host}: {error}")
-                continue
-            source.set_copy_seconds(time.monotonic() - started)
-            self._unthrottled.discard(name)
-            self._neighbor = host
-            self._copied[name] = snapshot
-            return
+        with send_lock:
+            for host, peer in self._neighbors():
+                try:
+                    self._send(name, entry, source, snapshot, peer, duty_cycle)
+                except SnapshotOverwritten:
+                    self._slow_down(name, source, time.monotonic() - started)
+                    return "the snapshot was overwritten"
+                except FAILURES as error:
+                    self._retry_at[host] = time.monotonic() + RETRY_DELAY
+                    self._remote_copies.pop(name, None)
+                    self._last_failure = f"{host}: {error}"
+                    self._log(f"cannot copy {name} to {self._last_failure}")
+                    continue
+                self._register_holder(name, host)
+                source.set_copy_seconds(time.monotonic() - started)
+                self._unthrottled.discard(name)
+                self._neighbor = host
+                self._copied[name] = snapshot
+                return ""
+        return self._last_failure
+
+    def _slow_down(self, name: str, source: SnapshotFile, seconds: float) -> None:
+        """Asks the rank to take snapshots less often, and has the next one sent without pauses."""
+        source.set_copy_seconds(2 * seconds)
+        if name in self._unthrottled:
+            self._log(f"snapshots of {name} come faster than they can be copied; increase keep(every=...)")
+        self._unthrottled.add(name)
 
     def _neighbors(self) -> list[Neighbor]:
         """Returns the neighbors that have not failed recently, in order of preference."""
@@ -260,7 +230,13 @@ class Replicator:
         return rank_neighbors(available, self._address.switch, self._neighbor)
 
     def _send(
-        self, name: str, entry: Entry, source: SnapshotFile, snapshot: SnapshotInfo, host: str, peer: KeeperAddress
+        self,
+        name: str,
+        entry: Entry,
+        source: SnapshotFile,
+        snapshot: SnapshotInfo,
+        peer: KeeperAddress,
+        duty_cycle: float,
     ) -> None:
         with self._connected(peer) as connection:
             request = {
@@ -269,8 +245,11 @@ class Replicator:
                 "bytes": source.size,
                 "meta": entry.meta,
                 "head": layout_digest(source),
+                "snapshot": [snapshot.step, snapshot.checksum],
             }
-            reply = _request(connection, request)
+            reply = network.request(connection, request)
+            if reply.get("has"):
+                return
             memory = str(reply["memory"])
             number = int(reply["number"])
             last = self._remote_copies.pop(name, None)
@@ -278,14 +257,16 @@ class Replicator:
             digests = {}
             if last is not None and (last.memory, last.number) == (memory, number):
                 digests = last.digests
-            duty_cycle = 1.0 if name in self._unthrottled or source.copy_wanted else DUTY_CYCLE
             send_snapshot(connection, source, snapshot, number + 1, digests, duty_cycle, self._store.stopped)
             self._remote_copies[name] = RemoteCopy(memory, number + 1, digests)
+
+    def _register_holder(self, name: str, host: str) -> None:
         if self._registered_holders.get(name) != host:
             _, previous = self._registry.locate_copy(name)
             self._registry.record_copy(name, self._host, host)
             self._registered_holders[name] = host
-            if previous not in ("", host):
+            is_in_use = any(previous == candidate for candidate, _ in self._candidates)  # a lost node would not answer
+            if previous != host and is_in_use:
                 self._drop_remote(name, previous)
 
     def _drop_remote(self, name: str, host: str) -> None:
@@ -293,17 +274,10 @@ class Replicator:
         peer = self._registry.find(host)
         if peer is not None:
             with contextlib.suppress(*FAILURES), self._connected(peer) as connection:
-                _request(connection, {"op": "drop", "name": name})
+                network.request(connection, {"op": "drop", "name": name})
 
-    @contextlib.contextmanager
-    def _connected(self, peer: KeeperAddress) -> Iterator[Connection]:
-        with socket.create_connection((peer.address, peer.port), timeout=CONNECT_TIMEOUT) as stream:
-            for level, option, value in KEEPALIVE:
-                stream.setsockopt(level, option, value)
-            connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, self._stall)
-            client_handshake(connection, self._key)
-            connection.deadline = math.inf
-            yield connection
+    def _connected(self, peer: KeeperAddress) -> contextlib.AbstractContextManager[Connection]:
+        return network.connected(peer, self._key, self._stall)
 
     # --- Fetching a copy ----------------------------------------------------------------------------------------------
 
@@ -314,6 +288,7 @@ class Replicator:
         fetched.
         """
         self._registered_holders.pop(name, None)  # another node may have changed the registry
+        self._candidates_expire = 0.0  # a spare may have replaced a neighbor
         origin, holder = self._registry.locate_copy(name)
         local_step = self._latest_step(name)
         peer = self._registry.find(holder) if holder else None
@@ -337,7 +312,7 @@ class Replicator:
         return -1
 
     def _fetch(self, connection: Connection, name: str, pid: int, include_previous: bool, newer_than: int) -> None:
-        reply = _request(
+        reply = network.request(
             connection, {"op": "give", "name": name, "include_previous": include_previous, "newer_than": newer_than}
         )
         size = int(reply["bytes"])
@@ -354,37 +329,9 @@ class Replicator:
 
     # --- Serving other keepers ----------------------------------------------------------------------------------------
 
-    def serve(self, stream: socket.socket) -> None:
-        """Authenticates another keeper's connection and handles its request."""
-        connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, self._stall)
-        with self._lock:
-            self.unauthenticated += 1
-        try:
-            try:
-                server_handshake(connection, self._key)
-                request = connection.receive_message()
-            finally:
-                with self._lock:
-                    self.unauthenticated -= 1
-            connection.deadline = math.inf
-            self._dispatch(connection, request)
-        except (*FAILURES, SnapshotOverwritten) as error:
-            self._log(f"a connection from another keeper failed: {error}")
-
-    def _dispatch(self, connection: Connection, request: dict[str, Any]) -> None:
-        operations = {"hold": self._receive_copy, "give": self._return_copy, "drop": self._drop}
-        try:
-            name = str(request["name"])
-            if not NAME_PATTERN.fullmatch(PREFIX + name):
-                raise KeeperRefused("invalid entry name")
-            operations[str(request["op"])](connection, PREFIX + name, request)
-        except KeeperRefused as error:
-            connection.send_message({"ok": False, "why": str(error)})
-        except (KeyError, TypeError, ValueError) as error:
-            connection.send_message({"ok": False, "why": f"malformed request: {error!r}"})
-
-    def _receive_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
+    def _receive_copy(self, connection: Connection, request: dict[str, Any]) -> None:
         """Receives a snapshot. If the layout changed, a new buffer replaces the old one after the transfer."""
+        name = _name_of_copy(request)
         size = int(request["bytes"])
         meta = dict(request["meta"])
         digest = str(request["head"])
@@ -393,8 +340,13 @@ class Replicator:
         with self._exclusive_writer(name, connection):
             entry = self._find_entry(name)
             if entry is not None and (entry.bytes, entry.meta["head"], entry.meta["meta"]) == (size, digest, meta):
-                number = SnapshotFile(entry.descriptors[0]).commit_word
-                connection.send_message({"ok": True, "memory": entry.meta["memory"], "number": number})
+                copy = SnapshotFile(entry.descriptors[0])
+                for held in copy.snapshots():
+                    if [held.step, held.checksum] == request.get("snapshot"):  # training has resumed from it
+                        copy.discard_after(held.number)
+                        connection.send_message({"ok": True, "has": True})
+                        return
+                connection.send_message({"ok": True, "memory": entry.meta["memory"], "number": copy.commit_word})
                 receive_snapshot(connection, entry.descriptors[0], size)
                 send_ready(connection)
                 return
@@ -409,8 +361,8 @@ class Replicator:
                 raise
             send_ready(connection)
 
-    def _return_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
-        entry = self._find_entry(name)
+    def _return_copy(self, connection: Connection, request: dict[str, Any]) -> None:
+        entry = self._find_entry(_name_of_copy(request))
         if entry is None:
             raise KeeperRefused("this keeper has no copy of the entry")
         source = SnapshotFile(entry.descriptors[0])
@@ -426,8 +378,8 @@ class Replicator:
         for number, snapshot in enumerate(reversed(snapshots), 1):
             send_snapshot(connection, source, snapshot, number, {}, 1.0, self._store.stopped)
 
-    def _drop(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
-        self._store.drop(name, os.getpid())
+    def _drop(self, connection: Connection, request: dict[str, Any]) -> None:
+        self._store.drop(_name_of_copy(request), os.getpid())
         connection.send_message({"ok": True})
 
     def _find_entry(self, name: str) -> Entry | None:
@@ -454,11 +406,8 @@ class Replicator:
                         del self._writers[name]
 
 
-def _request(connection: Connection, message: dict[str, Any]) -> dict[str, Any]:
-    """Sends a request and returns the reply. Raises Refused with the other keeper's reason."""
-    connection.send_message(message)
-    with allocation_timeout(connection):
-        reply = connection.receive_message()
-    if reply.get("ok") is not True:
-        raise Refused(str(reply.get("why", "the keeper gave no reason")))
-    return reply
+def _name_of_copy(request: dict[str, Any]) -> str:
+    name = PREFIX + str(request["name"])
+    if not NAME_PATTERN.fullmatch(name):
+        raise KeeperRefused("invalid entry name")
+    return name

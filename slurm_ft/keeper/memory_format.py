@@ -4,10 +4,11 @@ offset  content
 0       header: the kind of buffer and the offsets of its sections; written once
 64      commit word: the number of the valid state, updated by one aligned 8-byte store
 72      duration in seconds of the last copy to a neighbor; written by the keeper
-80      copy status: a rank sets COPY_WANTED for its newest snapshot, and the keeper answers
 4096    ring of records, each with a state's number, checksum and non-tensor values
         tensor layout, as JSON
         tensor data; a snapshot buffer has two banks, which its snapshots use in turn
+
+A stored snapshot (run_folder/jit_files.py) is such a buffer with only its first bank, so later releases must read it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import json
 import os
 import struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 PAGE = 4096
 MAGIC = b"SFTKEPT1"
@@ -28,16 +29,14 @@ ON_DEVICE = 4
 HEADER = struct.Struct("<8sII6Q")
 COMMIT_AT = 64
 COPY_SECONDS_AT = 72
-COPY_STATUS_AT = 80
-COPY_WANTED = 1
-COPY_DONE = 2
-COPY_FAILED = 3
 WORD = struct.Struct("<Q")
 COPY_SECONDS = struct.Struct("<d")
 RECORD = struct.Struct("<QQII")
 """A record's header: state number, payload size, payload checksum, padding."""
 RING_SIZE = 2
 """Snapshots per buffer: the valid one, and the one being written."""
+STORED_NUMBER = RING_SIZE
+"""The number of the snapshot in a file, which puts it into the first bank."""
 
 
 def round_up(value: int, to: int) -> int:
@@ -63,6 +62,17 @@ class Parts(NamedTuple):
 
     def record_at(self, number: int) -> int:
         return self.records + (number % self.ring) * self.capacity
+
+
+def stored_head(parts: Parts, layout: bytes, record: bytes) -> bytes:
+    """Returns what precedes the tensors in a stored snapshot. `record` lacks its leading number field."""
+    head = bytearray(parts.data)
+    HEADER.pack_into(head, 0, MAGIC, FORMAT, COPIES, *parts)
+    WORD.pack_into(head, COMMIT_AT, STORED_NUMBER)
+    numbered = WORD.pack(STORED_NUMBER) + record
+    for at, data in ((parts.record_at(STORED_NUMBER), numbered), (parts.layout_at, layout)):
+        head[at : at + len(data)] = data
+    return bytes(head)
 
 
 class SnapshotInfo(NamedTuple):
@@ -118,26 +128,35 @@ class SnapshotFile:
         data = os.pread(self.descriptor, RECORD.size + size - WORD.size, at + WORD.size)
         return data if self.holds(number) else b""
 
-    def snapshots(self) -> list[SnapshotInfo]:
-        """Returns the complete snapshots, newest first, without verifying their tensors."""
-        snapshots = []
-        for number in (self.commit_word, self.commit_word - 1):
+    def head_with(self, record: bytes) -> bytes:
+        """Returns what precedes the tensors when the snapshot with this record is stored."""
+        layout = os.pread(self.descriptor, self.parts.layout_bytes, self.parts.layout_at)
+        return stored_head(self.parts, layout, record)
+
+    def _complete(self) -> list[tuple[SnapshotInfo, dict[str, Any]]]:
+        found = []
+        newest = self.commit_word
+        for number in (newest, newest - 1):
             if record := self.record(number):
                 _, checksum, _ = struct.unpack_from("<QII", record)
                 try:
-                    step = int(json.loads(record[RECORD.size - WORD.size :])["step"])
+                    values = json.loads(record[RECORD.size - WORD.size :])
+                    found.append((SnapshotInfo(number, int(values["step"]), checksum), values))
                 except (ValueError, KeyError, TypeError):
                     continue
-                snapshots.append(SnapshotInfo(number, step, checksum))
-        return snapshots
+        return found
 
-    @property
-    def copy_wanted(self) -> bool:
-        """Whether the rank is waiting until its newest snapshot is on another node."""
-        return os.pread(self.descriptor, WORD.size, COPY_STATUS_AT) == WORD.pack(COPY_WANTED)
+    def snapshots(self) -> list[SnapshotInfo]:
+        """Returns the complete snapshots, newest first, without verifying their tensors."""
+        return [snapshot for snapshot, _ in self._complete()]
 
-    def report_copy(self, done: bool) -> None:
-        os.pwrite(self.descriptor, WORD.pack(COPY_DONE if done else COPY_FAILED), COPY_STATUS_AT)
+    def records(self) -> list[tuple[int, dict[str, Any]]]:
+        """Returns the number and the record of each complete snapshot."""
+        return [(snapshot.number, values) for snapshot, values in self._complete()]
+
+    def discard_after(self, number: int) -> None:
+        """Makes snapshot `number` the newest, so that the next one goes into the other bank."""
+        os.pwrite(self.descriptor, WORD.pack(number), COMMIT_AT)
 
     def set_copy_seconds(self, seconds: float) -> None:
         """Records how long a copy to a neighbor takes, so that the rank can space out its snapshots."""

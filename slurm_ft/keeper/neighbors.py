@@ -11,6 +11,7 @@ copy without the controller.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.storage import retry
 
 MAX_CANDIDATES = 16
 """How many keepers' address files one search reads. Otherwise 1,000 keepers would read a million files."""
@@ -84,6 +86,13 @@ class KeeperRegistry:
             return KeeperAddress(str(data["address"]), int(data["port"]), str(data["switch"]))
         except (KeyError, TypeError, ValueError):
             return None
+
+    def hosts(self) -> list[str]:
+        """Returns the nodes whose keepers have registered."""
+        try:
+            return [name.removesuffix(".json") for name in retry(os.listdir, self._paths.keepers) if name[0] != "."]
+        except FileNotFoundError:
+            return []
 
     def neighbors(self, host: str) -> list[Neighbor]:
         """Returns the registered keepers that could hold copies for `host`."""

@@ -8,7 +8,14 @@ request has the version `v`, the operation `op` and its arguments. A reply has `
     get       name claim wait   Returns an entry. `claim` makes the caller its owner, and first fetches a neighbor's
               include_previous  copy if that is newer. `include_previous` fetches the previous snapshot too.
     list                        Returns the names, sizes and owners of all entries.
+    copy      name              Copies the entry's newest snapshot to a neighbor, and replies when it is there.
     drop      name              Releases an entry.
+
+These concern a just-in-time checkpoint, and have its `manifest`:
+
+    admit     name bytes        Returns whether the node has the memory for the part `name`.
+    has_piece name              Returns whether the keeper has this piece.
+    put_piece name              Stores the attached descriptor as a piece.
 
 An entry's owner is the process that last put or claimed it. While the owner is alive, no other process can put, claim
 or drop the entry, so memory never has two writers. A claim waits up to `wait` seconds for the owner to exit.
@@ -31,6 +38,7 @@ MAX_DESCRIPTORS = 32
 """The limit on file descriptors per packet, and therefore per entry. Linux allows 253."""
 MAX_ENTRIES = 256
 MAX_CLAIM_WAIT = 60.0
+PIECE_OPERATIONS = ("admit", "has_piece", "put_piece")
 NAME_PATTERN = re.compile(r"[A-Za-z0-9_.=+-]{1,100}")
 
 Packet = dict[str, Any]

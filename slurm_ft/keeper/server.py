@@ -1,11 +1,13 @@
 """The keeper process: `python -m slurm_ft.keeper.server --run-dir DIR --host NAME`.
 
 It stores file descriptors by name (store.py) and serves processes of the same user on a Unix socket (protocol.py), with
-one thread per connection. With `--copies 2` it also replicates snapshots to another node (copies.py). A lock allows one
-keeper per run and node; a second one exits with code 0.
+one thread per connection. With `--copies 2` it also replicates snapshots to another node (copies.py). It holds the
+pieces of just-in-time checkpoints (pieces.py), and serves them over TCP. A lock allows one keeper per run and node; a
+second one exits with code 0.
 
-The keeper exits on SIGTERM. It also exits if no client is connected and the controller has not updated state.json for
-`--orphan-timeout` seconds. Its memory is then freed, unless another process still has it mapped.
+In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or if
+no client is connected and the controller has not updated state.json for `--orphan-timeout` seconds. Its memory is then
+freed, unless another process still has it mapped.
 """
 
 from __future__ import annotations
@@ -27,12 +29,16 @@ from typing import Any
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.address import make_private_directory, socket_path
-from slurm_ft.keeper.copies import PURPOSE, Replicator
+from slurm_ft.keeper.copies import Replicator
 from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
+from slurm_ft.keeper.network import PURPOSE
+from slurm_ft.keeper.piece_service import PieceService
+from slurm_ft.keeper.pieces import Piece, PieceStore
 from slurm_ft.keeper.protocol import (
     MAX_CLAIM_WAIT,
     META_BYTES,
     NAME_PATTERN,
+    PIECE_OPERATIONS,
     VERSION,
     EntryNotFound,
     KeeperRefused,
@@ -41,7 +47,9 @@ from slurm_ft.keeper.protocol import (
     receive,
     send,
 )
-from slurm_ft.keeper.store import MemoryStore
+from slurm_ft.keeper.remote import RemoteKeepers
+from slurm_ft.keeper.store import MemoryStore, size_of
+from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.util.files import read_json
@@ -101,10 +109,32 @@ def handle_request(
         entry, owner = store.get(name, pid, claim, wait)
         details = {"meta": entry.meta, "owner": owner, "bytes": entry.bytes, "neighbor": neighbor}
         return {"ok": True, **details}, entry.descriptors, entry
+    if operation == "copy":
+        error = replicator.copy_now(name) if replicator is not None else ""
+        return {"ok": True, "is_wanted": replicator is not None, "error": error}, [], None
     if operation == "drop":
         store.drop(name, pid)
         return {"ok": True}, [], None
     raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
+
+
+def handle_piece_request(pieces: PieceStore | None, packet: Packet, descriptors: list[int]) -> Packet:
+    """Like `handle_request`, for the PIECE_OPERATIONS."""
+    if pieces is None:
+        raise KeeperRefused("no other node can reach this keeper")
+    try:
+        manifest = Manifest.from_json(packet["manifest"])
+        name = str(packet["name"])
+    except (KeyError, TypeError) as error:
+        raise KeeperRefused(f"malformed request: {error!r}") from None
+    if packet["op"] == "admit":
+        return {"ok": True, "yes": pieces.admit(manifest, name, _read_number(packet, "bytes", 0, 1 << 50))}
+    if packet["op"] == "has_piece":
+        return {"ok": True, "yes": pieces.has(manifest.training, name)}
+    if len(descriptors) != 1 or not size_of(descriptors[0]):
+        raise KeeperRefused("a piece needs one descriptor of memory")
+    pieces.put(manifest, name, Piece(descriptors.pop()))
+    return {"ok": True}
 
 
 class _OwnedDescriptor:
@@ -128,7 +158,9 @@ class KeeperServer:
     """Serves the keeper's socket until it is stopped or orphaned. Raises OSError if it cannot bind."""
 
     replicator: Replicator | None = None
-    """Fetches a newer copy from a neighbor when a rank claims its state."""
+    """Copies snapshots to a neighbor, and fetches a newer copy from there when a rank claims its state."""
+    pieces: PieceStore | None = None
+    """Set once other nodes can reach this keeper. Otherwise nobody would find the pieces."""
 
     def __init__(self, path: Path, store: MemoryStore, state: Path, orphan_timeout: float) -> None:
         self._path = path
@@ -221,6 +253,9 @@ class KeeperServer:
             return False
         packet, descriptors = received
         try:
+            if packet.get("op") in PIECE_OPERATIONS:
+                send(connection, handle_piece_request(self.pieces, packet, descriptors))
+                return True
             # Another thread may replace the entry meanwhile. `_keeps_open` stops that from closing the descriptors.
             reply, attached, _keeps_open = handle_request(self._store, packet, descriptors, pid, self.replicator)
             send(connection, reply, attached)
@@ -242,8 +277,8 @@ def acquire_lock(directory: Path) -> int | None:
     return descriptor
 
 
-def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicator | None:
-    """Starts replication to a neighbor. On failure, logs the error and returns None; local storage still works."""
+def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host: str, copies: int) -> None:
+    """Starts serving other nodes. On failure, logs the error; the node's own ranks can still keep snapshots."""
     try:
         spec = RunSpec.from_json(read_json(paths.spec))
         address = address_towards(paths.endpoint.read_text())
@@ -262,10 +297,17 @@ def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicat
             spec.replica.hosts > 1,
         )
     except (OSError, UsageError) as error:
-        print(f"slurm-ft keeper on {host}: cannot replicate snapshots: {error}", file=sys.stderr)
-        return None
-    replicator.start()
-    return replicator
+        print(f"slurm-ft keeper on {host}: cannot serve other nodes: {error}", file=sys.stderr)
+        return
+    pieces = PieceStore(store)
+    keepers = RemoteKeepers(paths)
+    replicator.listener.operations |= PieceService(pieces, keepers).operations
+    replicator.listen()
+    if keepers.registry.find(host) is not None:
+        server.pieces = pieces
+    if copies > 1:
+        server.replicator = replicator
+        replicator.start()
 
 
 def main() -> int:
@@ -296,6 +338,8 @@ def main() -> int:
             signal.signal(number, _raise_stop)
         for warning in job_signals.nonfatal_signals(os.environ):
             signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
+        if "SLURM_JOB_ID" in os.environ:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
         maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
         paths = RunPaths(options.run_dir)
@@ -303,8 +347,7 @@ def main() -> int:
     except OSError as error:
         print(f"slurm-ft keeper on {host}: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)
         return 1
-    if options.copies > 1:
-        server.replicator = start_replicator(paths, store, host)
+    join_network(server, paths, store, host, options.copies)
     reason = server.run()
     server.close()
     print(f"slurm-ft keeper on {host}: exiting because {reason}", file=sys.stderr, flush=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.keeper.protocol import MAX_ENTRIES, EntryNotFound, KeeperRefused, Packet, close_all
+from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.syscalls import ProcessHandle, memfd_create, seal_size
 
 ALLOCATION_CHUNK_BYTES = 256 << 20
@@ -98,6 +99,9 @@ class MemoryStore:
             used = sum(entry.bytes for entry in self._entries.values()) + self._allocating
             if used + size > self._limit:
                 raise KeeperRefused(f"cannot allocate {size} bytes: {used} are in use and the limit is {self._limit}")
+            # Beyond a cgroup's limit, the allocation would not fail, but have a process killed.
+            if size > (available := available_memory() - self._allocating):
+                raise KeeperRefused(f"cannot allocate {size} bytes: the node has only {max(0, available)} left")
             self._allocating += size
         try:
             return allocate_memfd(size, self.stopped)
@@ -157,6 +161,10 @@ class MemoryStore:
                 name: {"bytes": entry.bytes, "owner": entry.owner.pid, "owned": not entry.owner.has_exited()}
                 for name, entry in sorted(self._entries.items())
             }
+
+    def entries(self) -> list[Entry]:
+        with self._lock:
+            return list(self._entries.values())
 
     def owned(self) -> dict[str, Entry]:
         """Returns the entries whose owners are alive."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import dataclasses
+import signal
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -185,6 +186,8 @@ class KeeperRequest:
     start: int
     orphan_timeout: float
     copies: int = 1
+    stop_signal: ClassVar[signal.Signals] = signal.SIGHUP
+    """Keepers ignore SIGTERM, which Slurm sends to all job steps before the run has saved."""
 
     @classmethod
     def of(

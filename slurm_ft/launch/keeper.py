@@ -41,7 +41,7 @@ class LocalKeeper:
         return Ended(code, f"the keeper {describe_exit(code)}")
 
     async def terminate(self) -> None:
-        self._watched.signal(signal.SIGTERM)
+        self._watched.signal(KeeperRequest.stop_signal)
 
     async def kill(self, unreachable: bool = False) -> None:
         self._watched.signal(signal.SIGKILL)

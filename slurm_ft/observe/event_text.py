@@ -22,7 +22,8 @@ from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
 from slurm_ft.observe.lost_updates import LostUpdateCounter, LostUpdates
 from slurm_ft.observe.pace import Pace
-from slurm_ft.observe.text import clean, exit_meaning, format_bytes, hostlist, pad, plural, short, span
+from slurm_ft.observe.text import clean, exit_meaning, hostlist, pad, plural, short, span
+from slurm_ft.util.units import format_bytes
 
 REPEAT_INTERVAL = 10.0
 
@@ -327,6 +328,8 @@ def _checkpoint_ended(data: Data) -> str | None:
 
 def describe_jit(data: Data) -> str:
     """Describes the result of a just-in-time checkpoint."""
+    if data.get("lost"):
+        return f"the state of training step {data.get('step', '?')} was lost with the job: {data.get('error')}"
     if not data.get("complete"):
         return f"no just-in-time checkpoint was saved: {data.get('error') or 'the ranks had nothing new to save'}"
     size = f"{format_bytes(_count(data, 'bytes'))} in {short(get_number(data, 'seconds') or 0.0)}"

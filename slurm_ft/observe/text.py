@@ -230,8 +230,3 @@ def utc_time(t: float | None) -> str:
     """Formats a Unix time like `2025-01-31 12:00:00 UTC`."""
     timestamp = iso(t)
     return "an unknown time" if timestamp is None else f"{timestamp[:10]} {timestamp[11:19]} UTC"
-
-
-def format_bytes(count: float) -> str:
-    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next((f"{count / size:.1f} {unit}" for unit, size in units if count >= size), f"{count:.0f} B")

@@ -8,7 +8,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, get_int, get_number, occurred_at
 from slurm_ft.observe import text
-from slurm_ft.observe.text import format_bytes
+from slurm_ft.util.units import format_bytes
 
 MAX_LINES = 50
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import shutil
 import tempfile
 from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError
-from slurm_ft.run_folder import lease
+from slurm_ft.run_folder import jit_files, lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
@@ -45,14 +46,32 @@ def create_jit_directory(paths: RunPaths, spec: RunSpec) -> None:
         ) from None
 
 
+def _places(directory: Path) -> list[Path]:
+    """Returns the trainings' folders, and the folders in their output directories that stand in for them."""
+    places = [folder for folder in directory.glob("*/*") if folder.is_dir()]
+    for notes in directory.glob(f"*/*/{jit_files.TRAINING_NOTES}"):
+        with contextlib.suppress(OSError, ValueError):
+            places += map(Path, json.loads(notes.read_bytes()).get("spare_places", ()))
+    return places
+
+
 def jit_checkpoints(directory: Path) -> list[Path]:
     with contextlib.suppress(OSError):
-        return list(directory.rglob("step-*"))
+        spare = (place for place in _places(directory) if directory not in place.parents)
+        return [*directory.rglob("step-*"), *(folder for place in spare for folder in place.glob("step-*"))]
     return []
 
 
 def delete_jit_checkpoints(paths: RunPaths, spec: RunSpec) -> None:
     """Frees the space of a finished run's checkpoints. Errors are ignored."""
     with contextlib.suppress(OSError):
-        for checkpoint in jit_checkpoints(jit_directory(paths, spec)):
+        directory = jit_directory(paths, spec)
+        for checkpoint in jit_checkpoints(directory):
             shutil.rmtree(checkpoint, ignore_errors=True)
+        for place in _places(directory):
+            for folder in jit_files.folders_in(place):
+                shutil.rmtree(folder, ignore_errors=True)
+            if directory not in place.parents:
+                with contextlib.suppress(OSError):
+                    place.rmdir()
+                    place.parent.rmdir()

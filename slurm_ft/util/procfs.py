@@ -84,6 +84,10 @@ def _stat_fields(pid: int | str, proc: Path) -> dict[int, str]:
     return dict(enumerate([before.partition("(")[2], *after.split()], start=2))
 
 
+def own_resident_bytes() -> int:
+    return int(_stat_fields("self", ROOT)[24]) * os.sysconf("SC_PAGE_SIZE")
+
+
 def own_argv_addresses() -> tuple[int, int]:
     """Returns where the command line starts and ends in this process's memory, or zeros if the kernel does not say."""
     fields = _stat_fields("self", ROOT)

@@ -99,3 +99,8 @@ def parse_rate(text: str) -> float:
 
 def _factor(prefix: str | None, binary: bool) -> float:
     return (1024.0 if binary else 1000.0) ** " KMGTP".index((prefix or " ").upper())
+
+
+def format_bytes(count: float) -> str:
+    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
+    return next((f"{count / size:.1f} {unit}" for unit, size in units if count >= size), f"{count:.0f} B")

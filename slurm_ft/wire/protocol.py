@@ -361,6 +361,7 @@ class RankActivity(_Message):
     report_seconds: NotRequired[float]  # median time between progress reports
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
     keeper: NotRequired[bool]  # a rank has asked for keepers
+    handed_over: NotRequired[bool]  # since the last heartbeat, a rank has given the keeper a checkpoint to write
     sigterm: NotRequired[bool]  # they are kept running after SIGTERM, until a `SigtermAnswer`
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
@@ -621,6 +622,7 @@ class RankKeeper(TypedDict):
     """The reply to a request for a keeper. `path` is its socket, or empty if there is none."""
 
     type: Literal["keeper"]
+    lasting: bool  # as in the request
     path: str
 
 

@@ -74,6 +74,8 @@ class ReplicaUse(_Packet):
 
 class KeeperRequest(_Packet):
     type: Literal["keeper"]
+    lasting: NotRequired[bool]  # only a keeper that outlasts the job step is of use
+    handed_over: NotRequired[bool]  # no request: the keeper has been given a checkpoint
 
 
 # --- Training ---------------------------------------------------------------------------------------------------------

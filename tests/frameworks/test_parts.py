@@ -1,10 +1,11 @@
 """The parts of just-in-time checkpoints, in one process."""
 
+import errno
 import json
+import pickle
 import random
+import shutil
 import signal
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -12,13 +13,15 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.data import DataLoader  # noqa: E402
 
+from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
-from slurm_ft.train.recovery import journal, resume  # noqa: E402
+from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
-from slurm_ft.train.recovery.jit import catalog, shares, trigger  # noqa: E402
+from slurm_ft.train.recovery.jit import shares, trigger  # noqa: E402
 from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
 from slurm_ft.train.recovery.loop_recovery import LoopRecovery  # noqa: E402
+from slurm_ft.train.recovery.memory import snapshots  # noqa: E402
 from slurm_ft.train.runtime import progress  # noqa: E402
 from slurm_ft.train.state import data_position, rank_state  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
@@ -41,7 +44,7 @@ class Training:
         self.large = torch.nn.Linear(513, 512)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
         self.sources = find_sources([self.model], [self.optimizer], {"large": self.large, "schedule": self.schedule})
-        self.store = JitStore(self.sources, catalog.Catalog(folder), [], strict=True)
+        self.store = JitStore(self.sources, catalog.Catalog(journal.Training(folder)), [], strict=True)
 
     def step(self, number):
         self.model(torch.randn(2, 8, 4, 4)).exp().sum().backward()
@@ -96,10 +99,12 @@ def test_schedule_and_data_position_are_restored(trainings):
 
 @pytest.mark.parametrize(("ordinary_step", "expected"), [(0, ("jit", 10)), (10, ("jit", 10)), (11, ("disk", 11))])
 def test_newest_complete_checkpoint_is_chosen_unless_an_ordinary_one_is_newer(tmp_path, ordinary_step, expected):
-    checkpoints = catalog.Catalog(tmp_path)
-    for step in (9, 10):
-        checkpoints.complete(checkpoints.create(step, 0, "layout"), ranks=1)
-    checkpoints.create(12, 0, "layout")  # its writers have died
+    checkpoints = catalog.Catalog(journal.Training(tmp_path))
+    for step in (9, 10, 11):
+        manifest = checkpoints.describe(f"step-{step}", step, 0, shares=2, exchange=f"exchange-{step}")
+        jit_files.write_manifest(tmp_path, manifest)
+        for piece in manifest.pieces()[step == 11 :]:  # the last one's writers have died
+            (tmp_path / piece).touch(0o600)
     chosen = resume.newest([Candidate("disk", ordinary_step), *checkpoints.candidates()])
     assert chosen[:2] == expected
 
@@ -154,23 +159,54 @@ def test_invalid_state_is_not_offered(trainings, damage, message):
     assert trainings[1].store.catalog.candidates() == []
 
 
-def test_survivors_divide_the_shares_and_take_over_those_of_a_dead_writer(tmp_path, monkeypatch):
-    monkeypatch.setattr(shares, "TAKEOVER_AFTER", 0.2)
-    (tmp_path / "dead.part0").touch()
-    names = ["a", "b", "dead"]
-    both_write = threading.Barrier(2)
-    writers = {}
+def test_checkpoint_of_an_earlier_release_is_restored(trainings, tmp_path):
+    first, second = trainings
+    first.write()
+    (folder,) = tmp_path.glob("step-*")
+    record = pickle.loads((folder / "record").read_bytes().partition(b"\n")[2])
+    record["ranks"] = [record.pop("writer")[1]]
+    data = pickle.dumps(record)
+    (folder / "record").write_bytes(f"{snapshots.checksum(memoryview(data))}\n".encode() + data)
+    (folder / "manifest.json").unlink()
+    (folder / "complete.json").write_text(json.dumps({"format": 1, "step": 1, "stage": 0, "ranks": 1}))
+    for exchange in tmp_path.glob("exchange-*"):
+        shutil.rmtree(exchange)
+    second.restore()
+    assert second.schedule.last_epoch == 1
+    torch.testing.assert_close(second.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
 
-    def content(name):
-        if name != "dead" and name not in writers:
-            writers[name] = threading.get_ident()
-            both_write.wait(60)
-        return memoryview(name.encode())
 
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda _: shares.write_all(tmp_path, names, content, lambda: None), range(2)))
-    assert writers["a"] != writers["b"]
-    assert [shares.read(tmp_path / name) for name in names] == [b"a", b"b", b"dead"]
+def test_checkpoint_goes_to_the_output_directory_if_the_run_folder_fails(trainings, tmp_path, monkeypatch):
+    first, second = trainings
+    for training in trainings:
+        training.store.catalog.training.add_places(str(tmp_path / "output"))
+    write_manifest = jit_files.write_manifest
+
+    def full(place, manifest):
+        if place == tmp_path:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_manifest(place, manifest)
+
+    monkeypatch.setattr(jit_files, "write_manifest", full)
+    first.write()
+    assert not list(tmp_path.glob("step-*")) and list(tmp_path.glob("output/_slurm-ft/*/step-1*"))
+    second.restore()
+    torch.testing.assert_close(second.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("free", "memory", "expected"),
+    [((100, 0), 100, ""), ((10, 100), 100, "will be written to"), ((10, 10), 100, "cannot outlast the job"),
+     ((100, 0), 10, "request more with --mem")],
+)  # fmt: skip
+def test_state_is_compared_with_memory_and_free_space(tmp_path, monkeypatch, capsys, free, memory, expected):
+    training = journal.Training(tmp_path)
+    training.add_places(str(tmp_path / "output"))
+    monkeypatch.setattr(room, "free_bytes", dict(zip(training.places, free, strict=True)).get)
+    monkeypatch.setattr(room, "available_memory", lambda: memory)
+    room.check(training, size=50, memory_needed=25)
+    warnings = capsys.readouterr().err
+    assert expected in warnings and bool(warnings) == bool(expected)
 
 
 def test_own_state_that_an_update_changes_is_not_copied_to_other_ranks():

@@ -18,7 +18,7 @@ from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.recovery.jit import buffers, store
-from slurm_ft.train.recovery.jit.catalog import Catalog
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.replicas.optimizer import sync_step
 from slurm_ft.train.runtime import nccl_errors, progress

@@ -226,7 +226,7 @@ def test_snapshot_parts_belong_to_one_step(keeper: Keeper, monkeypatch: pytest.M
 def start_with_sibling(monkeypatch: pytest.MonkeyPatch, *steps: int) -> tuple[Any, Any, Kept]:
     """Starts a rank whose sibling has snapshots of these steps."""
     others = [Candidate("snapshot", step, "settled") for step in steps]
-    monkeypatch.setattr(selection, "exchange", lambda offers, *_: [list(offers), others])
+    monkeypatch.setattr(selection, "intersect", lambda own, *_: own & set(map(selection.identity, others)))
     return started("snapshot", ranks=2)
 
 

@@ -20,7 +20,7 @@ from slurm_ft.train.recovery.memory import selection
 from slurm_ft.train.recovery.memory.live import Live
 from slurm_ft.train.recovery.memory.live_store import overlapping
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
-from slurm_ft.train.recovery.memory.snapshot_store import SnapshotSchedule
+from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, Cost, SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshots import KINDS, Snapshots, checksum, readable, verify_checksum
 from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
 from slurm_ft.train.state.errors import InvalidState
@@ -327,7 +327,7 @@ def test_memory_of_the_other_kind_is_not_adopted() -> None:
 
 def test_ranks_choose_the_newest_common_state(monkeypatch: pytest.MonkeyPatch) -> None:
     def choose(own: list[Candidate], other: list[Candidate], not_before: int = 0) -> Candidate | None:
-        monkeypatch.setattr(selection, "exchange", lambda *_: [own, other])
+        monkeypatch.setattr(selection, "intersect", lambda mine, *_: mine & set(map(selection.identity, other)))
         return resume.newest(selection.in_all_ranks(own, {}), not_before)
 
     first = [
@@ -340,37 +340,73 @@ def test_ranks_choose_the_newest_common_state(monkeypatch: pytest.MonkeyPatch) -
     assert choose(first, first) == first[0]
     assert choose(first, second, not_before=121) is None
     assert choose(first, []) is None
+    assert choose([Candidate("snapshot", 5, path="one attempt")], [Candidate("snapshot", 5, path="another")]) is None
     around_sync = [Candidate("live", 5, "pending"), Candidate("snapshot", 5, "settled")]
     assert choose(around_sync, around_sync) == around_sync[1]
     assert choose([Candidate("snapshot", 5), Candidate("live", 5)], [Candidate("snapshot", 5)]) == Candidate("live", 5)
 
 
-def test_ranks_exchange_candidates() -> None:
+def test_selections_are_separate_and_take_two_requests_per_rank(monkeypatch) -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    candidates = {0: [Candidate("live", 7, "settled")], 1: [Candidate("snapshot", 5, "settled")]}
+    environ = {"WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
+    requests = []
 
-    def ask(rank: int) -> list[list[Candidate]]:
-        environ = {"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
-        return selection.exchange(candidates[rank], environ)
+    class Counting(torch.distributed.TCPStore):
+        def __getattribute__(self, name):
+            requests.append(name)
+            return super().__getattribute__(name)
 
-    with ThreadPoolExecutor(2) as pool:
-        answers = list(pool.map(ask, (0, 1)))
-    assert answers == [[candidates[0], candidates[1]]] * 2
+    monkeypatch.setattr(torch.distributed, "TCPStore", Counting)
+
+    def select(name: str, step: int) -> list[list[Candidate]]:
+        def ask(rank: int) -> list[Candidate]:
+            own = [Candidate("live", 100 + rank), Candidate("snapshot", step)]
+            return selection.in_all_ranks(own, {**environ, "RANK": str(rank)}, name)
+
+        with ThreadPoolExecutor(4) as pool:
+            return list(pool.map(ask, range(4)))
+
+    for name, step in (("a", 7), ("b", 8), ("a", 9)):
+        assert select(name, step) == [[Candidate("snapshot", step)]] * 4
+    assert len(requests) == 3 * 4 * 2
 
 
-def test_named_states_are_exchanged_separately() -> None:
-    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    environ = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
-    first = [Candidate("live", 7, "settled")]
-    second = [Candidate("live", 8, "settled")]
+def intervals(costs, steps=400, step_seconds=1.0) -> list[int]:
+    """Returns the interval after each step. `costs(step)` gives a snapshot's blocking and background seconds."""
+    schedule = AgreedSchedule(torch.device("cpu"))
+    now = taken_at = 0.0
+    running = None
+    result = []
+    for step in range(1, steps + 1):
+        now += step_seconds
+        if is_due := schedule.due(step):
+            overdue = max(0.0, taken_at + running[1] - now) if running else 0.0
+            schedule.agree(running and Cost(running[0], overdue, running[1]))
+            running = costs(step)
+            now += overdue + running[0]
+            taken_at = now
+        schedule.record_commit(now, is_due)
+        result.append(schedule.interval)
+    return result
 
-    def ask(rank: int, name: str, candidates: list[Candidate]) -> list[list[Candidate]]:
-        return selection.exchange(candidates, {**environ, "RANK": str(rank)}, name)
 
-    with ThreadPoolExecutor(4) as pool:
-        both = (("a", first), ("b", second))
-        asked = [pool.submit(ask, rank, name, candidates) for rank in (0, 1) for name, candidates in both]
-        assert [answer.result() for answer in asked] == [[first] * 2, [second] * 2] * 2
+def test_only_blocking_time_makes_snapshots_rarer() -> None:
+    assert set(intervals(lambda step: (0.02, 0.95))) == {1}
+    assert intervals(lambda step: (0.1, 0.0))[-1] == 4
+    assert intervals(lambda step: (0.0, 6.0))[-1] == 8
+
+
+def test_interval_ignores_one_slow_copy_and_recovers_from_many() -> None:
+    assert set(intervals(lambda step: (0.01, 30.0 if step == 20 else 0.5))) == {1}
+    congested = intervals(lambda step: (0.01, 3.0 if step < 100 else 0.5))
+    assert (congested[99], congested[-1]) == (4, 1)
+
+
+def test_aborted_barrier_prevents_the_update(monkeypatch) -> None:
+    schedule = AgreedSchedule(torch.device("cpu"))
+    monkeypatch.setattr(schedule, "_ranks", 2)  # this rank's own values come back, as from an aborted collective
+    with pytest.raises(RuntimeError, match="aborted"):
+        schedule.agree(None)
 
 
 @given(st.floats(0.001, 10), st.floats(0.001, 10))

@@ -39,16 +39,21 @@ class SaveDeadline:
     clock: Callable[[], float]
     limit: float | None = None
 
+    def endangers_requeue(self) -> bool:
+        """A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
+
+        Slurm itself requeues a preempted job that takes too long.
+        """
+        must_requeue = self.stopper.supervisor.state.stop_code == EXIT_TRY_AGAIN and self.stopper.preemption is None
+        return must_requeue and bool(self.limit and self.clock() > self.limit + self.spec.policy.stop_grace)
+
     def check(self) -> None:
         """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
         supervisor = self.stopper.supervisor
         policy = self.spec.policy
         now = self.clock()
-        # A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
-        preemption = self.stopper.preemption  # Slurm itself requeues a preempted job that takes too long
-        must_requeue = supervisor.state.stop_code == EXIT_TRY_AGAIN and preemption is None
-        is_late = self.limit and now > self.limit + policy.stop_grace
-        if must_requeue and is_late and any(replica.jit.writing for replica in supervisor.state.replicas):
+        preemption = self.stopper.preemption
+        if self.endangers_requeue() and any(replica.jit.writing for replica in supervisor.state.replicas):
             self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
         if not policy.extends_saves or self.stopper.hurried:
             return

@@ -20,7 +20,7 @@ from slurm_ft.run_folder.paths import RunPaths
 MAX_STARTS = 4
 RESTART_DELAY = 1.0
 TERMINATE_TIMEOUT = 5.0
-"""Seconds between SIGTERM and SIGKILL."""
+"""Seconds between the request to exit and SIGKILL."""
 
 
 class _Phase(Enum):
@@ -48,6 +48,10 @@ class Keepers:
         self._watching: set[asyncio.Task[None]] = set()
         self._starts = 0  # launches in this session, by any controller
 
+    @property
+    def are_running(self) -> bool:
+        return self._phase is _Phase.RUNNING
+
     def replay(self, events: Iterable[Event]) -> None:
         """Restores the list of keepers that an earlier controller of this session launched."""
         for event in events:
@@ -60,6 +64,9 @@ class Keepers:
 
     def start(self, hosts: Iterable[str]) -> None:
         """Adopts the running keepers or, if there are none, launches one on each node."""
+        if not self._starts:  # an earlier job's keepers no longer exist, and nobody must try to reach them
+            for directory in (self._paths.keepers, self._paths.copies):
+                shutil.rmtree(directory, ignore_errors=True)
         if self._phase is _Phase.ON_DEMAND and self._starts:  # a rank has asked an earlier controller
             self._phase = _Phase.RUNNING
         if self._phase is not _Phase.RUNNING:
@@ -75,21 +82,22 @@ class Keepers:
         if self._phase is not _Phase.ON_DEMAND or not self.copies:
             return
         self._phase = _Phase.RUNNING
+        self._launch(self.usable_hosts(state))
+
+    @staticmethod
+    def usable_hosts(state: RunState) -> list[str]:
         hosts = [
             host
             for replica in state.replicas
             for host in replica.hosts
             if host not in replica.suspects and host not in replica.unreachable
         ]
-        self._launch([host for host in (*hosts, *state.spares) if host not in state.removed])
+        return [host for host in (*hosts, *state.spares) if host not in state.removed]
 
     def _request(self, hosts: list[str], start: int) -> KeeperRequest:
         return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self.copies)
 
     def _launch(self, hosts: list[str]) -> None:
-        if not self._starts:  # the memory of an earlier job's keepers no longer exists
-            for directory in (self._paths.keepers, self._paths.copies):
-                shutil.rmtree(directory, ignore_errors=True)
         self._starts += 1
         for group in self._launcher.keeper_steps(hosts):
             try:

@@ -257,7 +257,7 @@ class SrunStep(CoupledStep):
         return Ended(None, "the job step's agents exited" if self._agents_exited else "the job step was cancelled")
 
     async def terminate(self) -> None:
-        await self._cancel(signal.SIGTERM)
+        await self._cancel(self.request.stop_signal if isinstance(self.request, KeeperRequest) else signal.SIGTERM)
 
     async def kill(self, unreachable: bool = False) -> None:
         self._kill = _Kill.UNREACHABLE if unreachable else _Kill.AWAIT_REMOVAL

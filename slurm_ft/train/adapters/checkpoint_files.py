@@ -8,7 +8,7 @@ import zipfile
 from pathlib import Path
 
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.recovery.jit.catalog import set_aside
+from slurm_ft.train.recovery.catalog import set_aside
 
 TRAINER_STATE = "trainer_state.json"
 """Trainer writes this file last."""

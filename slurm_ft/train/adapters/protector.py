@@ -32,12 +32,12 @@ from slurm_ft.train.patches.registry import PATCHES, warn
 from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Record
-from slurm_ft.train.recovery.final_shards import FinalShards
-from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule
+from slurm_ft.train.recovery.loop_recovery import saving_final_state
+from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, SnapshotSchedule
 from slurm_ft.train.recovery.opening import open_training
 from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
 from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
@@ -155,7 +155,6 @@ class Protector:
         self.jit: JitStore | None = None
         self._kept: Kept | None = None
         self._step_state: StepState | None = None
-        self._final_shards: FinalShards | None = None
         self._state_bytes = 0
         self._resumed: Candidate | None = None
         self._has_started = False
@@ -186,7 +185,7 @@ class Protector:
         if not problem:
             return True
         self.hooked = False
-        was_resuming = self.replaying or (self._restoration.jit is not None and not self._has_started)
+        was_resuming = self.replaying or (self._restoration.newer is not None and not self._has_started)
         self.close()
         remedy = remedy or f"install a tested version of {self._package} ({describe_supported(self._package)})"
         self._use_checkpoints(problem, remedy)
@@ -257,17 +256,15 @@ class Protector:
             protection.update(OWNER, reason=reason, remedy="use one optimizer")
         elif self.jit:
             watch_jit(self.jit, OWNER)
-        elif not why and not self._kept:
+        elif not why and not (self._kept and self._kept.active):
             protection.update(OWNER, reason=NO_KEEPER, remedy=USE_KEEPER)
         self.set_phase("train" if stage is None else "restore")
 
     def _create_stores(self, sources: TrainingState) -> None:
         wrappers = parallelism.replicating_wrappers(sources)
         if wrappers is not None:
-            self.jit = JitStore(sources, Catalog(self.training.folder), wrappers, strict=False)
+            self.jit = JitStore(sources, Catalog(self.training), wrappers, strict=False)
         self._step_state = StepState(sources, self.jit)
-        if self.jit is None:
-            self._final_shards = FinalShards(self.training, sources, self._step_state)
         own_bytes = 3 * sum(local(tensor).nbytes for tensor in sources.initial_tensors().values())  # as with Adam
         self._state_bytes = own_bytes if self.jit else sum(collectives.replica().gather(own_bytes))
         # Between two optimizers' steps, no survivor is consistent.
@@ -276,9 +273,9 @@ class Protector:
             return
         needs_keeper = needs_snapshots and not os.environ.get(env.KEEPER)
         environ = with_keeper(os.environ) if needs_keeper else os.environ
-        if environ.get(env.KEEPER):
-            modes = frozenset({SNAPSHOT})
-            self._kept = Kept(sources, modes, AgreedSchedule(), environ, OWNER, self.training, owner=OWNER)
+        modes = frozenset({SNAPSHOT} if environ.get(env.KEEPER) else ())  # without a keeper, it still has the files
+        schedule = AgreedSchedule(sources.device()) if modes else SnapshotSchedule(None)
+        self._kept = Kept(sources, modes, schedule, environ, OWNER, self.training, owner=OWNER)
 
     def _loaded(self, step: int) -> Candidate | None:
         ordinary = self._restoration.ordinary
@@ -287,19 +284,22 @@ class Protector:
     def _restore(self, sources: TrainingState, step: int) -> int | None:
         """Returns the stage from which the restored step must be replayed, or None if there is no replay."""
         restoration = self._restoration
-        if restoration.jit and not self.jit:
-            self._resume.reject(restoration.jit, "the training state is no longer replicated")
-        final = self._final_shards.candidates() if self._final_shards else []
-        on_disk = restoration.jit or self._resume.choose(filter(None, [self._loaded(step), *final]))
-        in_memory = self._kept.restore_from_memory(rivals=[on_disk] if on_disk else []) if self._kept else None
-        resumed = self._resumed = in_memory or on_disk
+        newer = restoration.newer
+        replicated = newer if newer and newer.source == JIT else None
+        if replicated and not self.jit:
+            self._resume.reject(replicated, "the training state is no longer replicated")
+        rival = replicated or self._loaded(step)
+        rivals = [rival] if rival else []
+        offered = restoration.offered if newer else []
+        snapshot = self._kept.restore_from_memory(rivals, restoration.not_before, offered) if self._kept else None
+        if newer and not (snapshot or replicated):  # the framework has not loaded its checkpoint
+            self._resume.reject(newer, "not all ranks have got their part of it")
+        resumed = self._resumed = snapshot or rival
         restoration.check_frozen(sources, resumed)
-        if in_memory:
+        if snapshot:
             return STEP_DONE
-        if resumed and resumed.source == JIT:
-            store = self.jit or self._final_shards
-            assert store is not None
-            return self._resume.restore(resumed, store.restore)
+        if replicated and self.jit:
+            return self._resume.restore(replicated, self.jit.restore)
         record = restoration.verify_checkpoint(step)
         small_state = restoration.small_state(record, self._step_state) if self._step_state else None
         if not (resumed and small_state and self._step_state):
@@ -325,6 +325,8 @@ class Protector:
     def begin_update(self) -> None:
         if self.replaying:
             return
+        if self._kept:
+            self._kept.prepare_update(self._kept.count + 1)
         self._wait_for_snapshot()
         if self.jit:
             self.jit.begin()
@@ -436,7 +438,7 @@ class Protector:
         self._flushed = flushing.flush_briefly(saved.path)
         is_durable = group.all(flushing.has_succeeded(self._flushed))
         if is_durable and group.rank == 0:
-            Catalog(self.training.folder).delete_before(step)
+            Catalog(self.training).delete_before(step)
         if not self.answering and not self._saver.used_by_script:
             pending = self._saver.begin(step)
             pending.flushed = self._flushed
@@ -491,11 +493,11 @@ class Protector:
         `is_saved` says that training can resume from a checkpoint of this step.
         """
         if not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES:
-            with self.phase("checkpoint"), contextlib.suppress(Exception):  # training has succeeded regardless
+            with self.phase("checkpoint"), saving_final_state():
                 if self.jit:
                     self.jit.write(lambda: None, stop=False)
-                elif self._final_shards:
-                    self._final_shards.write(step)
+                elif self._kept and self._step_state:
+                    self._kept.keep_final(step, self._step_state)
         self._resume.confirm()
         self.training.note(finished=step)
         self.close()
@@ -518,5 +520,4 @@ class Protector:
         self.jit = None
         self._kept = None
         self._step_state = None
-        self._final_shards = None
         protection.withdraw(OWNER)

@@ -1,7 +1,7 @@
 """Resumes a framework's training: picks the checkpoint that the framework loads, and verifies the result.
 
-recovery/resume.py decides twice. The framework wants its checkpoint before it builds the model, so the first choice is
-between the files. Once the state exists, a snapshot in memory may turn out to be newer.
+The framework wants its checkpoint before it builds the model. So the source is chosen before anything is loaded, from
+what the keepers and the files promise. If that is not an ordinary checkpoint, the framework loads nothing.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import torch
 
 from slurm_ft import env
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
+from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Checkpoints, Record
-from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
@@ -42,25 +42,30 @@ class Restoration:
         self.resume = Resume(training)
         self.ordinary: Candidate | None = None
         """The checkpoint that the framework loads. An empty path stands for the script's own argument."""
-        self.jit: Candidate | None = None
+        self.newer: Candidate | None = None
+        """The just-in-time checkpoint or snapshot that takes its place."""
+        self.offered: list[Candidate] = []
+        """All just-in-time checkpoints and snapshots that are complete."""
+        self.not_before = 0
+        """The step of the newest ordinary checkpoint, even if the framework does not load it."""
 
     # Before the framework loads
 
     def choose(self, find_requested: Callable[[], Candidate | None], with_jit: bool, always: bool) -> None:
-        """Sets `ordinary` and `jit`. With `always`, the framework loads a checkpoint even if `jit` replaces it."""
+        """Sets `ordinary` and `newer`. With `always`, the framework loads a checkpoint even if `newer` replaces it."""
 
-        def decide() -> tuple[Candidate | None, Candidate | None]:
+        def decide() -> tuple[Candidate | None, Candidate | None, list[Candidate]]:
             start = self.resume.starting_point(find_requested())
             ordinary = newest(filter(None, [start, *self._own_checkpoints()]))
-            jit = Catalog(self._training.folder).candidates() if with_jit else []
-            chosen = self.resume.choose(filter(None, [ordinary, *jit]))
+            offered = Catalog(self._training).candidates() if with_jit else []
+            chosen = self.resume.choose(filter(None, [ordinary, *offered]))
             if chosen is None and self._training.notes.get("checkpoints"):
                 warn("checkpoints_gone", "training starts from the beginning, because its checkpoints no longer exist")
-            if chosen is None or chosen.source != JIT:
-                return ordinary, None
-            return ordinary if always else None, chosen
+            return ordinary, chosen if chosen in offered else None, offered
 
-        self.ordinary, self.jit = collectives.replica().broadcast(decide)
+        ordinary, self.newer, self.offered = collectives.replica().broadcast(decide)
+        self.not_before = ordinary.step if ordinary else 0
+        self.ordinary = ordinary if always or self.newer is None else None
 
     def _own_checkpoints(self) -> list[Candidate]:
         is_first = not (self._training.notes.get("checkpoints") or self._training.others)
@@ -73,7 +78,7 @@ class Restoration:
 
     def note_origin(self, path: str | None) -> None:
         """`path` is what the framework has loaded. It differs from `ordinary` if that was a keyword such as "last"."""
-        is_own = self.jit is not None or (path and self.checkpoints.has(absolute(path)))
+        is_own = self.newer is not None or (path and self.checkpoints.has(absolute(path)))
         if not self.resume.is_automatic and not is_own:
             origin = self.ordinary._replace(path=absolute(path)) if self.ordinary and path else None
             self._training.note(origin=origin)

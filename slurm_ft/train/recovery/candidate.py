@@ -24,3 +24,8 @@ class Candidate(NamedTuple):
     path: str = ""
     stage: int = 0
     """How many of the parts of the training step that follow its update had finished."""
+
+    @property
+    def name(self) -> str:
+        """The name of a just-in-time checkpoint or snapshot, which is the same wherever its pieces are."""
+        return self.path.rpartition("/")[2]

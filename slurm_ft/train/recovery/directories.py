@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.recovery.jit.catalog import set_aside
+from slurm_ft.train.recovery.catalog import set_aside
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.volatile import mask
@@ -32,6 +32,7 @@ def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, 
     working_directory = os.getcwd()
     notes = collectives.replica().broadcast(lambda: _choose(training, local))
     training.note(**notes)
+    training.add_places(next(iter(notes["outputs"].values()), ""))
     if notes["links"] and os.getcwd() != working_directory:  # it was one of them, as with Hydra's `chdir`
         os.chdir(working_directory)
     return {role: notes["outputs"][role] for role in notes["links"] if role in local}

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
+from slurm_ft.run_folder.jit_files import SPARE_FOLDER, TRAINING_NOTES
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.identity import Identity, Known, recognize, resembles
 from slurm_ft.train.runtime import refusal
@@ -20,19 +22,21 @@ from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 
-NOTES = "training.json"
-
 
 class Training:
     """One training in the journal. All ranks hold the same notes, and only rank 0 writes them."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.notes = read_json(folder / NOTES)
+        self.notes = read_json(folder / TRAINING_NOTES)
         self.is_new = not self.notes
         self.is_writer = True
         self.others: list[Training] = []
         """The run's other trainings, oldest first, as they were when this one began."""
+        self.hosts = [os.environ.get(env.HOST, "")]
+        """The node of each rank."""
+        self.token = secrets.token_hex(4)
+        """Keeps apart the states that two attempts have at the same step."""
 
     def note(self, **fields: Any) -> None:
         """Returns once the fields are on disk."""
@@ -44,9 +48,22 @@ class Training:
             return
         try:
             private.make_folder(self.folder)
-            private.write(self.folder / NOTES, json.dumps(self.notes), sync=True)
+            private.write(self.folder / TRAINING_NOTES, json.dumps(self.notes), sync=True)
         except OSError as error:
             warn("jit_folder", f"cannot write to {self.folder} ({error.strerror}), so a restart may lose work")
+
+    @property
+    def places(self) -> list[Path]:
+        """The folders that can take its just-in-time checkpoints, in order of preference."""
+        return [self.folder, *map(Path, self.notes.get("spare_places", ()))]
+
+    def add_places(self, output_dir: str) -> None:
+        """Notes where checkpoints go if the folder cannot take them: into the run folder, or the script's output."""
+        run = os.environ.get(env.RUN)
+        spare = [RunPaths(run).jit / self.folder.parent.name] if run else []
+        spare += [Path(output_dir, SPARE_FOLDER)] if output_dir else []
+        places = dict.fromkeys([*self.places, *(parent / self.folder.name for parent in spare)])
+        self.note(spare_places=[str(place) for place in places if place != self.folder])
 
     @property
     def number(self) -> int:
@@ -106,7 +123,7 @@ def _root() -> Path:
 
 def trainings() -> list[Training]:
     """Returns the replica's trainings in the order in which its command starts them."""
-    found = (Training(notes.parent) for notes in _root().glob(f"*/{NOTES}"))
+    found = (Training(notes.parent) for notes in _root().glob(f"*/{TRAINING_NOTES}"))
     return sorted(found, key=lambda training: training.notes.get("order", 0))
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+import logging
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.final_shards import FinalShards
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Resume
@@ -33,7 +34,6 @@ class LoopRecovery:
         self._jit = jit
         self._own_checkpoints = ScriptCheckpoints(training, sources, jit, epochs) if jit else None
         self._step_state = StepState(sources, None) if jit is None and parallelism.is_sharded(sources) else None
-        self._final_shards = FinalShards(training, sources, self._step_state) if self._step_state else None
         self._directories = dict(dated_directories.latest)
         self.resumed: Candidate | None = None
         self._settings = _optimizer_settings(sources)
@@ -42,15 +42,12 @@ class LoopRecovery:
 
     def candidates(self) -> list[Candidate]:
         """A collective."""
-        if self._jit is not None:
-            return collectives.replica().broadcast(self._jit.catalog.candidates)
-        return self._final_shards.candidates() if self._final_shards else []
+        return collectives.replica().broadcast(Catalog(self._training).candidates)
 
     def restore(self, checkpoint: Candidate) -> None:
         """A collective."""
-        store = self._jit or self._final_shards
-        assert store is not None
-        self._resume.restore(checkpoint, store.restore)
+        assert self._jit is not None
+        self._resume.restore(checkpoint, self._jit.restore)
 
     def restore_beside(self, step: int) -> bool:
         """Restores what the script's own checkpoint of `step` may lack. Returns whether it has. A collective."""
@@ -107,15 +104,15 @@ class LoopRecovery:
         if self._step_state:
             self._step_state.mark(step, 0)
 
-    def finish(self, step: int) -> None:
+    def finish(self, step: int, keep_sharded: Callable[[int, StepState], None]) -> None:
         """Saves the final state, because a failure in what follows would otherwise repeat the training."""
         if self._has_updated:
             report_phase("checkpoint")
-            with contextlib.suppress(Exception):  # training has succeeded regardless
+            with saving_final_state():
                 if self._jit:
                     self._jit.write(lambda: None, stop=False)
-                elif self._final_shards:
-                    self._final_shards.write(step)
+                elif self._step_state:
+                    keep_sharded(step, self._step_state)
             report_phase("train")
         self._training.note(finished=step)
 
@@ -123,6 +120,17 @@ class LoopRecovery:
         self._resume.confirm()
         if self._own_checkpoints is not None:
             self._own_checkpoints.close()
+
+
+@contextlib.contextmanager
+def saving_final_state() -> Iterator[None]:
+    """Training has succeeded even if this fails. A script may well have changed its weights since the last step."""
+    try:
+        yield
+    except OSError as error:
+        warn("final_state", f"the final state cannot be saved ({error}), so a failure would repeat the last steps")
+    except Exception:
+        logging.getLogger(__name__).info("slurm-ft: the final state is not saved", exc_info=True)
 
 
 def _optimizer_settings(sources: TrainingState) -> dict[str, str]:

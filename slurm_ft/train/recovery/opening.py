@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
 
+from slurm_ft import env
 from slurm_ft.train.recovery import identity, journal
 from slurm_ft.train.runtime import collectives
 
@@ -15,9 +17,12 @@ def open_training(name: str, settings: Any, length: Any = None) -> journal.Train
 
     def claim() -> journal.Training:
         observed = identity.observe(name, [torch.initial_seed(), settings], length)
-        return journal.claim(observed, identity.released_key(name))
+        claimed = journal.claim(observed, identity.released_key(name))
+        claimed.hosts = hosts
+        return claimed
 
     group = collectives.replica()
+    hosts = group.collect(os.environ.get(env.HOST, ""))
     training = group.broadcast(claim)
     for each in (training, *training.others):
         each.is_writer = group.rank == 0

@@ -1,6 +1,6 @@
 """Decides which state a training resumes from. `keep`, the adapters and `titan` all decide here.
 
-    stores      offer candidates: memory/ (live state, snapshots), jit/, final_shards.py, disk.py, titan's checkpoints
+    stores      offer candidates: memory/ (live state, snapshots), jit/, disk.py, titan's checkpoints
     `choose`    takes the newest one
     stores      restore it, and verify what they have loaded
     `report`    says "healed", once the data and the settings have turned out to be the same
@@ -19,9 +19,9 @@ from typing import NoReturn
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.disk import Checkpoints
-from slurm_ft.train.recovery.jit.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.pending_checkpoint import absolute
 from slurm_ft.train.runtime import collectives, protection, refusal
@@ -76,7 +76,9 @@ class Resume:
             if chosen.source == DISK or not self.keeps_failing(chosen):
                 return chosen
             self._skip(chosen, f"training failed {MAX_RESUMES} times after resuming from it")
-            remaining.remove(chosen)
+            # The snapshot of the step before would lead to the same failure.
+            in_memory = () if chosen.source == JIT else (SNAPSHOT, LIVE)
+            remaining = [each for each in remaining if each != chosen and each.source not in in_memory]
         return None
 
     def starting_point(self, requested: Candidate | None) -> Candidate | None:
@@ -107,10 +109,10 @@ class Resume:
         return int(counts.get(_key(candidate), 0))
 
     def _skip(self, candidate: Candidate, why: str) -> None:
-        if candidate.source != JIT:
+        if candidate.source not in (JIT, SNAPSHOT) or self._training is None:
             warn("snapshot_dropped", f"dropped {describe(candidate)}: {why}")
-        elif self._training and self._training.is_writer:
-            Catalog(self._training.folder).set_aside(candidate, why)
+        elif self._training.is_writer:
+            Catalog(self._training).set_aside(candidate, why)
 
     # Restoring
 
@@ -182,5 +184,5 @@ class Resume:
 
 
 def _key(candidate: Candidate) -> str:
-    """Ranks may have the same step in different kinds of memory, and must count it alike."""
+    """Ranks may have the same state in different kinds of memory, or in storage, and must count it alike."""
     return candidate.path or f"memory-{candidate.step}"

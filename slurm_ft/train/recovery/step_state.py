@@ -47,6 +47,14 @@ class StepState:
         orders = self._jit.gradient_orders if self._jit else []
         return {"digest": self._digest, "stage": commit.stage, "items": commit.own, "orders": orders}
 
+    def record(self, step: int) -> dict[str, Any] | None:
+        """Returns the fields of a snapshot's record for the end of `step`, which has passed. See `pack`."""
+        packed = self.pack(step)
+        if packed is None:
+            return None
+        rest = self._sources.deferred_state(), self._state.large(packed["items"])
+        return {"step_end": packed["items"], "rest": tensor_bytes.pack(*tensor_bytes.split(rest))}
+
     def fits(self, packed: Packed) -> bool:
         """Returns False if the user has changed the model or the callbacks since."""
         return bool(packed["digest"] == self._digest) and self._state.capture().keys() <= {
@@ -60,3 +68,15 @@ class StepState:
         if self._jit is not None:
             self._jit.replay_gradient_orders(packed["orders"])
         self._state.restore(packed["items"])
+
+
+def load_record(sources: TrainingState, record: dict[str, Any]) -> None:
+    """Loads what a snapshot or a live state has besides its tensors."""
+    if "sources" in record:
+        sources.load_record(record["sources"])
+        return
+    deferred, large = tensor_bytes.unpack(record["rest"])
+    sources.load_deferred_state(deferred)
+    for name in large.keys() & sources.extra.keys():
+        sources.extra[name].load_state_dict(large[name])
+    rank_state.RankState(sources).restore(record["step_end"])

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import queue
+from collections.abc import Mapping
+from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.runtime import progress
 
 START_TIMEOUT = 120.0
 """Seconds that the agent waits for its node's keeper to start."""
+
+_replies: queue.SimpleQueue[str] = queue.SimpleQueue()
+_lasting = ""
 
 
 def request_keeper() -> str:
@@ -19,14 +24,41 @@ def request_keeper() -> str:
         The path of its socket. Empty outside a run, with `--keeper off`, or if the keeper does not start.
     """
     path = os.environ.get(env.KEEPER, "")
-    agent = progress.channel()
-    if path or agent is None:
+    if path or not _send():
         return path
-    replies: queue.SimpleQueue[str] = queue.SimpleQueue()
-    progress.COMMANDS["keeper"] = lambda command: replies.put(str(command["path"]))
-    agent.send("keeper")
-    agent.flush()
     try:
-        return replies.get(timeout=1.25 * START_TIMEOUT)
+        return _replies.get(timeout=1.25 * START_TIMEOUT)
     except queue.Empty:  # the agent has died or hangs
         return ""
+
+
+def request_lasting_keeper() -> None:
+    """Like `request_keeper`, but returns at once. The keeper is needed only after a failure, which it must outlast."""
+    _send(lasting=True)
+
+
+def lasting_keeper() -> str:
+    """Returns the path of that keeper's socket, or "" while there is none."""
+    return _lasting
+
+
+def note_handover() -> None:
+    """Says that the keeper has been given a checkpoint, which it is to write to storage."""
+    _send(handed_over=True)
+
+
+def _send(**fields: bool) -> bool:
+    agent = progress.channel()
+    if agent is not None:
+        progress.COMMANDS["keeper"] = _receive
+        agent.send("keeper", **fields)
+        agent.flush()
+    return agent is not None
+
+
+def _receive(reply: Mapping[str, Any]) -> None:
+    global _lasting
+    if reply.get("lasting"):
+        _lasting = str(reply["path"])
+    else:
+        _replies.put(str(reply["path"]))

@@ -34,6 +34,7 @@ class Protection(NamedTuple):
         live: The keeper holds the tensors.
         snapshots: The keeper holds snapshots.
         snapshot_steps: The most training steps between two snapshots, or 0 if that is not fixed.
+        one_copy: The snapshots do not reach another node, although the run keeps copies.
         peers: A torchft Manager heals this rank from other replicas.
         min_replicas: The fewest replicas with which that Manager commits.
         local_steps: Replicas train on their own between sync steps, as with DiLoCo.
@@ -48,6 +49,7 @@ class Protection(NamedTuple):
     live: bool = False
     snapshots: bool = False
     snapshot_steps: int = 0
+    one_copy: bool = False
     peers: bool = False
     min_replicas: int = 1
     local_steps: bool = False

@@ -6,7 +6,7 @@ What JSON lacks is a tagged node, `{"~": kind, ...}`. There are two ways to stor
 - `flatten` and `unflatten` make a *skeleton*, which refers to tensors by index, so that they travel without a copy.
   It stores values of other types with torch.save, and loads them with `weights_only`.
 
-Neither is a stored format: both ends belong to one job.
+A stored snapshot has a record, so later releases must decode it. A skeleton stays within one job.
 """
 
 from __future__ import annotations

@@ -51,6 +51,11 @@ class MemoryLayout(NamedTuple):
     def size(self) -> int:
         return round_up(max((entry.offset + entry.size for entry in self.entries), default=0), PAGE)
 
+    @property
+    def bank_bytes(self) -> int:
+        """The size of one copy of the tensors in a segment, which is never empty."""
+        return max(self.size, PAGE)
+
     def to_bytes(self) -> bytes:
         return json.dumps([list(entry) for entry in self.entries], separators=(",", ":")).encode()
 

@@ -14,17 +14,13 @@ import pytest
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError
 from slurm_ft.keeper import copies as copying
-from slurm_ft.keeper import sending
+from slurm_ft.keeper import network, sending
 from slurm_ft.keeper.copies import Replicator, latest_common_snapshots
 from slurm_ft.keeper.memory_format import (
     COMMIT_AT,
     COPIES,
-    COPY_DONE,
-    COPY_FAILED,
     COPY_SECONDS,
     COPY_SECONDS_AT,
-    COPY_STATUS_AT,
-    COPY_WANTED,
     FORMAT,
     HEADER,
     MAGIC,
@@ -55,7 +51,7 @@ class Host:
         self.copies = Replicator(self.store, self.registry, name, "127.0.0.1", "", key)
         self.copies.listen()
 
-    def write_snapshot(self, step: int, fill: int, name: str = NAME) -> None:
+    def write_snapshot(self, step: int, fill: int, name: str = NAME, **label: object) -> None:
         """Writes a snapshot in a rank's order: invalidation, tensors, record, number, commit word."""
         parts = Parts.of(b"[]", PAGE, RING_SIZE)
         if name not in self.store.names():
@@ -65,7 +61,7 @@ class Host:
             self.store.put(name, {"digest": "x"}, [memory], os.getpid())
         file = self.file(name)
         number = file.commit_word + 1
-        record = json.dumps({"step": step}).encode()
+        record = json.dumps({"step": step, **label}).encode()
         at = parts.record_at(number)
         os.pwrite(file.descriptor, WORD.pack(0), at)
         os.pwrite(file.descriptor, bytes([fill]) * BANK, file.offset_of(number))
@@ -101,7 +97,7 @@ def run(tmp_path: Path) -> RunPaths:
 
 @pytest.fixture
 def hosts(run: RunPaths, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Host]]:
-    monkeypatch.setattr(copying, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(network, "SHUTDOWN_POLL_INTERVAL", 0.01)
     result = {name: Host(run, name) for name in ("h0", "h1", "h2", "h3", "spare")}
     yield result
     for host in result.values():
@@ -126,24 +122,27 @@ def test_spare_fetches_the_last_snapshot_of_a_failed_node(hosts: dict[str, Host]
 
 def test_a_waiting_rank_learns_whether_its_newest_snapshot_was_copied(hosts: dict[str, Host]) -> None:
     host = hosts.pop("h0")
-    other = "0-1.snapshot"
-
-    def status() -> int:
-        os.pwrite(host.file().descriptor, WORD.pack(COPY_WANTED), COPY_STATUS_AT)
-        host.copies.send_new()
-        return WORD.unpack(os.pread(host.file().descriptor, WORD.size, COPY_STATUS_AT))[0]
-
-    for step, name in ((8, NAME), (8, other), (9, NAME)):
+    for step, name in ((8, NAME), (8, "0-1.snapshot"), (9, NAME)):
         host.write_snapshot(step, 1, name)
-    assert status() == COPY_WANTED  # the node's other rank is not there yet
-    host.write_snapshot(9, 1, other)
-    assert status() == COPY_DONE and 9 in hosts["h2"].contents(f"copy.{NAME}")
+    assert host.copies.copy_now(NAME) == "" and 9 in hosts["h2"].contents(f"copy.{NAME}")
     for neighbor in hosts.values():
         neighbor.die()
-    for name in (NAME, other):
-        host.write_snapshot(10, 1, name)
-    assert status() == COPY_FAILED
+    host.write_snapshot(10, 1)
+    assert "refused" in host.copies.copy_now(NAME)
     host.die()
+
+
+def test_copy_keeps_the_snapshot_that_training_has_resumed_from(hosts: dict[str, Host]) -> None:
+    host = hosts["h0"]
+    for step in (8, 9):
+        host.write_snapshot(step, step)
+        host.copies.copy_now(NAME)
+    host.file().discard_after(1)  # another rank lacked step 9
+    host.copies.copy_now(NAME)
+    assert hosts["h2"].contents(f"copy.{NAME}") == {8: 8}
+    host.write_snapshot(9, 99)
+    host.copies.copy_now(NAME)
+    assert hosts["h2"].contents(f"copy.{NAME}") == {9: 99, 8: 8}
 
 
 def test_remote_copy_is_fetched_only_if_newer(hosts: dict[str, Host]) -> None:
@@ -238,7 +237,7 @@ def test_overwritten_snapshot_is_abandoned_and_slows_the_rank(
 def test_keeper_with_the_wrong_key_cannot_fetch_or_store(
     hosts: dict[str, Host], run: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "HANDSHAKE_SECONDS", 0.5)
+    monkeypatch.setattr(network, "HANDSHAKE_SECONDS", 0.5)
     hosts["h0"].write_snapshot(8, 1)
     hosts["h0"].copies.send_new()
     stranger = Host(run, "h1", key=b"x" * 32)

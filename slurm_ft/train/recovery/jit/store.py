@@ -10,25 +10,23 @@ it, even of a rank that died during that update.
 from __future__ import annotations
 
 import contextlib
-import errno
 import pickle
-import secrets
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.patches.ddp import GradientOrder, allows_uneven_inputs
 from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery import room
 from slurm_ft.train.recovery.candidate import Candidate
+from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit import shares, trigger
 from slurm_ft.train.recovery.jit.buffers import LargeBuffers
-from slurm_ft.train.recovery.jit.catalog import Catalog
-from slurm_ft.train.runtime import collectives, nccl_errors
+from slurm_ft.train.recovery.jit.hand_over import COPIES, HandOver, Ring
+from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
@@ -81,7 +79,7 @@ class JitStore:
     changes none. While it may be changing some, `_busy` tells a writer how long to wait. `_commit` is None from the
     beginning of an update until its end, so a writer that stops waiting never writes a half-made update.
 
-    Creating a store is a collective.
+    Creating a store is a collective, and has the run start its keepers.
     """
 
     def __init__(self, sources: TrainingState, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
@@ -106,7 +104,10 @@ class JitStore:
         self._commit: Commit | None = None
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
-        self._token = collectives.replica().broadcast(lambda: secrets.token_hex(4))  # keeps attempts' shares apart
+        self._token = catalog.training.token
+        self._ring = Ring(catalog.training.hosts, self._rank)
+        self._has_checked_room = False
+        keeper_request.request_lasting_keeper()
         self.on_off: list[Callable[[str], None]] = []
         """Called with the reason when it turns out that no checkpoint can be written."""
 
@@ -181,6 +182,14 @@ class JitStore:
             earlier = earlier._replace(earlier=None)
         self._commit = Commit(step, stage, captured, self._last_exchange, buffers, earlier)
         self.leave()
+        if not self._has_checked_room:
+            self._check_room()
+
+    def _check_room(self) -> None:
+        self._has_checked_room = True
+        size = sum(tensor.nbytes for tensor in self._sources.tensors().values())
+        on_this_node = min(size, size * COPIES // len(self._ring.nodes))
+        room.check_soon(self.catalog.training, size, on_this_node if self._ring.local_rank == 0 else 0)
 
     def exchange_again(self) -> None:
         """Follows a commit after code that may have changed a rank's own state. A collective."""
@@ -256,7 +265,7 @@ class JitStore:
     # The writing thread
 
     def write(self, tick: Callable[[], None], stop: bool) -> tuple[int, int] | None:
-        """Writes the last commit together with the other survivors. Returns its step and size."""
+        """Hands the last commit over together with the other survivors. Returns its step and size."""
         with self._changed:
             waited = 0.0
             while waited < self._busy:
@@ -273,7 +282,7 @@ class JitStore:
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
             with self._aborting(stop), self._taking_turns(tick), torch.no_grad(), _own_stream(self._device):
-                return commit.step, self._write(commit, self._tick)
+                return commit.step, self._write(commit, self._tick, stop)
         finally:
             with self._changed:
                 if not stop:  # otherwise training stays blocked, because its collectives may be aborted
@@ -282,8 +291,8 @@ class JitStore:
 
     def _write_early(self) -> None:
         """Writes while a node is unreachable. Training continues afterwards if the node returns."""
-        if not self._sources.calls_script and (written := self.write(lambda: None, stop=False)):
-            self.catalog.delete_before(written[0])
+        if not self._sources.calls_script:
+            self.write(lambda: None, stop=False)
 
     def _aborting(self, stop: bool) -> contextlib.AbstractContextManager[None]:
         """Aborts only if training is over, and if no aborted collective can reach a tensor that is to be written."""
@@ -306,13 +315,14 @@ class JitStore:
         for tick in list(self._ticks):
             tick()
 
-    def _write(self, commit: Commit, tick: Callable[[], None]) -> int:
+    def _write(self, commit: Commit, tick: Callable[[], None], is_last: bool) -> int:
         sources = self._sources
         if digest(sources.signatures()) != self._digest:
             raise InvalidState("the model or the optimizer's parameter groups have changed since training started")
-        payloads = self._exchange.retained()[commit.exchange]
-        before = [pickle.loads(payloads[rank]) for rank in sorted(payloads)]
-        ranks = [rank_state.advance(items, before[self._rank], commit.own, self._strict) for items in before]
+        retained = self._exchange.retained()
+        before = pickle.loads(retained[commit.exchange][self._rank])
+        for payload in retained[commit.exchange].values():  # raises now what the restore would raise
+            rank_state.advance(pickle.loads(payload), before, commit.own, self._strict)
         data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
         tensors = (self._pinned or sources.tensors()) | commit.buffers
         tensors |= {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
@@ -325,33 +335,41 @@ class JitStore:
             "layout": (layout.to_bytes(), layout.size),
             "on_cpu": {name for name, tensor in tensors.items() if tensor.is_cpu} - paged,
             "deferred": data,
-            "ranks": ranks,
+            "writer": (before, commit.own),
             "orders": self.gradient_orders,
         }
 
-        def content(name: str) -> memoryview:
-            if name == shares.RECORD:
+        layout_digest = digest(entry.signature for entry in layout.entries)
+        manifest = self.catalog.describe(
+            f"step-{commit.step}.{commit.stage}-{self._token}-{layout_digest[:8]}",
+            commit.step,
+            commit.stage,
+            shares=shares.count(layout),
+            exchange=self._exchange_folder(commit.exchange),
+            size=layout.size,
+        )
+        cutter = shares.Cutter(layout, tensors)
+
+        def content(piece: str) -> memoryview:
+            if piece == manifest.record:
                 return memoryview(pickle.dumps(record))
             self._check_unchanged(commit)
-            share = shares.copy_share(layout, tensors, int(name))
+            share = cutter.copy(int(piece.rpartition("/")[2]))
             self._check_unchanged(commit)
             return share
 
         self._check_unchanged(commit)
-        layout_digest = digest(entry.signature for entry in layout.entries)
-        checkpoint = self.catalog.create(commit.step, commit.stage, f"{self._token}-{layout_digest[:8]}")
-        folder = Path(checkpoint.path)
-        names = [shares.RECORD, *map(str, range(shares.count(layout)))]
-        # Each survivor begins at another share, so they rarely compete for one.
-        first = len(names) * self._rank // len(ranks)
-        try:
-            shares.write_all(folder, names[first:] + names[:first], content, tick)
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # leave the space to the script's own files
-                shutil.rmtree(folder, ignore_errors=True)
-            raise
-        self.catalog.complete(checkpoint, len(ranks))
+        # Other survivors may be at another commit, which needs the payloads of another exchange.
+        small_pieces = {
+            manifest._replace(exchange=self._exchange_folder(number)).of_rank(rank): payload
+            for number, payloads in retained.items()
+            for rank, payload in payloads.items()
+        }
+        HandOver(self.catalog, self._ring, manifest, content, tick, is_last).run(small_pieces)
         return layout.size
+
+    def _exchange_folder(self, number: int) -> str:
+        return f"exchange-{self._token}-{number}"
 
     def _check_unchanged(self, commit: Commit) -> None:
         if self._passes_write or self._sample() != commit.sample:
@@ -361,14 +379,19 @@ class JitStore:
 
     def restore(self, checkpoint: Candidate) -> int:
         """Loads a checkpoint in all ranks, and returns its stage. Raises InvalidState in all if it is unusable."""
-        folder = Path(checkpoint.path)
-        data = collectives.replica().broadcast(lambda: shares.read(folder / shares.RECORD))
-        if data is None:
+        group = collectives.replica()
+        locations = group.broadcast(lambda: self.catalog.locate(checkpoint))
+        if locations is None:
+            raise InvalidState("it no longer exists")
+        reader = shares.Reader(locations, self.catalog.keepers)
+        data = group.broadcast(lambda: bytes(reader.read(reader.manifest.record) or b""))
+        if not data:
             raise InvalidState("its record is missing or corrupt")
         record = pickle.loads(data)
         sources = self._sources
         if record["digest"] != self._digest:
             raise InvalidState("it belongs to another model or optimizer")
+        small_state = self._read_small_state(reader, record)
         self.replay_gradient_orders(record["orders"])
         layout = MemoryLayout.from_bytes(*record["layout"])
         own = sources.tensors()
@@ -380,7 +403,7 @@ class JitStore:
             if tensor is None or (tensor.dtype, tensor.shape, tensor.stride()) != (dtype, entry.shape, entry.stride):
                 tensor = torch.empty_strided(entry.shape, entry.stride, dtype=dtype, device=device)
             tensors[entry.name] = tensor
-        shares.read_all(folder, layout, tensors, collectives.device_for(self._device))
+        reader.fill(layout, tensors, collectives.device_for(self._device))
         for entry in layout.entries:
             if entry.name.startswith("optimizer."):
                 sources.add_optimizer_tensor(entry, tensors[entry.name], to_device=entry.name not in record["on_cpu"])
@@ -392,8 +415,26 @@ class JitStore:
         sources.load_deferred_state(deferred)
         for name in large.keys() & sources.extra.keys():
             sources.extra[name].load_state_dict(large[name])
-        self._state.restore(record["ranks"][self._rank])
+        self._state.restore(small_state)
         return checkpoint.stage
+
+    def _read_small_state(self, reader: shares.Reader, record: dict[str, Any]) -> rank_state.Items:
+        """Returns this rank's. A collective, which raises InvalidState in all ranks or in none."""
+        if "ranks" in record:  # format 1
+            return dict(record["ranks"][self._rank])
+        items: rank_state.Items = {}
+        error = ""
+        try:
+            payload = reader.read(reader.manifest.of_rank(self._rank))
+            if payload is None:
+                raise InvalidState("one of its files is missing or corrupt")
+            before, after = record["writer"]
+            items = rank_state.advance(pickle.loads(payload), before, after, self._strict)
+        except InvalidState as failure:
+            error = str(failure)
+        if error := collectives.replica().first_error(error):
+            raise InvalidState(error)
+        return items
 
     def replay_gradient_orders(self, orders: list[list[int]]) -> None:
         for order, indexes in zip(self._orders, orders, strict=False):

@@ -3,21 +3,17 @@ keepers have copied it to another node, and pause."""
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections.abc import Mapping
 from typing import Any
 
-from slurm_ft import env
-from slurm_ft.keeper.neighbors import KeeperRegistry
-from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.recovery.saver import replica_store
 from slurm_ft.train.runtime import pause
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import agree_on_step
-from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.errors import InvalidState
 
@@ -78,25 +74,20 @@ class Handover:
         """Waits for the copy of the snapshot that has just been started, and pauses."""
         report_phase("checkpoint")
         try:
-            error = self._await_copy(request, store)
-        except (OSError, InvalidState, UnsupportedValue) as failure:
+            error = self._await_copy(store)
+        except (OSError, KeeperRefused, InvalidState, UnsupportedValue) as failure:
             error = f"the snapshot failed: {failure}"
         report_phase("train")
         self.copied_for = request
         if error or all(other.copied_for == request for other in _open):
             pause.hold(request, step, error)
 
-    def _await_copy(self, request: str, store: SnapshotStore | None) -> str:
+    def _await_copy(self, store: SnapshotStore | None) -> str:
         """Returns why the snapshot is not on another node, or ""."""
         if store is None or store.snapshots is None:
             return "it no longer uses the keeper"
-        if KeeperRegistry(RunPaths(self._environ[env.RUN])).find(self._environ[env.HOST]) is None:
-            return "its snapshots stay on its node, because the run does not have --copies 2"
         store.snapshots.finish()
-        memory = store.snapshots.memory
-        memory.request_copy()
-        deadline = time.monotonic() + default_timeouts().get("keeper", 1800.0)
-        while memory.copied is None and pause.requested(pause.SNAPSHOT) == request and time.monotonic() < deadline:
-            store.client.names()  # raises if the keeper has died
-            time.sleep(pause.POLL_INTERVAL)
-        return "" if memory.copied else "its keeper could not copy the snapshot to another node"
+        error = store.client.copy(store.name)
+        if error is None:
+            return "its snapshots stay on its node, because the run does not have --copies 2"
+        return error and f"its keeper could not copy the snapshot to another node ({error})"

@@ -13,7 +13,7 @@ from slurm_ft.keeper.protocol import close_all
 from slurm_ft.train.recovery.candidate import LIVE, Candidate
 from slurm_ft.train.recovery.memory.live import Live
 from slurm_ft.train.recovery.memory.snapshots import copy
-from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
+from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore, candidate_of
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import local, wait_for_gpu
@@ -51,7 +51,7 @@ class LiveStore(StateStore):
         except InvalidState as error:
             self.reasons.append(f"live memory: {error}")
             return []
-        return [Candidate(LIVE, int(record["step"]), str(record["mark"]))]
+        return [candidate_of(LIVE, record)]
 
     def restore(self, candidate: Candidate) -> dict[str, Any]:
         """Points the training's tensors at the kept memory, and returns the record."""

@@ -19,18 +19,15 @@ import torch
 
 from slurm_ft.keeper.memory_format import (
     COMMIT_AT,
-    COPY_DONE,
+    COPIES,
     COPY_SECONDS,
     COPY_SECONDS_AT,
-    COPY_STATUS_AT,
-    COPY_WANTED,
     FORMAT,
     HEADER,
     MAGIC,
     ON_DEVICE,
     PAGE,
     RECORD,
-    WORD,
     Parts,
 )
 from slurm_ft.train.recovery.memory.pinning import pin
@@ -70,7 +67,7 @@ class KeptMemory:
         """Allocates a segment and writes its header. The allocator's errors propagate."""
         text = layout.to_bytes()
         parts = Parts.of(text, capacity, ring)
-        size = parts.data + banks * max(layout.size, PAGE)
+        size = parts.data + banks * layout.bank_bytes
         descriptor = allocator.allocate(size)
         mapped = mmap.mmap(descriptor, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         mapped[parts.layout_at : parts.layout_at + len(text)] = text
@@ -78,7 +75,14 @@ class KeptMemory:
         return cls(descriptor, kind, parts, layout, mapped)
 
     @classmethod
-    def adopt(cls, descriptor: int, *kinds: int) -> KeptMemory:
+    def of_file(cls, descriptor: int) -> KeptMemory:
+        """Maps a stored snapshot, which stays unchanged. The caller keeps the descriptor. Raises InvalidState."""
+        memory = cls.adopt(descriptor, COPIES, access=mmap.ACCESS_COPY)
+        memory.descriptor = -1
+        return memory
+
+    @classmethod
+    def adopt(cls, descriptor: int, *kinds: int, access: int = mmap.ACCESS_WRITE) -> KeptMemory:
         """Maps a segment that another process has created, and takes ownership of the descriptor.
 
         Raises InvalidState if the segment is unusable. The caller then still owns the descriptor.
@@ -86,7 +90,7 @@ class KeptMemory:
         size = os.fstat(descriptor).st_size
         if size < 2 * PAGE:
             raise InvalidState(f"the memory has only {size} bytes")
-        mapped = mmap.mmap(descriptor, size)
+        mapped = mmap.mmap(descriptor, size, access=access)
         magic, version, kind, *rest = HEADER.unpack_from(mapped, 0)
         parts = Parts(*rest)
         if magic != MAGIC or version != FORMAT or kind not in kinds:
@@ -107,7 +111,7 @@ class KeptMemory:
 
     @functools.cached_property  # every view needs it, and the size of a layout takes a pass over all its tensors
     def bank_bytes(self) -> int:
-        return max(self.layout.size, PAGE)
+        return self.layout.bank_bytes
 
     @property
     def word(self) -> int:
@@ -121,16 +125,6 @@ class KeptMemory:
     def replication_seconds(self) -> float:
         """Seconds that the last copy to a neighbor node took, or 0 if there was none."""
         return float(COPY_SECONDS.unpack_from(self._map, COPY_SECONDS_AT)[0])
-
-    def request_copy(self) -> None:
-        """Asks the keeper to copy the newest snapshot to a neighbor at full speed. `copied` has the result."""
-        WORD.pack_into(self._map, COPY_STATUS_AT, COPY_WANTED)
-
-    @property
-    def copied(self) -> bool | None:
-        """Whether the requested copy has succeeded, or None while it is in progress."""
-        status = WORD.unpack_from(self._map, COPY_STATUS_AT)[0]
-        return None if status == COPY_WANTED else bool(status == COPY_DONE)
 
     def fits(self, size: int) -> bool:
         """Returns whether a record of `size` bytes fits."""

@@ -1,9 +1,9 @@
-"""Decides when a training takes snapshots (snapshots.py), and restores one after a restart."""
+"""Takes the snapshots of a training (snapshots.py), and restores one after a restart."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -13,86 +13,22 @@ from slurm_ft.keeper.memory_format import COPIES
 from slurm_ft.keeper.protocol import close_all
 from slurm_ft.train.recovery.candidate import SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
-from slurm_ft.train.recovery.memory.snapshots import Snapshot, Snapshots, copy, readable
-from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, Cost, SnapshotSchedule
+from slurm_ft.train.recovery.memory.snapshots import CHECKSUM_BYTES, Snapshot, Snapshots, readable
+from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore, candidate_of
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.shards import local, wait_for_gpu
 from slurm_ft.train.state.tensor_layout import plan
-from slurm_ft.train.state.training_state import BUFFER, TrainingState, sharded
+from slurm_ft.train.state.training_state import BUFFER, TrainingState, on_gpu, sharded
 
-MAX_OVERHEAD = 0.02
-MULTI_RANK_INTERVAL = 32
-"""Training steps between snapshots in a replica with several ranks, which must all use the same interval."""
-MAX_INTERVAL = 4096
-CHECKSUM_BYTES = 64
-
-
-class SnapshotSchedule:
-    """Decides when a snapshot is due. Unless the interval is fixed, it is a power of two that adapts to the cost."""
-
-    def __init__(self, every: int | None, ranks: int = 1) -> None:
-        self._fixed = every if every is not None else (MULTI_RANK_INTERVAL if ranks > 1 else None)
-        self.single_rank = ranks == 1
-        self._step_seconds = 0.0
-        self._last: float | None = None
-        self.interval = self._fixed or 1
-
-    @property
-    def longest(self) -> int:
-        """The most training steps between two snapshots, or 0 if the interval only follows their cost."""
-        return self._fixed or 0
-
-    def record_step(self, now: float) -> None:
-        """Records the end of a training step. The step time is smoothed, so that one long wait for a peer has little
-        effect."""
-        if self._last is not None:
-            elapsed = now - self._last
-            self._step_seconds = elapsed if not self._step_seconds else 0.9 * self._step_seconds + 0.1 * elapsed
-        self._last = now
-
-    def record_cost(self, seconds: float, replication_seconds: float = 0.0) -> None:
-        """Adapts the interval to a snapshot that took `seconds`, counting its background time in full.
-
-        The interval also covers `replication_seconds`, the time that copying a snapshot to a neighbor node takes.
-        """
-        if self._fixed or not self._step_seconds:
-            return
-        self.interval = 1
-        while (
-            self.interval < MAX_INTERVAL
-            and max(seconds / MAX_OVERHEAD, replication_seconds) > self._step_seconds * self.interval
-        ):
-            self.interval *= 2
-
-    def due(self, step: int) -> bool:
-        return step % self.interval == 0
-
-
-class AgreedSchedule(SnapshotSchedule):
-    """An adaptive schedule for ranks that can use collectives. They follow the slowest one."""
-
-    def __init__(self) -> None:
-        super().__init__(None)
-        self.single_rank = collectives.replica().size == 1
-        self._next = 0
-
-    @property
-    def longest(self) -> int:
-        return MULTI_RANK_INTERVAL
-
-    def due(self, step: int) -> bool:
-        return step >= self._next
-
-    def agree(self, step: int) -> None:
-        """Follows each training step in all ranks, also in those that have lost their keeper."""
-        if self.due(step):
-            self._next = step + min(max(collectives.replica().gather(self.interval)), MULTI_RANK_INTERVAL)
+MAX_FAILED_COPIES = 3
+"""Consecutive failures after which the snapshots count as being on one node. One means that a neighbor has died."""
 
 
 class SnapshotStore(StateStore):
-    """Takes the snapshots of a training, and restores one after a restart."""
+    """With an `AgreedSchedule` the rank asks for each copy to the neighbor node, and can wait for it. Otherwise the
+    keeper makes them when it can."""
 
     def __init__(
         self,
@@ -101,12 +37,22 @@ class SnapshotStore(StateStore):
         sources: TrainingState,
         digest: str,
         reasons: list[str],
-        schedule: SnapshotSchedule,
+        schedule: SnapshotSchedule | AgreedSchedule,
     ) -> None:
         super().__init__(client, name, sources, digest, reasons)
         self.schedule = schedule
+        self.asks_for_copies = isinstance(schedule, AgreedSchedule)
         self.snapshots: Snapshots | None = None
         self.available: list[Snapshot] = []
+        self.last_step: int | None = None
+        """The step of the newest snapshot."""
+        self._blocked: float | None = None  # by the running snapshot so far, unless that is not a typical one
+        self._copy_errors: list[str] = []
+
+    @property
+    def copy_error(self) -> str:
+        """Why the snapshots keep failing to reach another node, or ""."""
+        return self._copy_errors[-1] if len(self._copy_errors) >= MAX_FAILED_COPIES else ""
 
     def candidates(self) -> list[Candidate]:
         """Returns the valid snapshots of the previous process."""
@@ -119,28 +65,29 @@ class SnapshotStore(StateStore):
             close_all(descriptors)
             self.reasons.append(f"snapshot: {error}")
             return []
-        self.snapshots = Snapshots(memory)
+        self._use(Snapshots(memory))
         # Several ranks need both to find a common step.
         self.available = readable(memory, newest_only=self.schedule.single_rank)
         if not self.available:
             self.reasons.append("there is no valid snapshot")
-        return [Candidate(SNAPSHOT, int(s.record["step"]), str(s.record["mark"])) for s in self.available]
+        return [candidate_of(SNAPSHOT, snapshot.record) for snapshot in self.available]
+
+    def _use(self, snapshots: Snapshots) -> Snapshots:
+        self.snapshots = snapshots
+        if self.asks_for_copies and any(map(on_gpu, self.sources.initial_tensors().values())):
+            snapshots.memory.pin()  # a copy at every step must neither be staged nor wait for each tensor
+        return snapshots
 
     def restore(self, candidate: Candidate) -> dict[str, Any]:
         """Copies a snapshot into the training's tensors, discards any newer one, and returns its record."""
-        chosen = next(
-            s for s in self.available if (s.record["step"], s.record["mark"]) == (candidate.step, candidate.status)
-        )
-        own = self.sources.tensors()
-        saved = chosen.tensors()
-        for entry in chosen.memory.layout.entries:
-            if entry.name in own:
-                copy(local(own[entry.name]).detach(), saved[entry.name])
-            else:
-                self.sources.add_optimizer_tensor(entry, saved[entry.name].clone(), to_device=True)
+        chosen = next(each for each in self.available if candidate_of(SNAPSHOT, each.record) == candidate)
+        chosen.load_into(self.sources)
         # A newer snapshot would not match those that other ranks take when they repeat its steps. This store
         # invalidates it, and the next snapshot reuses its bank.
         chosen.memory.word = chosen.number
+        self.last_step = candidate.step
+        assert self.snapshots is not None
+        self.snapshots.in_background(self._copy_to_neighbor)  # the lost node may have had its copy
         return chosen.record
 
     def invalidate(self) -> None:
@@ -150,33 +97,62 @@ class SnapshotStore(StateStore):
 
     def begin(self) -> None:
         """Waits until the tensors are copied, so that the caller may write them."""
-        if self.snapshots is not None:
-            self.snapshots.wait_copied()
+        if self.snapshots is not None and not self.snapshots.is_copied:
+            waited = self._wait(self.snapshots.wait_copied)
+            self._blocked = None if self._blocked is None else self._blocked + waited
 
-    def due(self, step: int) -> bool:
-        """Returns whether to take a snapshot. Call it once per training step."""
-        self.schedule.record_step(time.monotonic())
-        return self.schedule.due(step) or self.snapshots is None
+    def settle(self) -> Cost | None:
+        """Waits until the running snapshot is safe, and returns its cost. Raises its error."""
+        snapshots = self.snapshots
+        if snapshots is None:
+            return None
+        self.begin()
+        overdue = 0.0 if snapshots.is_finished else self._wait(snapshots.finish)
+        snapshots.finish()
+        blocked = self._blocked
+        self._blocked = None
+        return None if blocked is None else Cost(blocked, overdue, snapshots.seconds)
 
-    def commit(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any]) -> None:
-        """Starts a snapshot. Waits for it if it needs a new segment: the first time, and after the layout has
-        changed."""
+    def _wait(self, wait: Callable[[], None]) -> float:
+        """Returns for how long `wait` has blocked training. It has not while the GPU had work."""
+        if self.asks_for_copies:
+            wait_for_gpu()
+        started = time.monotonic()
+        wait()
+        return time.monotonic() - started
+
+    def commit(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any], since: float | None = None) -> None:
+        """Starts a snapshot, for which training has been blocked `since` then.
+
+        Waits for it if it needs a new segment: the first time, and after the layout has changed.
+        """
+        since = since or time.monotonic()
         plain = {n: local(t).clone() if n.startswith(BUFFER) else local(t) for n, t in tensors.items()}
         layout = plan(plain, sharded(tensors))
-        if self.snapshots is not None:
-            self.snapshots.finish()
-            self.schedule.record_cost(self.snapshots.seconds, self.snapshots.memory.replication_seconds)
-            memory = self.snapshots.memory
-            same = [e.signature for e in memory.layout.entries] == [e.signature for e in layout.entries]
-            if same and memory.fits(len(encode(record)) + CHECKSUM_BYTES):
-                self.snapshots.take(plain, record)
-                return
+        data = encode(record)
         old = self.snapshots
-        self.snapshots = Snapshots.create(self.client, layout, 2 * len(encode(record)) + RECORD_HEADROOM)
-        self.snapshots.take(plain, record, wait=True)
-        self.put([self.snapshots.memory.descriptor])
+        self.last_step = record["step"]
+        if old is not None:
+            old.finish()
+            if isinstance(self.schedule, SnapshotSchedule):
+                self.schedule.record_cost(old.seconds, old.memory.replication_seconds)
+            same = [e.signature for e in old.memory.layout.entries] == [e.signature for e in layout.entries]
+            if same and old.memory.fits(len(data) + CHECKSUM_BYTES):
+                old.take(plain, data, then=self._copy_to_neighbor)
+                self._blocked = time.monotonic() - since
+                return
+        new = self._use(Snapshots.create(self.client, layout, 2 * len(data) + RECORD_HEADROOM))
+        new.take(plain, data, wait=True)
+        self.put([new.memory.descriptor])
+        new.in_background(self._copy_to_neighbor)
         if old is not None:
             old.memory.close()
+
+    def _copy_to_neighbor(self) -> None:
+        """Runs in the snapshot's thread. The training thread uses the client only after it has waited for that."""
+        if self.asks_for_copies:
+            error = self.client.copy(self.name)
+            self._copy_errors = [*self._copy_errors[-MAX_FAILED_COPIES:], error] if error else []
 
     def close(self) -> None:
         """Waits for the running snapshot, and closes the descriptor."""

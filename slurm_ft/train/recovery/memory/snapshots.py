@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import importlib.util
+import json
 import logging
 import threading
 import time
@@ -24,23 +26,42 @@ import torch
 
 from slurm_ft.keeper.memory_format import COPIES, RING_SIZE
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
-from slurm_ft.train.state.codec import UnsupportedValue, decode, encode
+from slurm_ft.train.state.codec import UnsupportedValue, encode
 from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.tensor_layout import MemoryLayout
+from slurm_ft.train.state.training_state import TrainingState
 
-
-def _xxh3(data: memoryview) -> str:
-    import xxhash
-
-    return str(xxhash.xxh3_64_hexdigest(data))
-
-
-KINDS: dict[str, Callable[[memoryview], str]] = {"xxh3": _xxh3, "crc32": lambda data: f"{zlib.crc32(data):08x}"}
+CHECKSUM_BYTES = 64
+"""The room that a checksum needs in a record."""
+KINDS = ("xxh3", "crc32")
 DEFAULT_KIND = "xxh3" if importlib.util.find_spec("xxhash") else "crc32"
 
 
+class RunningChecksum:
+    """Raises KeyError or ImportError if the algorithm `kind` is unavailable."""
+
+    def __init__(self, kind: str = DEFAULT_KIND) -> None:
+        self._kind = kind
+        self._crc = 0
+        if kind not in KINDS:
+            raise KeyError(kind)
+        self._xxh3 = importlib.import_module("xxhash").xxh3_64() if kind == "xxh3" else None
+
+    def update(self, data: memoryview) -> None:
+        if self._xxh3 is None:
+            self._crc = zlib.crc32(data, self._crc)
+        else:
+            self._xxh3.update(data)
+
+    def result(self) -> str:
+        return f"{self._kind}:{f'{self._crc:08x}' if self._xxh3 is None else self._xxh3.hexdigest()}"
+
+
 def checksum(data: memoryview, kind: str = DEFAULT_KIND) -> str:
-    return f"{kind}:{KINDS[kind](data)}"
+    running = RunningChecksum(kind)
+    running.update(data)
+    return running.result()
 
 
 def verify_checksum(data: memoryview, expected: str) -> bool:
@@ -61,32 +82,49 @@ class Snapshots:
     def __init__(self, memory: KeptMemory) -> None:
         self.memory = memory
         self.seconds = 0.0
-        """How long the last copy and its checksum took."""
+        """How long the last snapshot took in the background, from when the GPU had finished the update."""
         self._thread: threading.Thread | None = None
         self._copied = threading.Event()
         self._copied.set()
         self._failed: Exception | None = None
+        self._started_at = 0.0
+        self._views: dict[int, list[torch.Tensor]] = {}  # by bank
 
     @classmethod
     def create(cls, allocator: Allocator, layout: MemoryLayout, capacity: int) -> Snapshots:
         return cls(KeptMemory.create(allocator, COPIES, layout, capacity, RING_SIZE, RING_SIZE))
 
-    def take(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any], wait: bool = False) -> None:
-        """Starts a snapshot. With `wait`, returns once it is committed.
+    def take(
+        self,
+        tensors: Mapping[str, torch.Tensor],
+        record: dict[str, Any] | bytes,
+        wait: bool = False,
+        then: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Starts a snapshot. With `wait`, returns once it is committed. Its thread calls `then` after that.
 
         The tensors must not change until `wait_copied` returns. This first waits for the previous snapshot, and raises
         its error.
         """
         self.finish()
-        fixed = decode(encode(record))  # a deep copy, because training continues to change the originals
+        data = record if isinstance(record, bytes) else encode(record)  # now, because training changes the originals
         self._copied.clear()
-        ready = _record_event(tensors)
-        self._thread = threading.Thread(
-            target=self._run, args=(dict(tensors), fixed, ready), name="slurm-ft snapshot", daemon=True
-        )
-        self._thread.start()
+        self.in_background(functools.partial(self._write, dict(tensors), data, _record_event(tensors)), then)
         if wait:
             self.finish()
+
+    def in_background(self, *calls: Callable[[], None]) -> None:
+        """Makes the calls in the thread that `finish` waits for. No other may be running."""
+        self._thread = threading.Thread(target=self._run, args=calls, name="slurm-ft snapshot", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_copied(self) -> bool:
+        return self._copied.is_set()
+
+    @property
+    def is_finished(self) -> bool:
+        return self._thread is None or not self._thread.is_alive()
 
     def wait_copied(self) -> None:
         """Waits until the running snapshot has copied the tensors, so that they may be written again."""
@@ -102,41 +140,46 @@ class Snapshots:
         if failed is not None:
             raise failed
 
-    def _run(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
-        begin = time.monotonic()
+    def _run(self, *calls: Callable[[], None]) -> None:
+        self._started_at = time.monotonic()
         try:
-            self._write(tensors, record, ready)
+            for call in calls:
+                call()
         except (OSError, InvalidState, UnsupportedValue) as error:
             self._failed = error
         except Exception as error:
             self._failed = InvalidState(f"a snapshot failed: {error!r}")
         finally:
-            self.seconds = time.monotonic() - begin
+            self.seconds = time.monotonic() - self._started_at
             self._copied.set()
 
-    def _write(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
+    def _write(self, tensors: dict[str, torch.Tensor], record: bytes, ready: Any) -> None:
         number = self.memory.word + 1
         bank = number % RING_SIZE
+        entries = self.memory.layout.entries
+        if bank not in self._views:
+            self._views[bank] = [self.memory.view(entry, bank) for entry in entries]
         self.memory.invalidate_record(number)
         with _side_stream(ready):
-            for entry in self.memory.layout.entries:
-                copy(self.memory.view(entry, bank), tensors[entry.name])
+            self._started_at = time.monotonic()
+            for entry, view in zip(entries, self._views[bank], strict=True):
+                copy(view, tensors[entry.name], non_blocking=ready is not None)
         self._copied.set()
-        data = encode(record | {"checksum": checksum(self.memory.bank(bank))})
+        data = json.dumps(json.loads(record) | {"checksum": checksum(self.memory.bank(bank))}, separators=(",", ":"))
         if not self.memory.fits(len(data)):
             raise InvalidState(f"a record of {len(data)} bytes does not fit in the snapshot")
-        self.memory.write_record(number, data)
+        self.memory.write_record(number, data.encode())
         self.memory.word = number
 
 
-def copy(target: torch.Tensor, source: torch.Tensor) -> None:
+def copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> None:
     """Copies a tensor. A copy within host memory releases the GIL."""
     on_host = source.device.type == target.device.type == "cpu"
     if on_host and source.is_contiguous() and source.stride() == target.stride() and source.dtype == target.dtype:
         ctypes.memmove(target.data_ptr(), source.data_ptr(), source.numel() * source.element_size())
     else:
         with torch.no_grad():
-            target.copy_(source.detach())
+            target.copy_(source.detach(), non_blocking=non_blocking)
 
 
 def _record_event(tensors: Mapping[str, torch.Tensor]) -> Any:
@@ -184,6 +227,16 @@ class Snapshot:
 
     def tensors(self) -> dict[str, torch.Tensor]:
         return {entry.name: self.memory.view(entry, self.number % RING_SIZE) for entry in self.memory.layout.entries}
+
+    def load_into(self, sources: TrainingState) -> None:
+        """Copies the tensors into the training's."""
+        own = sources.tensors()
+        saved = self.tensors()
+        for entry in self.memory.layout.entries:
+            if entry.name in own:
+                copy(local(own[entry.name]).detach(), saved[entry.name])
+            else:
+                sources.add_optimizer_tensor(entry, saved[entry.name].clone(), to_device=True)
 
 
 def readable(memory: KeptMemory, newest_only: bool = False) -> list[Snapshot]:

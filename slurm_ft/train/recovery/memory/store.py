@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import FORMAT
 from slurm_ft.keeper.protocol import close_all
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.state.training_state import TrainingState
 
 CLAIM_TIMEOUT = 30.0
@@ -28,6 +30,7 @@ class StateStore:
         self.sources = sources
         self.reasons = reasons
         self._digest = digest
+        self.asks_for_copies = False
         self.neighbor = ""
         """The node from which the claimed state came, or "" for this node."""
 
@@ -60,7 +63,11 @@ class StateStore:
 
     @property
     def _meta(self) -> dict[str, object]:
-        return {"format": FORMAT, "digest": self._digest}
+        return {"format": FORMAT, "digest": self._digest, "asks": self.asks_for_copies}
+
+
+def candidate_of(source: str, record: Mapping[str, Any]) -> Candidate:
+    return Candidate(source, int(record["step"]), str(record["mark"]), str(record.get("path", "")))
 
 
 def wait_for_gpu_teardown(pid: int, timeout: float = 10.0) -> None:

@@ -1,0 +1,128 @@
+"""Finds the training states in the keepers' memory that storage lacks, and writes one. All of it blocks on I/O."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from slurm_ft.keeper import write_behind
+from slurm_ft.keeper.remote import Holdings, RemoteKeepers
+from slurm_ft.keeper.sending import SnapshotOverwritten
+from slurm_ft.run_folder import jit_files
+from slurm_ft.run_folder.jit_files import Manifest
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What the controller knows of the run.
+
+    Attributes:
+        hosts: The nodes that are in use, or spares.
+        running: The attempt of each replica that has ranks.
+        training: The replicas whose ranks have resumed training, and so no longer need a state in memory.
+        saved_at_stop: The step of the ordinary checkpoint that each replica has written for the current stop.
+    """
+
+    hosts: list[str]
+    running: Mapping[int, int]
+    training: Collection[int]
+    saved_at_stop: Mapping[int, int]
+
+
+@dataclass
+class Survey:
+    """The newest complete state of each training in the keepers' memory, by whether storage has it too."""
+
+    holdings: Holdings
+    stored: list[Manifest] = field(default_factory=list)
+    unstored: list[Manifest] = field(default_factory=list)
+
+
+def survey(keepers: RemoteKeepers, situation: Situation) -> Survey:
+    """Also has the keepers release the states that nobody needs any more. Raises OSError."""
+    found = Survey(keepers.survey(situation.hosts))
+    for training, manifests in found.holdings.manifests.items():
+        # A running rank's snapshots are about to be replaced.
+        at_rest = [
+            m for m in manifests.values() if not (m.is_sharded and situation.running.get(m.replica) == m.attempt)
+        ]
+        newest_first = sorted(at_rest, key=lambda manifest: manifest.recency, reverse=True)
+        newest = next((manifest for manifest in newest_first if _is_complete(manifest, found.holdings)), None)
+        if newest is None:
+            continue
+        is_stored = jit_files.is_stored(newest.paths, newest)
+        is_needed = not (is_stored and newest.replica in situation.training)
+        released = [m for m in at_rest if m.recency < newest.recency or (m == newest and not is_needed)]
+        folders = {folder for m in released if not m.is_sharded for folder in m.folders}
+        keepers.forget(found.holdings, training, folders - set(newest.folders if is_needed else ()))
+        if is_needed and not _is_superseded(newest, situation):
+            (found.stored if is_stored else found.unstored).append(newest)
+    return found
+
+
+def _is_complete(manifest: Manifest, holdings: Holdings) -> bool:
+    """A node that lacked memory has written its pieces to storage."""
+    missing = set(manifest.pieces()) - holdings.holders[manifest.training].keys()
+    return not missing or missing <= jit_files.stored_pieces(manifest.paths, manifest).keys()
+
+
+def _is_superseded(manifest: Manifest, situation: Situation) -> bool:
+    """Returns whether storage has a snapshot's step in another form. Ranks release a replicated state themselves."""
+    if not manifest.is_sharded:
+        return False
+    try:
+        notes = json.loads(Path(manifest.training, jit_files.TRAINING_NOTES).read_bytes())
+    except (FileNotFoundError, ValueError):
+        notes = {}
+    ordinary = [step for step, path in notes.get("checkpoints", ()) if path not in notes.get("rejected", ())]
+    return manifest.step in (*ordinary, situation.saved_at_stop.get(manifest.replica))
+
+
+class _Cancelled(Exception):
+    """A newer state has made the write pointless."""
+
+
+class Write:
+    """Writes one state in a thread. Once it has ended, `place` or `error` has the result.
+
+    It has neither if a newer state has overtaken it.
+    """
+
+    def __init__(self, keepers: RemoteKeepers, holdings: Holdings, manifest: Manifest, is_last_chance: bool) -> None:
+        self.manifest = manifest
+        self.is_last_chance = is_last_chance
+        self.is_running = True
+        self.is_reported = False
+        self.place: Path | None = None
+        self.error = ""
+        self.started_at = self.active_at = time.monotonic()
+        self._is_cancelled = False
+        threading.Thread(target=self._run, args=(keepers, holdings), name="write-behind", daemon=True).start()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+
+    def _tick(self) -> None:
+        self.active_at = time.monotonic()
+        if self._is_cancelled:
+            raise _Cancelled
+
+    def _run(self, keepers: RemoteKeepers, holdings: Holdings) -> None:
+        try:
+            place = write_behind.store(keepers, holdings, self.manifest, self.is_last_chance, self._tick)
+            if (place / self.manifest.name / jit_files.MANIFEST).exists():
+                jit_files.delete_older(self.manifest)
+                self.place = place
+            else:  # the ranks have withdrawn it meanwhile
+                jit_files.delete(place / self.manifest.name)
+        except (SnapshotOverwritten, _Cancelled):
+            pass
+        except (write_behind.NotStored, OSError) as error:
+            self.error = str(error)
+        finally:
+            self.active_at = time.monotonic()
+            self.is_running = False

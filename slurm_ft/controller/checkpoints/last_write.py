@@ -1,0 +1,146 @@
+"""Keeps an unfinished run from ending while only the keepers have its newest state.
+
+Their memory ends with the job. So the run waits until they have written it. If no place takes the state, the run holds
+it and tries again, for up to `--outage-timeout`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import Callable
+
+from slurm_ft.controller.checkpoints.held_states import Survey, Write
+from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.spec import Policy
+from slurm_ft.errors import EXIT_DONE
+from slurm_ft.run_folder.jit_files import Manifest
+
+POLL_INTERVAL = 0.02
+RETRY_INTERVAL = 2.0
+CANCELLED_TIMEOUT = 5.0
+HURRIED_TIMEOUT = 60.0
+"""Seconds that a write may continue once the run has been cancelled, or has been signaled while it was stopping."""
+
+
+class LastWrite:
+    def __init__(
+        self,
+        policy: Policy,
+        supervisor: Supervisor,
+        background: WriteBehind,
+        deadline: SaveDeadline,
+        wake: Callable[[], None],
+    ) -> None:
+        self._policy = policy
+        self._supervisor = supervisor
+        self._background = background
+        self._deadline = deadline
+        self._stopper = deadline.stopper
+        self._wake = wake
+        self._is_due = asyncio.Event()
+        self._is_done = False
+        self._found: Survey | None = None
+        self._started_at = 0.0
+        self._stop_at_start = ""
+        self._failing_since: float | None = None
+        self._hurried_since: float | None = None
+        self._error = ""
+
+    def may_end(self, code: int) -> bool:
+        """Returns whether the run may end with `code` now. If not, `wake` is called once it may."""
+        if code == EXIT_DONE or not (self._background.is_needed or self._is_due.is_set()):
+            return True
+        self._is_due.set()
+        return self._is_done
+
+    async def run(self) -> None:
+        await self._is_due.wait()
+        self._background.is_last_chance = True
+        self._started_at = time.monotonic()
+        self._stop_at_start = self._supervisor.state.stop
+        storing = asyncio.ensure_future(self._store())
+        why = ""
+        try:
+            while not (storing.done() or (why := self._why_give_up(time.monotonic()))):
+                await asyncio.wait([storing], timeout=POLL_INTERVAL)
+            self._background.check()
+            self._record_results(why)
+        finally:
+            storing.cancel()
+            self._is_done = True
+            self._wake()
+
+    @property
+    def _writes(self) -> list[Write]:
+        unstored = self._found.unstored if self._found else ()
+        return [self._background.writes[manifest.training] for manifest in unstored]
+
+    async def _store(self) -> None:
+        while True:
+            found = await self._background.start_writes()
+            self._found = found or self._found
+            if self._writes and self._failing_since is None:
+                self._supervisor.note(f"waiting for the keepers to write {describe(self._writes[0].manifest)}")
+            while any(write.is_running for write in self._writes):
+                await asyncio.sleep(POLL_INTERVAL)
+            failed = [write for write in self._writes if write.place is None]
+            if found is not None and not failed:
+                return
+            if found is None or any(write.is_last_chance for write in failed):
+                self._note_failure(failed)
+                await asyncio.sleep(RETRY_INTERVAL)
+
+    def _note_failure(self, failed: list[Write]) -> None:
+        self._error = next((write.error for write in failed), "") or "the file system is unavailable"
+        if self._failing_since is not None:
+            return
+        self._failing_since = time.monotonic()
+        if self._may_hold():
+            state = describe(failed[0].manifest) if failed else "the training state"
+            self._supervisor.note(
+                f"warning: {state} cannot be written: {self._error}. Make room there: the run holds it in memory and "
+                f"tries again for {self._policy.outage_timeout:g} s (--outage-timeout). Cancel the run to give it up"
+            )
+
+    def _may_hold(self) -> bool:
+        state = self._supervisor.state
+        is_cancelled = state.stop_code == 128 + signal.SIGTERM and state.stop_reason is not Reason.USER_STOP
+        was_stopped_since = state.stop != self._stop_at_start and state.stop_code > 128
+        return bool(self._policy.outage_timeout) and not (self._stopper.hurried or is_cancelled or was_stopped_since)
+
+    def _why_give_up(self, now: float) -> str:
+        if self._stopper.hurried or self._stopper.effects.cancelled:
+            self._hurried_since = self._hurried_since or now
+            if now - self._hurried_since > (CANCELLED_TIMEOUT if self._stopper.effects.cancelled else HURRIED_TIMEOUT):
+                return "the run was cancelled"
+        if self._deadline.endangers_requeue():
+            return "the job would have missed its requeue"
+        running = [write for write in self._writes if write.is_running]
+        if self._failing_since is not None and not running:
+            has_held_enough = now - self._failing_since > self._policy.outage_timeout
+            return self._error if has_held_enough or not self._may_hold() else ""
+        idle = now - max((write.active_at for write in running), default=self._started_at)
+        is_stalled = idle > max(self._policy.outage_timeout, self._policy.jit_timeout)
+        return f"the write made no progress for {idle:.0f} s" if is_stalled else ""
+
+    def _record_results(self, why: str) -> None:
+        """The ranks have reported a replicated state when they handed it over, but no snapshot."""
+        for manifest in self._found.stored if self._found else ():
+            if manifest.is_sharded:
+                self._record(manifest, complete=True, seconds=0.0)
+        for write in self._writes:
+            if write.place is None:
+                self._record(write.manifest, complete=False, lost=True, error=self._error or why)
+            elif write.manifest.is_sharded:
+                self._record(write.manifest, complete=True, seconds=round(write.active_at - write.started_at, 3))
+
+    def _record(self, manifest: Manifest, **result: object) -> None:
+        write = {"attempt": manifest.attempt, "round": self._supervisor.state.replicas[manifest.replica].jit.round}
+        state = {"step": manifest.step, "bytes": manifest.size}
+        self._supervisor.record(Kind.JIT_ENDED, manifest.replica, **write, **state, **result)

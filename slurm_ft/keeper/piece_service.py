@@ -1,0 +1,141 @@
+"""What a keeper does with its pieces (pieces.py) for other nodes. remote.py is the client.
+
+    list                            Returns the manifests and the names of the pieces.
+    has     training pieces         Returns whether the keeper has all these pieces.
+    read    training pieces         Returns their sizes, followed by their bytes.
+    fetch   manifest pieces source  Copies them from the keeper on the node `source`.
+    store   manifest pieces place   Writes them to storage. With `detach`, snapshots are copied in memory first.
+    forget  training folders        Releases the pieces in these folders.
+
+`fetch` and `store` take long. They send `{"ok": true}` as they make progress, and finally one with `done`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from slurm_ft.keeper.network import FAILURES, Message, Operation
+from slurm_ft.keeper.pieces import Piece, PieceStore, SnapshotPiece
+from slurm_ft.keeper.protocol import KeeperRefused
+from slurm_ft.keeper.remote import RemoteKeepers
+from slurm_ft.keeper.sending import SnapshotOverwritten
+from slurm_ft.run_folder import jit_files
+from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.util import durable
+from slurm_ft.util.capacity import available_memory
+from slurm_ft.wire.peer_stream import Connection
+
+PROGRESS_INTERVAL = 0.5
+FLUSH_BYTES = 64 << 20
+"""How much is written between two flushes. One flush at the end would look like a stall, and fill the page cache."""
+SPARE_MEMORY_FACTOR = 4
+"""A copy that is not essential is made only if this many times its size is available."""
+OVERWRITTEN = "training has overwritten the snapshot"
+
+
+class PieceService:
+    def __init__(self, store: PieceStore, keepers: RemoteKeepers) -> None:
+        self._store = store
+        self._keepers = keepers
+
+    @property
+    def operations(self) -> dict[str, Operation]:
+        return {
+            "list": self._list,
+            "has": self._has,
+            "read": self._read,
+            "fetch": self._fetch,
+            "store": self._write,
+            "forget": self._forget,
+        }
+
+    def _list(self, connection: Connection, request: Message) -> None:
+        inventory = self._store.inventory()
+        manifests = [manifest._asdict() for manifest in inventory.manifests]
+        connection.send_message({"ok": True, "manifests": manifests, "pieces": inventory.pieces})
+
+    def _has(self, connection: Connection, request: Message) -> None:
+        has_all = all(self._store.has(request["training"], name) for name in request["pieces"])
+        connection.send_message({"ok": True, "has": has_all})
+
+    def _read(self, connection: Connection, request: Message) -> None:
+        pieces = self._store.get(request["training"], request["pieces"])
+        connection.send_message({"ok": True, "sizes": [piece.size for piece in pieces]})
+        for piece in pieces:
+            for chunk in piece.chunks():
+                connection.send([chunk])
+
+    def _fetch(self, connection: Connection, request: Message) -> None:
+        manifest = Manifest.from_json(request["manifest"])
+        names = list(request["pieces"])
+        report_progress = _progress_reporter(connection)
+        try:
+            with self._keepers.reading(request["source"], manifest.training, names) as (sizes, streams):
+                if 2 * sum(sizes) > available_memory():  # ranks are about to start on this node
+                    raise KeeperRefused("the node has no memory for a second copy")
+                for name, chunks in zip(names, streams, strict=True):
+                    self._store.put(manifest, name, Piece.of(chunks))
+                    report_progress()
+        except FAILURES as error:
+            raise KeeperRefused(str(error)) from None
+        connection.send_message({"ok": True, "done": True})
+
+    def _write(self, connection: Connection, request: Message) -> None:
+        manifest = Manifest.from_json(request["manifest"])
+        names = list(request["pieces"])
+        pieces = self._store.get(manifest.training, names)
+        report_progress = _progress_reporter(connection)
+        try:
+            if request["detach"]:
+                pieces = _detached(pieces, report_progress)
+            for name, piece in zip(names, pieces, strict=True):
+                _write_piece(Path(request["place"]), name, piece, report_progress)
+        except SnapshotOverwritten:
+            raise KeeperRefused(OVERWRITTEN) from None
+        except OSError as error:
+            raise KeeperRefused(error.strerror or str(error)) from None
+        connection.send_message({"ok": True, "done": True})
+
+    def _forget(self, connection: Connection, request: Message) -> None:
+        self._store.forget(request["training"], request["folders"])
+        connection.send_message({"ok": True})
+
+
+def _detached(
+    pieces: Sequence[Piece | SnapshotPiece], report_progress: Callable[[], None]
+) -> list[Piece | SnapshotPiece]:
+    """Copies snapshots if memory is plentiful. Training overwrites them two steps after it has resumed."""
+    size = sum(piece.size for piece in pieces if isinstance(piece, SnapshotPiece))
+    if not size or SPARE_MEMORY_FACTOR * size > available_memory():
+        return list(pieces)
+    copies: list[Piece | SnapshotPiece] = []
+    for piece in pieces:
+        copies.append(Piece.of(piece.chunks()))
+        report_progress()
+    return copies
+
+
+def _write_piece(place: Path, name: str, piece: Piece | SnapshotPiece, report_progress: Callable[[], None]) -> None:
+    unflushed = 0
+    with jit_files.writing(place, name) as file:
+        for chunk in piece.chunks():
+            unflushed += file.write(chunk)
+            if unflushed > FLUSH_BYTES:
+                durable.flush(f"/proc/self/fd/{file.fileno()}")
+                unflushed = 0
+            report_progress()
+
+
+def _progress_reporter(connection: Connection) -> Callable[[], None]:
+    """The reporter raises once the client has gone, which ends the operation."""
+    reported_at = time.monotonic()
+
+    def report() -> None:
+        nonlocal reported_at
+        if time.monotonic() - reported_at > PROGRESS_INTERVAL:
+            reported_at = time.monotonic()
+            connection.send_message({"ok": True})
+
+    return report

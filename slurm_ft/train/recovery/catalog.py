@@ -1,0 +1,180 @@
+"""The just-in-time checkpoints and snapshots of a training, in the keepers' memory and in storage.
+
+run_folder/jit_files.py has their format. A checkpoint is complete if each of its pieces is somewhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from slurm_ft import env
+from slurm_ft.keeper.network import FAILURES
+from slurm_ft.keeper.remote import Holdings, RemoteKeepers
+from slurm_ft.run_folder import jit_files
+from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.journal import Training, current_attempt
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.pickles import require_private
+
+SET_ASIDE = "set-aside"
+READABLE_FORMATS = (1, jit_files.FORMAT)
+MAX_HOLDERS = 2
+"""The keepers that a rank is told of for each piece, besides that of its own node."""
+
+
+class Locations(NamedTuple):
+    """Where the pieces of a checkpoint are: on which nodes in memory, and in which places in storage."""
+
+    manifest: Manifest
+    holders: dict[str, list[str]]
+    places: list[Path]
+
+
+class Catalog:
+    """Only rank 0 searches or changes the catalog."""
+
+    def __init__(self, training: Training) -> None:
+        self.training = training
+        self._key = str(training.folder)
+        run = os.environ.get(env.RUN)
+        self.keepers = RemoteKeepers(RunPaths(run)) if run else None
+
+    def describe(self, name: str, step: int, stage: int, **fields: Any) -> Manifest:
+        """Returns the manifest of a checkpoint that this attempt makes."""
+        return Manifest(
+            name,
+            step,
+            stage,
+            ranks=len(self.training.hosts),
+            replica=int(os.environ.get(env.REPLICA, "0")),
+            attempt=current_attempt()[1],
+            training=self._key,
+            places=tuple(map(str, self.training.places)),
+            **fields,
+        )
+
+    def _survey(self) -> Holdings:
+        return self.keepers.survey(self.training.hosts, self._key) if self.keepers else Holdings()
+
+    def _manifests(self, holdings: Holdings) -> dict[str, Manifest]:
+        return jit_files.read_manifests(self.training.places) | holdings.manifests.get(self._key, {})
+
+    def candidates(self) -> list[Candidate]:
+        """Returns the newest complete checkpoint and, if that is not in storage, also the newest that is.
+
+        Deletes all others, to make room. One that these ranks cannot use is set aside.
+        """
+        holdings = self._survey()
+        held = holdings.holders.get(self._key, {})
+        manifests = sorted(self._manifests(holdings).values(), key=lambda manifest: manifest.recency, reverse=True)
+        kept: list[Manifest] = []
+        for manifest in manifests:
+            unstored = set(manifest.pieces()) - jit_files.stored_pieces(self.training.places, manifest).keys()
+            if not unstored or (not kept and unstored <= held.keys()):
+                kept.append(manifest)
+            if not unstored:
+                break
+        self._warn_of_loss(manifests, kept)
+        for folder in self._stored_folders(name for manifest in kept for name in manifest.folders):
+            require_private(folder)
+        self._delete_except(kept, holdings)
+        usable = [manifest for manifest in kept if self._is_usable(manifest)]
+        return [self._candidate(manifest) for manifest in usable]
+
+    def _candidate(self, manifest: Manifest) -> Candidate:
+        source = SNAPSHOT if manifest.is_sharded else JIT
+        return Candidate(source, manifest.step, path=os.path.join(self._key, manifest.name), stage=manifest.stage)
+
+    def _warn_of_loss(self, manifests: list[Manifest], kept: list[Manifest]) -> None:
+        """Survivors can be a step apart, and then the later step may lack pieces."""
+        newest = manifests[0] if manifests else None
+        if newest is not None and newest.step > max((manifest.step for manifest in kept), default=0) + 1:
+            warn(f"incomplete:{newest.name}", f"parts of the state of step {newest.step} are lost, so it is unusable")
+
+    def _is_usable(self, manifest: Manifest) -> bool:
+        is_usable = manifest.format in READABLE_FORMATS and manifest.ranks == collectives.replica().size
+        if not is_usable:
+            why = "it was written by another number of ranks or another version of slurm-ft"
+            self.set_aside(self._candidate(manifest), why)
+        return is_usable
+
+    def _stored_folders(self, names: Iterable[str]) -> list[Path]:
+        folders = (place / name for name in names for place in self.training.places)
+        return [folder for folder in folders if folder.is_dir()]
+
+    def _delete_except(self, kept: list[Manifest], holdings: Holdings) -> None:
+        names = {name for manifest in kept for name in manifest.folders}
+        stored = (folder for place in self.training.places for folder in jit_files.folders_in(place))
+        _delete([folder for folder in stored if folder.name not in names])
+        self._forget(holdings, holdings.folders(self._key) - names)
+
+    def _forget(self, holdings: Holdings, folders: set[str]) -> None:
+        if self.keepers is not None and folders:
+            self.keepers.forget(holdings, self._key, folders)
+
+    def locate(self, checkpoint: Candidate) -> Locations | None:
+        holdings = self._survey()
+        manifest = self._manifests(holdings).get(checkpoint.name)
+        if manifest is None:
+            return None
+        held = holdings.holders.get(self._key, {})
+        holders = {}
+        for number, piece in enumerate(manifest.pieces()):
+            hosts = sorted(held.get(piece, ()))
+            first = number % max(1, len(hosts))  # spreads the readers over the holders
+            holders[piece] = (hosts[first:] + hosts[:first])[:MAX_HOLDERS]
+        return Locations(manifest, holders, self.training.places)
+
+    def set_aside(self, checkpoint: Candidate, why: str) -> None:
+        """Takes a checkpoint out of use. Only the last such checkpoint keeps its files, because they are large."""
+        holdings = self._survey()
+        manifest = self._manifests(holdings).get(checkpoint.name)
+        names = manifest.folders if manifest else [checkpoint.name]
+        self._forget(holdings, set(names))
+        folders = self._stored_folders(names)
+        for place in self.training.places if folders else ():
+            _delete(jit_files.folders_in(place / SET_ASIDE))
+        moved = [set_aside(folder) for folder in folders]
+        subject = f"the {'snapshot' if checkpoint.source == SNAPSHOT else 'just-in-time checkpoint'}"
+        subject += f" of step {checkpoint.step}"
+        warn(
+            f"jit_set_aside:{os.environ.get(env.REPLICA, 0)}:{checkpoint.step}",
+            f"moved {subject} to {moved[0]}: {why}" if moved else f"dropped {subject}: {why}",
+        )
+
+    def delete_before(self, step: int) -> None:
+        """Follows an ordinary checkpoint of `step`. It does not wait for the keepers, whose nodes may be dead."""
+        with contextlib.suppress(OSError):
+            older = [each for each in jit_files.read_manifests(self.training.places).values() if each.step < step]
+            _delete(self._stored_folders(name for manifest in older for name in manifest.folders))
+        if self.keepers is not None:
+            threading.Thread(target=self._forget_before, args=(step,), name="slurm-ft delete", daemon=True).start()
+
+    def _forget_before(self, step: int) -> None:
+        with contextlib.suppress(*FAILURES):
+            holdings = self._survey()
+            manifests = holdings.manifests.get(self._key, {}).values()
+            older = [manifest for manifest in manifests if manifest.step < step and not manifest.is_sharded]
+            self._forget(holdings, {name for manifest in older for name in manifest.folders})
+
+
+def set_aside(path: Path, parent: Path | None = None) -> Path:
+    """Moves a file or directory to where no search for checkpoints finds it. Returns its new path."""
+    target = (parent or path.parent) / SET_ASIDE / f"{path.name}.{secrets.token_hex(3)}"
+    target.parent.mkdir(exist_ok=True)
+    return path.rename(target)
+
+
+def _delete(folders: list[Path]) -> None:
+    for folder in folders:
+        jit_files.withdraw(folder)
+        threading.Thread(target=jit_files.delete, args=(folder,), name="slurm-ft delete", daemon=True).start()

@@ -1,0 +1,236 @@
+"""Checkpoints in the memory of several keepers, which run in one process and connect over loopback."""
+
+import asyncio
+import errno
+import json
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft.controller.checkpoints import held_states, last_write
+from slurm_ft.controller.checkpoints.held_states import Situation
+from slurm_ft.controller.checkpoints.last_write import LastWrite
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import State
+from slurm_ft.keeper import network, piece_service, pieces, write_behind
+from slurm_ft.keeper.memory_format import STORED_NUMBER, Parts
+from slurm_ft.keeper.piece_service import PieceService
+from slurm_ft.keeper.pieces import Piece, PieceStore
+from slurm_ft.keeper.remote import RemoteKeepers
+from slurm_ft.keeper.sending import SnapshotOverwritten
+from slurm_ft.run_folder import jit_files
+from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.peer_stream import derived_key
+from tests.unit.keeper.test_copies import BANK, Host
+from tests.waiting import wait_until
+
+NAMES = ["h0", "h1", "h2"]
+
+
+class Cluster:
+    def __init__(self, folder):
+        self.paths = RunPaths(folder)
+        self.paths.state.write_text(json.dumps({"replicas": [{"hosts": NAMES}]}))
+        self.paths.transport_secret.parent.mkdir()
+        self.paths.transport_secret.touch(0o600)
+        self.paths.transport_secret.write_bytes(bytes(32))
+        self.places = [folder / "first", folder / "second"]
+        self.remote = RemoteKeepers(self.paths)
+        key = derived_key(self.paths.transport_secret, network.PURPOSE)
+        self.hosts = {name: Host(self.paths, name, key) for name in NAMES}
+        self.stores = {name: PieceStore(host.store) for name, host in self.hosts.items()}
+        for name, host in self.hosts.items():
+            host.copies.listener.operations |= PieceService(self.stores[name], self.remote).operations
+
+    def manifest(self, step, **fields):
+        where = {"training": str(self.places[0]), "places": tuple(map(str, self.places))}
+        return Manifest(f"step-{step}", step, 0, ranks=2, size=100, attempt=1, **where, **fields)
+
+    def hand_over(self, step, *hosts):
+        manifest = self.manifest(step, shares=4, exchange=f"exchange-{step}")
+        for host in hosts:
+            for name in manifest.pieces():
+                self.stores[host].put(manifest, name, Piece.of(iter([name.encode()])))
+        return manifest
+
+    def snapshot(self, step, rank):
+        manifest = self.manifest(step)
+        host = self.hosts[NAMES[rank]]
+        host.write_snapshot(step, step, f"0-{rank}.snapshot", manifest=manifest._asdict(), rank=rank)
+        assert host.copies.copy_now(f"0-{rank}.snapshot") == ""
+        return manifest
+
+    def survey(self, running=None, training=(), saved=None):
+        return held_states.survey(self.remote, Situation(NAMES, running or {}, training, saved or {}))
+
+    def store(self, manifest, holdings=None, is_last_chance=False):
+        holdings = holdings or self.remote.survey(NAMES)
+        return write_behind.store(self.remote, holdings, manifest, is_last_chance, lambda: None)
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(network, "SHUTDOWN_POLL_INTERVAL", 0.01)
+    result = Cluster(tmp_path)
+    yield result
+    for host in result.hosts.values():
+        if not host.store.stopped.is_set():
+            host.die()
+
+
+@pytest.fixture
+def full(monkeypatch):
+    """The places in which a write fails, although they report free space."""
+    places = set()
+    writing = jit_files.writing
+
+    def failing(place, piece):
+        if place in places and piece.endswith("2"):
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        return writing(place, piece)
+
+    monkeypatch.setattr(jit_files, "writing", failing)
+    return places
+
+
+def test_each_piece_is_written_once_although_a_keeper_dies(cluster, monkeypatch):
+    manifest = cluster.hand_over(5, "h0", "h1", "h2")
+    holdings = cluster.remote.survey(NAMES)
+    cluster.hosts["h1"].die()
+    written = []
+    writing = jit_files.writing
+    monkeypatch.setattr(jit_files, "writing", lambda place, piece: written.append(piece) or writing(place, piece))
+    assert cluster.store(manifest, holdings) == cluster.places[0]
+    assert sorted(written) == sorted(manifest.pieces())
+    assert all((cluster.places[0] / name).read_bytes() == name.encode() for name in written)
+    assert jit_files.read_manifests(cluster.places) == {"step-5": manifest}
+
+
+def test_failed_write_frees_its_space_and_goes_to_the_next_place(cluster, full):
+    manifest = cluster.hand_over(5, "h0")
+    full.add(cluster.places[0])
+    assert cluster.store(manifest) == cluster.places[1]
+    assert not [path for path in cluster.places[0].rglob("*") if path.is_file()]
+    assert jit_files.is_stored(cluster.places[1:], manifest)
+
+
+def test_background_write_leaves_room_for_the_script(cluster, monkeypatch):
+    manifest = cluster.hand_over(5, "h0")
+    monkeypatch.setattr(write_behind, "free_bytes", lambda place: 150)
+    with pytest.raises(write_behind.NotStored, match="only 150 B are free"):
+        cluster.store(manifest)
+    assert cluster.store(manifest, is_last_chance=True) == cluster.places[0]
+
+
+def test_state_on_one_node_is_copied_to_a_second(cluster):
+    manifest = cluster.hand_over(5, "h0")
+    write_behind.copy_lone_pieces(cluster.remote, cluster.remote.survey(NAMES), manifest, NAMES)
+    wait_until(lambda: cluster.remote.has("h1", manifest.training, manifest.pieces(), 5.0))
+    cluster.hosts["h0"].die()
+    assert cluster.survey().unstored == [manifest]
+    assert cluster.remote.read("h1", manifest.training, manifest.record) == manifest.record.encode()
+
+
+def test_memory_is_released_only_when_storage_has_the_state_and_training_has_resumed(cluster):
+    older = cluster.hand_over(4, "h0")
+    manifest = cluster.hand_over(5, "h0")
+    assert cluster.survey(training={0}).unstored == [manifest]
+    assert not cluster.stores["h0"].has(older.training, older.record)
+    cluster.store(manifest)
+    assert cluster.survey().stored == [manifest]
+    cluster.survey(training={0})
+    assert cluster.stores["h0"].inventory() == ([], {})
+
+
+def test_all_ranks_get_the_same_admission_and_an_older_state_makes_room(cluster, monkeypatch):
+    older = cluster.hand_over(4, "h0")
+    store = cluster.stores["h0"]
+    manifest = cluster.manifest(5, shares=4, exchange="exchange-5")
+    monkeypatch.setattr(pieces, "available_memory", lambda: 10)
+    assert not store.admit(manifest, "large", 1000) and store.has(older.training, older.record)
+    assert store.admit(manifest, "small", 50) and not store.has(older.training, older.record)
+    monkeypatch.setattr(pieces, "available_memory", lambda: 0)
+    assert store.admit(manifest, "small", 50)
+
+
+def test_newest_snapshot_of_all_ranks_is_stored_from_a_lost_nodes_copy(cluster):
+    manifest = cluster.snapshot(7, 0)
+    cluster.snapshot(7, 1)
+    cluster.snapshot(8, 0)
+    assert cluster.survey(running={0: 1}).unstored == []
+    cluster.hosts["h1"].die()
+    assert cluster.survey(saved={0: 7}).unstored == []
+    assert cluster.survey(running={0: 2}).unstored == [manifest]
+    data = (cluster.store(manifest) / manifest.of_rank(1)).read_bytes()
+    parts = Parts.of(b"[]", 4096, 2)
+    assert data[parts.data :] == bytes([7]) * BANK and data[parts.record_at(STORED_NUMBER)] == STORED_NUMBER
+
+
+@pytest.mark.parametrize("has_memory", [True, False])
+def test_snapshot_that_training_overwrites_is_stored_whole_or_not_at_all(cluster, monkeypatch, has_memory):
+    manifest = cluster.snapshot(7, 0)._replace(ranks=1)
+    monkeypatch.setattr(piece_service, "available_memory", lambda: has_memory << 30)
+    writing = jit_files.writing
+
+    def slow(place, piece):
+        for step in (8, 9):
+            cluster.snapshot(step, 0)
+        return writing(place, piece)
+
+    monkeypatch.setattr(jit_files, "writing", slow)
+    if has_memory:
+        assert (cluster.store(manifest) / manifest.of_rank(0)).read_bytes().endswith(bytes([7]) * BANK)
+    else:
+        with pytest.raises(SnapshotOverwritten):
+            cluster.store(manifest)
+        assert not jit_files.stored_pieces(cluster.places, manifest)
+
+
+def end_run(cluster, outage_timeout, on_note):
+    """Ends a run that has failed, and returns the data of the events that this records."""
+    events = []
+    replica = SimpleNamespace(id=0, attempt=1, state=State.FAILED, jit=SimpleNamespace(round=0))
+    state = SimpleNamespace(replicas=[replica], uses_torchft=False, stop="", stop_code=0, stop_reason=None)
+    supervisor = SimpleNamespace(state=state, note=on_note, record=lambda *who, **data: events.append((*who, data)))
+    keepers = SimpleNamespace(are_running=True, copies=2, usable_hosts=lambda state: NAMES)
+    stopper = SimpleNamespace(hurried=False, effects=SimpleNamespace(cancelled=False))
+    deadline = SimpleNamespace(stopper=stopper, endangers_requeue=lambda: False)
+    policy = Policy(outage_timeout=outage_timeout)
+
+    async def main():
+        background = WriteBehind(cluster.paths, policy, supervisor, None, keepers)
+        last = LastWrite(policy, supervisor, background, deadline, lambda: None)
+        assert last.may_end(0) and not last.may_end(1)
+        await last.run()
+        assert last.may_end(1)
+
+    asyncio.run(main())
+    return events
+
+
+def test_run_holds_the_last_copy_until_there_is_room(cluster, full, monkeypatch):
+    monkeypatch.setattr(last_write, "RETRY_INTERVAL", 0.01)
+    manifest = cluster.hand_over(5, "h0")
+    full.update(cluster.places)
+    notes = []
+
+    def make_room(text):
+        notes.append(text)
+        if "Make room" in text:
+            full.clear()
+
+    assert end_run(cluster, 3600, make_room) == []
+    assert jit_files.is_stored(cluster.places, manifest)
+    assert any("Disk quota exceeded" in note and "--outage-timeout" in note for note in notes)
+
+
+def test_run_says_when_it_has_given_the_state_up(cluster, full):
+    cluster.hand_over(5, "h0")
+    full.update(cluster.places)
+    ((kind, _, data),) = end_run(cluster, 0.01, print)
+    assert kind is Kind.JIT_ENDED and data["lost"] and data["step"] == 5 and "quota" in data["error"]
+    assert not os.path.exists(cluster.places[0] / "step-5")

@@ -17,8 +17,10 @@ from emulated_gpu import collectives
 from torchft.coordination import LighthouseServer
 
 from slurm_ft.train import ReplicatedOptimizer, ft
-from slurm_ft.train.recovery.jit import buffers, store
+from slurm_ft.run_folder import jit_files
+from slurm_ft.train.recovery import journal
 from slurm_ft.train.recovery.catalog import Catalog
+from slurm_ft.train.recovery.jit import buffers, store
 from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.replicas.optimizer import sync_step
 from slurm_ft.train.runtime import nccl_errors, progress
@@ -68,7 +70,10 @@ class Training:
         self.module = Model().cuda()
         self.model = torch.nn.parallel.DistributedDataParallel(self.module)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
-        self.catalog = Catalog(Path(folder))
+        training = journal.Training(Path(folder))
+        training.hosts = ["node"] * dist.get_world_size()
+        training.token = "test"
+        self.catalog = Catalog(training)
         self.store = store.JitStore(find_sources([self.model], [self.optimizer], {}), self.catalog, [self.model], True)
 
     def step(self, number, before_backward=lambda: None):
@@ -82,6 +87,11 @@ class Training:
 
     def state(self):
         return {name: tensor.cpu().clone() for name, tensor in self.module.state_dict().items()}
+
+
+def is_stored(folder, step):
+    manifests = jit_files.read_manifests([Path(folder)]).values()
+    return any(manifest.step == step and jit_files.is_stored([Path(folder)], manifest) for manifest in manifests)
 
 
 def assert_checkpoint_holds(folder, step):
@@ -154,7 +164,7 @@ def early_write_lets_training_continue():
         training = Training(folder)
         training.step(1)
         if rank == 0:
-            wait_until(lambda: list(Path(folder).glob("step-1.*/complete.json")), TIMEOUT)
+            wait_until(lambda: is_stored(folder, 1), TIMEOUT)
         else:
             torch.save(training.state(), f"{folder}/expected")
             threading.Thread(target=progress.COMMANDS["early_jit"], args=({},)).start()

@@ -16,8 +16,8 @@ import torchft
 from emulated_gpu import collectives
 from torchft.coordination import LighthouseServer
 
-from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.run_folder import jit_files
+from slurm_ft.train import ReplicatedOptimizer, ft
 from slurm_ft.train.recovery import journal
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit import buffers, store

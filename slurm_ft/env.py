@@ -65,6 +65,7 @@ CONTAINER_RUNTIME = "SLURM_FT_CONTAINER_RUNTIME"
 LINES = "SLURM_FT_LINES"
 OPTIONS = "SLURM_FT_OPTIONS"
 SIGNAL = "SLURM_FT_SIGNAL"
+SIGNALS_ALL = "SLURM_FT_SIGNALS_ALL"
 CHAIN = "SLURM_FT_CHAIN"
 TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
@@ -122,6 +123,7 @@ VARIABLES = (
     Variable(BASH_ENV, "agent", "your BASH_ENV, which slurm-ft's own startup file for wrapper scripts sources"),
     Variable(JOB, "agent", "the run's job ID, so the srun wrapper can detect jobs that a rank submits"),
     Variable(JOB_NAME, "launcher", "the original SLURM_JOB_NAME, which srun overwrites with the job step's name"),
+    Variable(SIGNALS_ALL, "launcher", "set if Slurm may preempt the job with a SIGTERM that also reaches the ranks"),
     Variable(STEP, "launcher", "identifies the processes of a local job step for cleanup"),
     Variable(SCRATCH, "agent", "the node-local scratch directory, if the site has one"),
     Variable(COPY, "launcher", "the node-local copy of the Python environment, with `--stage`"),

@@ -17,7 +17,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -124,6 +124,7 @@ class Agent:
         self._orphaned = False
         self._time_limit_warned = False
         self._sigterm = SigtermHold(link.request_heartbeat, partial(self._on_signal, signal.SIGTERM))
+        self._outlived_sigterm: set[int] = set()  # the ranks that have left it to the agent
 
         # The node, across attempts
         self._socket = RankSocket(self._on_packet, self._on_launch_request)
@@ -172,6 +173,9 @@ class Agent:
             self._ranks = self._standby_ranks
         self._ranks.on_exit = self._on_rank_exit
         self._ranks.attached_pid = self._socket.attached_pid
+        if os.environ.get(env.SIGNALS_ALL):
+            self._ranks.defer_exit = lambda handler: self._spawn(self._unless_preempted(handler))
+            self._ranks.has_own_sigterm = lambda rank: self._sigterm.is_preempted and rank not in self._outlived_sigterm
         healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
         if healthy:
             self._send_hello()
@@ -302,8 +306,27 @@ class Agent:
             self._keeper.note_handover()
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
+        elif packet.get("type") == "sigterm":
+            self._on_rank_sigterm(rank)
         else:
             self._attempt.on_packet(rank, packet)
+
+    def _on_rank_sigterm(self, rank: int) -> None:
+        attempt = self._attempt
+
+        def let_die() -> None:
+            if attempt is self._attempt:
+                self._socket.send(rank, {"type": "die"})
+
+        self._outlived_sigterm.add(rank)
+        if self._ranks.clearing:
+            let_die()
+        else:
+            self._spawn(self._unless_preempted(let_die))
+
+    async def _unless_preempted(self, action: Callable[[], None]) -> None:
+        if not await self._sigterm.is_preemption():
+            action()
 
     async def _provide_keeper(self, rank: int, attempt: int, lasting: bool) -> None:
         path = await self._keeper.get(lasting)
@@ -475,6 +498,7 @@ class Agent:
             return
         self._link.heartbeat_interval = message["every"]
         self._attempt = self._new_attempt(attempt)
+        self._outlived_sigterm.clear()
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
         use_keeper = message["kept"]

@@ -20,6 +20,7 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from slurm_ft import env
@@ -66,6 +67,7 @@ class _Rank:
         self.launched: Sequence[int] = ()  # the ranks of this task's latest launcher
         self.handle: ProcessHandle | None = None
         self.program: ProcessHandle | None = None  # set while the rank is being stopped
+        self.deferred_exit: Callable[[], None] | None = None  # set while its program outlives this wrapper
         if process is not None:
             self.attach(process.pid)
 
@@ -116,6 +118,10 @@ class Ranks:
         self.on_exit = on_exit
         self.attached_pid: Callable[[int], int | None] = lambda number: None
         """Returns the process that runs a rank's program with the bootstrap, if that is known."""
+        self.defer_exit: Callable[[Callable[[], None]], None] | None = None
+        """Gets the handler for the exit of a wrapper whose program still runs. If it is not called, `clear` does so."""
+        self.has_own_sigterm: Callable[[int], bool] = lambda number: False
+        """Returns whether a rank is handling a SIGTERM from Slurm. Another one could interrupt its checkpoint."""
         self._ranks: dict[int, _Rank] = {}  # the tasks
         self._launched: dict[int, _Rank] = {}  # a launcher may reuse the number of its task
         self._empty = asyncio.Event()
@@ -207,12 +213,26 @@ class Ranks:
                 ),
             )
         rank = self._add(_Rank(plan, process))
-        asyncio.get_running_loop().add_reader(rank, self._on_spawned_exit, rank, process)
+        asyncio.get_running_loop().add_reader(rank, self._on_task_exit, rank, process)
 
     def _add(self, rank: _Rank) -> _Rank:
         self._ranks[rank.plan.rank] = rank
         self._empty.clear()
         return rank
+
+    def _on_task_exit(self, task: _Rank, process: subprocess.Popen[bytes]) -> None:
+        has_program = bool(self._children(task)) or self.attached_pid(task.plan.rank) not in (None, task.pid)
+        if self.defer_exit is None or self._clearing or not has_program:
+            self._on_spawned_exit(task, process)
+            return
+        asyncio.get_running_loop().remove_reader(task)
+        task.deferred_exit = partial(self._on_spawned_exit, task, process)
+        self.defer_exit(partial(self._resume_exit, task))
+
+    def _resume_exit(self, task: _Rank) -> None:
+        if handler := task.deferred_exit:
+            task.deferred_exit = None
+            handler()
 
     def _on_spawned_exit(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
         at = time.monotonic()
@@ -221,7 +241,8 @@ class Ranks:
         if rank.program is not None:
             loop.remove_reader(rank.program)
             if not rank.program.wait(0):  # the wrapper has died of SIGTERM without passing it on
-                rank.program.send_signal(signal.SIGTERM)
+                if not self.has_own_sigterm(rank.plan.rank):
+                    rank.program.send_signal(signal.SIGTERM)
                 rank.program.send_signal(signal.SIGCONT)
                 loop.add_reader(rank.program, self._on_spawned_exit, rank, process)
                 return
@@ -296,6 +317,10 @@ class Ranks:
         """Sends SIGTERM, and SIGCONT so that a stopped process handles it."""
         if rank.process is not None and not rank.launched and rank.program is None:
             rank.program = self._open_program(rank)
+        if rank.deferred_exit:
+            asyncio.get_running_loop().call_soon(self._resume_exit, rank)
+        if not rank.launched and self.has_own_sigterm(rank.plan.rank):
+            return
         for signum in (signal.SIGTERM, signal.SIGCONT):
             if not rank.launched:
                 rank.signal(signum)
@@ -396,6 +421,7 @@ class Ranks:
                 if rank.program is not None:
                     rank.program.send_signal(signal.SIGKILL)
                 rank.signal(signal.SIGKILL)
+                self._resume_exit(rank)
             if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):
                 self._zygote.kill()  # it is still importing, and would fork the requested ranks later
             await self._empty.wait()

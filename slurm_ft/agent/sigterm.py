@@ -1,6 +1,10 @@
 """Keeps a node's ranks running after SIGTERM, until the controller knows why Slurm has sent it.
 
 The signal may begin the grace time of a preemption, in which the ranks have to save (controller/preemption.py).
+
+With cgroups, Slurm signals only the agent. With proctrack/linuxproc or SignalChildrenProcesses it signals the ranks
+and their wrappers too. There, a rank that can save asks the agent before it dies (train/runtime/sigterm.py), and
+the death of a wrapper does not end the program behind it at once (ranks.py).
 """
 
 from __future__ import annotations
@@ -10,6 +14,8 @@ from collections.abc import Callable
 
 ANSWER_TIMEOUT = 15.0
 """Seconds after which the agent shuts down without an answer. It leaves half of Slurm's default KillWait."""
+SPREAD = 0.5
+"""Seconds within which one signal from Slurm reaches all processes of a node."""
 
 
 class SigtermHold:
@@ -45,6 +51,12 @@ class SigtermHold:
             self.has_shut_down = True
             self._shut_down()
         self._answered.set()
+
+    async def is_preemption(self) -> bool:
+        """Returns whether a SIGTERM that another process of this node has just received belongs to a preemption."""
+        await asyncio.sleep(SPREAD)
+        await self.wait()
+        return self.is_preempted
 
     async def wait(self) -> None:
         """Waits for the answer, if one is pending."""

@@ -13,6 +13,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from slurm_ft import env
 from slurm_ft.train import adapters
 from slurm_ft.train.patches import exits as exit_patches
 from slurm_ft.train.patches import torch as torch_patches
@@ -168,6 +169,8 @@ def _apply_patches() -> None:
     after_import(
         "torchtitan.experiments.torchft.checkpoint", lambda module: titan_patches.patch_peer_state(module, peer_state)
     )
+    if os.environ.get(env.SIGNALS_ALL):
+        after_import("torch.utils.data._utils.signal_handling", torch_patches.shield_workers)
     after_import("wandb", wandb_patches.patch_init)
 
 

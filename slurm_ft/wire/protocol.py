@@ -642,6 +642,12 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
+class RankDie(TypedDict):
+    """Tells a rank that its SIGTERM does not belong to a preemption."""
+
+    type: Literal["die"]
+
+
 RankCommand = (
     Abort
     | RankSave
@@ -653,6 +659,7 @@ RankCommand = (
     | RankPause
     | RankProceed
     | ShowStacks
+    | RankDie
 )
 
 

@@ -247,6 +247,12 @@ class Jit(_Packet):
     error: NotRequired[str]
 
 
+class Sigterm(_Packet):
+    """The rank has received SIGTERM, and keeps running until a `protocol.RankDie`."""
+
+    type: Literal["sigterm"]
+
+
 class CanPause(_Packet):
     type: Literal["can_pause"]
     method: str  # a `core.move_state.Method`
@@ -263,5 +269,5 @@ RankPacket = (
     Hello | Attached | WrappedTraining | Crashed | Refused | PatchWarning | Protection | ReplicaUse | KeeperRequest
     | Progress | Stepped | OptimizerSteps | Pace | NonFiniteGradient | DataMode
     | Member | Quorum | Commit | TorchftError | Retry | Waits | Confirm | Weights | Transfer
-    | CanSave | Checkpoint | Jit | CanPause | Paused
+    | CanSave | Checkpoint | Jit | Sigterm | CanPause | Paused
 )  # fmt: skip

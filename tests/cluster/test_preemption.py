@@ -1,17 +1,21 @@
 """A job of a higher partition preempts a run on a real Slurm, as sites configure it."""
 
 import contextlib
+import importlib.util
 import os
 import shlex
 import subprocess
 import sys
 from pathlib import Path
+from signal import SIGTERM
 
 import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.testing.devcluster import DevCluster
+from tests.frameworks.recipes import assert_identical, command, records
+from tests.gpu.environment import emulated_gpu
 from tests.waiting import wait_until
 
 SAVES = Path(__file__).with_name("programs") / "saves.py"
@@ -37,15 +41,15 @@ FAILURES = (Kind.RANK_FAILED, Kind.AGENT_LOST)
 class PreemptibleJob:
     """The README's sbatch script, on two nodes."""
 
-    def __init__(self, cluster, folder, arguments, signal):
+    def __init__(self, cluster, folder, arguments, signal, environ):
         self.folder = folder
         path = f"{Path(sys.executable).parent}:{cluster.environ['PATH']}"
-        self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1"}
+        self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1", **environ}
         (folder / "job.sh").write_text(SCRIPT.format(signal=signal, arguments=shlex.join(map(str, arguments))))
         self.id = self.call("sbatch", "--parsable", "job.sh")
 
     def call(self, *command):
-        result = subprocess.run(command, env=self.environ, cwd=self.folder, capture_output=True, text=True, timeout=60)
+        result = subprocess.run(command, env=self.environ, cwd=self.folder, capture_output=True, text=True, timeout=300)
         return result.stdout.strip()
 
     def events(self, *kinds):
@@ -80,12 +84,13 @@ class PreemptibleJob:
 def start(short_folder, slurm_root, tmp_path):
     with contextlib.ExitStack() as stack:
 
-        def start(*arguments, mode="REQUEUE", grace=300, user_signal="", proctrack="pgid"):
+        def start(*arguments, mode="REQUEUE", grace=300, user_signal="", proctrack="pgid", environ=None):
             parameters = SEND_USER_SIGNAL if user_signal else ""
             conf = CONF.format(mode=mode, grace=grace, parameters=parameters)
             shape = {"hosts": 2, "kill_wait": 30, "node_timeout": 60, "proctrack": proctrack, "extra_conf": conf}
             cluster = DevCluster(folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, **shape)
-            return PreemptibleJob(stack.enter_context(cluster), tmp_path, arguments, user_signal or "B:USR2@120")
+            signal = user_signal or "B:USR2@120"
+            return PreemptibleJob(stack.enter_context(cluster), tmp_path, arguments, signal, environ or {})
 
         yield start
 
@@ -125,6 +130,7 @@ def preempt_and_check_save(job, tmp_path):
         pytest.param({"user_signal": "B:TERM@120"}, id="send_user_signal with TERM", marks=LONG),
         pytest.param({"grace": 0}, id="no grace time", marks=LONG),
         pytest.param({"mode": "CANCEL"}, id="cancel after a grace time", marks=LONG),
+        pytest.param({"proctrack": "linuxproc"}, id="SIGTERM to all processes", marks=LONG),
     ],
 )
 def test_preempted_run_saves_and_is_requeued(start, tmp_path, site):
@@ -132,8 +138,8 @@ def test_preempted_run_saves_and_is_requeued(start, tmp_path, site):
     preempt_and_check_save(job, tmp_path)
     assert job.state() == ["PENDING", "1"]
     assert "the job was preempted" in (tmp_path / "job.log").read_text()
-    for command in ("status", "report", "explain"):
-        assert "the job was preempted" in job.call("slurm-ft", command, "run")
+    for view in ("status", "report", "explain"):
+        assert "the job was preempted" in job.call("slurm-ft", view, "run")
 
 
 @LONG
@@ -168,3 +174,121 @@ def test_sigterm_to_one_job_step_restarts_its_replica(start, tmp_path):
     job.wait_until(lambda: job.events(Kind.PROGRESSED)[2:])
     assert [event.replica for event in job.events(Kind.RANKS_STARTED)[2:]] == [joined.replica]
     assert not job.events(Kind.STOP_REQUESTED)
+
+
+@LONG
+def test_program_outlives_its_wrapper_if_sigterm_reaches_all_processes(start, tmp_path):
+    job = start_counting(start, tmp_path, "bash", "-c", '"$@"; echo finished', "wrapper", proctrack="linuxproc")
+    save = preempt_and_check_save(job, tmp_path)
+    assert job.events(Kind.RUN_ENDED)[0].t - save.t < 30  # the ranks did not need SIGKILL
+
+
+@LONG
+@pytest.mark.parametrize("victim", ["rank", "wrapper"])
+def test_sigterm_to_one_process_is_a_failure_if_a_preemption_would_reach_it(start, tmp_path, victim):
+    script = 'echo $$ > wrapper-$SLURM_FT_REPLICA; "$@" & echo $! > rank-$SLURM_FT_REPLICA; wait $!'
+    job = start_counting(start, tmp_path, "bash", "-c", script, "wrapper", proctrack="linuxproc")
+    os.kill(int((tmp_path / f"{victim}-1").read_text()), SIGTERM)
+    job.wait_until(lambda: job.events(Kind.PROGRESSED)[2:])
+    assert [event.replica for event in job.events(Kind.RANK_FAILED)] == [1]
+    assert not job.events(Kind.STOP_REQUESTED)
+
+
+OWN_HANDLER = """
+import os, signal, sys, time
+from slurm_ft.train import report
+
+def save(*_):
+    with open("saves-" + os.environ["SLURM_FT_REPLICA"], "a", buffering=1) as file:
+        file.write("begun ")
+        file.flush()
+        time.sleep(float(sys.argv[1]))
+        file.write("ended")
+    sys.exit()
+
+signal.signal(signal.SIGTERM, save)
+for step in range(1, 100_000):
+    report(step)
+    time.sleep(0.05)
+"""
+
+
+@LONG
+@pytest.mark.parametrize(("proctrack", "seconds"), [("pgid", 2), ("linuxproc", 0), ("linuxproc", 2)])
+def test_own_handler_runs_once_and_its_exit_does_not_finish_the_run(start, tmp_path, proctrack, seconds):
+    job = start("--replicas=2", "--", sys.executable, "-c", OWN_HANDLER, seconds, proctrack=proctrack)
+    job.wait_until(lambda: len(job.events(Kind.PROGRESSED)) == 2)
+    job.preempt()
+    assert job.has_stopped().data["code"] == 75
+    assert job.state() == ["PENDING", "1"]
+    assert [file.read_text() for file in tmp_path.glob("saves-*")] == ["begun ended"] * 2
+
+
+FSDP = {"fsdp": True, "fsdp_config": {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}}
+PAUSES = "1:4:forward:wait 1:12:forward:wait"
+"""The preemption comes during step 4. The second pause keeps the training from finishing in the first job."""
+
+
+@LONG
+@pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
+@pytest.mark.parametrize(
+    ("program", "recipe", "proctrack"),
+    [
+        pytest.param("lightning", {"kind": "Sharded"}, "pgid", id="sharded Lightning"),
+        pytest.param("lightning", {"workers": 1, "augment": False}, "linuxproc", id="Lightning with workers"),
+        pytest.param("trainer", {**FSDP, "enable_jit_checkpoint": True}, "pgid", id="sharded Trainer"),
+        pytest.param("trainer", {"handler": True}, "pgid", id="Trainer with a handler"),
+    ],
+)
+def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program, recipe, proctrack):
+    folder = tmp_path / "training"
+    protected = folder / "protected"
+    if program == "trainer":
+        recipe = {**recipe, "save_strategy": "no"}
+    environ = emulated_gpu("rocm") if "fsdp" in recipe else {}  # Accelerate shards only on an accelerator
+    script = command(program, **{str(folder): {**recipe, "faults": PAUSES}})
+    job = start("--replicas=1", "--nodes-per-replica=2", "--", *script, proctrack=proctrack, environ=environ)
+    job.wait_until((protected / "fault-0").exists, 300)
+    job.preempt()
+    job.wait_until(lambda: job.events(Kind.SAVE_ASKED)[1:])
+    (protected / "continue-0").touch()
+    if "handler" in recipe:
+        job.wait_until(lambda: records(protected, "sigterm")[1:])
+        (protected / "continue-1").touch()
+    assert job.has_stopped().data["code"] == 75
+    (save,) = job.events(Kind.SAVE_ENDED)
+    assert save.data["complete"]
+    if "enable_jit_checkpoint" in recipe:
+        assert [path.name for path in protected.glob("checkpoint-*")] == [f"checkpoint-{save.data['step']}"]
+        assert job.events(Kind.RUN_ENDED)[0].t - save.t < 30  # the ranks did not need SIGKILL
+
+    (protected / "continue-1").touch()
+    job.resume()
+    assert_identical(folder, PAUSES)
+    resumed = {row["step"] for row in records(protected, "update") if row["attempt"] == 2}
+    assert min(resumed - {1}) > save.data["step"] >= 4  # torch takes an empty first step to load a sharded optimizer
+
+
+@LONG
+@pytest.mark.skipif(not importlib.util.find_spec("torchtitan"), reason="needs the torchtitan extra")
+def test_titan_continues_exactly_after_a_preemption(start, tmp_path):
+    import torch
+    from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+    def final_model(run):
+        (folder,) = (tmp_path / run).glob("titan/**/step-30")
+        dcp_to_torch_save(folder, tmp_path / "model.pt")
+        return torch.load(tmp_path / "model.pt")
+
+    titan = ("--replicas=2", "--min-replicas=2", "--", "titan", "--mode=per-step", "--steps=30", "--seed=1")
+    job = start(*titan)
+    reached = job.wait_until(lambda: job.events(Kind.COMMIT)[4:], 300)[-1].data["train_step"]
+    job.preempt()
+    assert job.has_stopped().data["code"] == 75
+    (save,) = job.events(Kind.SAVE_ENDED)
+    job.resume()
+    resumed_at = min(event.data["train_step"] for event in job.events(Kind.COMMIT) if event.data["attempt"] == 2)
+    assert resumed_at == save.data["step"] + 1 > reached
+
+    job.call("slurm-ft", "run", "--cluster=local", "--run-dir=undisturbed", *titan)
+    torch.testing.assert_close(final_model("run"), final_model("undisturbed"), rtol=0, atol=0)

@@ -47,6 +47,7 @@ def _train(module: Any, trainer: Any, requested: Any, train: Callable[[Any], Any
     if protector is None:
         return train(requested)
     patches.accept_indexed_cpu()
+    patches.remove_sigterm_handler()
     _keep_directories(protector, trainer.args)
     adapter = TrainerAdapter(module, trainer, protector)
     adapter.replay.check_hooks()

@@ -41,6 +41,12 @@ PATCHES = {
         reason="Records which parameters must be equal in all ranks of a replica.",
         without="diverged ranks within a replica go unnoticed",
     ),
+    "worker_sigterm": Patch(
+        package="torch",
+        target="torch.utils.data._utils.signal_handling._set_worker_signal_handlers",
+        reason="Keeps a data loader's workers alive where a preemption sends SIGTERM to all processes.",
+        without="a rank can fail at the start of the grace time, before it has saved",
+    ),
     "load_tracking": Patch(
         package="torch",
         target="torch.load",

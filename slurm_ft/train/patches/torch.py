@@ -6,7 +6,9 @@ import contextlib
 import inspect
 import itertools
 import os
+import signal
 import sys
+import threading
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
@@ -41,6 +43,25 @@ def on_ddp_created(module: Any, callback: Callable[[Any], None]) -> None:
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         callback(self)
+
+
+@applying("worker_sigterm")
+def shield_workers(module: Any) -> None:
+    """Makes a data loader's workers accept SIGTERM only from their rank.
+
+    `module` is torch.utils.data._utils.signal_handling. A worker calls the patched function first, in its only thread.
+    """
+
+    def exit_when_told() -> None:
+        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != os.getppid():
+            pass
+        os._exit(0)
+
+    @wrap(module, "_set_worker_signal_handlers")
+    def set_handlers(original: Any) -> None:
+        original()
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        threading.Thread(target=exit_when_told, name="slurm-ft signals", daemon=True).start()
 
 
 @applying("load_tracking")

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import signal
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -43,6 +45,18 @@ def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], An
 
         trial = args[0] if args else kwargs.get("trial")  # a hyperparameter search manages its own checkpoints
         return train(trainer, resume_from_checkpoint, run) if trial is None else run(resume_from_checkpoint)
+
+
+def remove_sigterm_handler() -> None:
+    """Removes the handler of `enable_jit_checkpoint`, whose job the run does with a checkpoint request.
+
+    Each rank would save after a timer of its own, possibly within a step, and `train` would return as if it had ended.
+    """
+    while threading.current_thread() is threading.main_thread():
+        manager = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+        if type(manager).__module__ != "transformers.trainer_jit_checkpoint":
+            return
+        signal.signal(signal.SIGTERM, getattr(manager, "_original_sigterm_handler", None) or signal.SIG_DFL)
 
 
 @functools.cache

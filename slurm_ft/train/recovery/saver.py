@@ -21,7 +21,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.core import interval
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, absolute, describe
-from slurm_ft.train.runtime import attachment, managers, pause, progress, protection
+from slurm_ft.train.runtime import attachment, managers, pause, progress, protection, sigterm
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step
 
 DEFAULT_INTERVAL = "30m"
@@ -73,6 +73,7 @@ class Saver:
             self.every_steps = interval_steps(every)
             progress.COMMANDS["save"] = self.receive_request
             pause.announce(pause.CHECKPOINT)
+            sigterm.outlive_preemption()
             channel.send("can_save", every=every, keep=keep)
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
@@ -84,6 +85,7 @@ class Saver:
     def due(self, step: int | None = None) -> bool:
         """Returns whether this rank is to save now. Call it once per step, with the step if all ranks know it."""
         self._polls += 1
+        sigterm.outlive_preemption()
         self.answer_if_written()
         if self._current is not None:
             return True

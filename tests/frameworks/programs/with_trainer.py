@@ -1,3 +1,6 @@
+import signal
+import sys
+
 import torch
 import transformers
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
@@ -14,6 +17,25 @@ class WithOwnLoop(Trainer):
         return LOOP(self, *args, **kwargs)
 
 
+class SavesOnSigterm(transformers.TrainerCallback):
+    """What scripts for preemptible partitions do by themselves."""
+
+    def __init__(self):
+        self.is_signaled = False
+        self.has_stopped = False
+        signal.signal(signal.SIGTERM, self.on_signal)
+
+    def on_signal(self, *_):
+        self.is_signaled = True
+        harness.log("sigterm")
+
+    def on_step_end(self, args, state, control, **kwargs):
+        signaled = torch.tensor(int(self.is_signaled))
+        torch.distributed.all_reduce(signaled)
+        if signaled:
+            self.has_stopped = control.should_save = control.should_training_stop = True
+
+
 def wait_after_save_model(trainer):
     """In transformers 4.52, a rank may look for the best checkpoint before rank 0 has made it, and miss it."""
     save_model = trainer.save_model
@@ -25,7 +47,7 @@ def wait_after_save_model(trainer):
     trainer.save_model = save_and_wait
 
 
-def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loop=None, **options):
+def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loop=None, handler=False, **options):
     """The rank `own_loop` has a subclass that hides Trainer's loop."""
     defaults = {
         "use_cpu": not torch.cuda.is_available(),
@@ -51,8 +73,12 @@ def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loo
     )
     if trainer.args.load_best_model_at_end and transformers.__version__.startswith("4."):
         wait_after_save_model(trainer)
+    if handler:
+        trainer.add_callback(on_sigterm := SavesOnSigterm())
     harness.Training.done = lambda: trainer.state.global_step
     trainer.train(get_last_checkpoint(folder) if resumes else None)
+    if handler and on_sigterm.has_stopped:
+        sys.exit()
     keys = ("step", "loss", "eval_loss", "grad_norm", "learning_rate")
     return model, [[entry.get(key) for key in keys] for entry in trainer.state.log_history]
 

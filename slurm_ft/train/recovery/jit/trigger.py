@@ -5,9 +5,6 @@ The main thread of a survivor usually waits in a collective that will never fini
 
 from __future__ import annotations
 
-import ctypes
-import os
-import signal
 import sys
 import threading
 import time
@@ -15,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import nccl_errors, progress
+from slurm_ft.train.runtime import nccl_errors, progress, sigterm
 
 Writer = Callable[[Callable[[], None], bool], "tuple[int, int] | None"]
 """Takes a progress callback and whether to stop training for good. Returns the step and size, or None if there is
@@ -26,7 +23,6 @@ _writers: list[Writer] = []
 _early_writers: dict[Writer, Callable[[], None]] = {}
 _lock = threading.Lock()
 _result: dict[str, Any] = {}
-_wakeup_fd = -1
 
 
 def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
@@ -37,7 +33,7 @@ def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
     nccl_errors.on_failure = write_now
     progress.COMMANDS["jit"] = lambda _: write_now()
     progress.on_crash = threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start
-    _handle_sigterm()
+    sigterm.delay_for(write_now)
     _send("armed")
 
 
@@ -48,7 +44,7 @@ def disarm(writer: Writer) -> None:
         if not _writers:
             nccl_errors.on_failure = None
             progress.on_crash = None
-            _release_sigterm()
+            sigterm.stop_delaying()
             _send("off")
 
 
@@ -81,7 +77,7 @@ def _write() -> dict[str, Any]:
             _send("writing")
 
     # A script with its own SIGTERM handler may need to finish a training step before it saves and exits.
-    stop = signal.getsignal(signal.SIGTERM) in (_on_sigterm, signal.SIG_DFL)
+    stop = not sigterm.is_handled_by_script()
     result: dict[str, Any] = {"step": None, "bytes": 0, "error": ""}
     for writer in list(_writers):
         try:
@@ -97,56 +93,3 @@ def _send(state: str, **fields: Any) -> None:
     if channel := progress.channel():
         channel.send("jit", state=state, **fields)
         channel.flush()
-
-
-def _on_sigterm(*_: object) -> None:
-    """Python runs handlers only between bytecodes of the main thread, so `_watch_signals` usually comes first."""
-    threading.Thread(target=_terminate, name="slurm-ft checkpoint", daemon=False).start()
-
-
-def _terminate() -> None:
-    try:
-        write_now()
-    finally:
-        ctypes.CDLL(None).signal(int(signal.SIGTERM), None)  # signal.signal() works only in the main thread
-        os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _watch_signals(descriptor: int) -> None:
-    with open(descriptor, "rb", buffering=0) as pipe:
-        while number := pipe.read(1):
-            if number[0] == signal.SIGTERM and signal.getsignal(signal.SIGTERM) is _on_sigterm:
-                _terminate()
-
-
-def _handle_sigterm() -> None:
-    """Delays death by SIGTERM until the checkpoint is written, unless the script handles signals itself."""
-    global _wakeup_fd
-    in_main_thread = threading.current_thread() is threading.main_thread()
-    if not in_main_thread or _wakeup_fd >= 0 or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        return
-    reader, writer = os.pipe()
-    os.set_blocking(writer, False)
-    if (previous := signal.set_wakeup_fd(writer)) >= 0:
-        signal.set_wakeup_fd(previous)
-        os.close(reader)
-        os.close(writer)
-        return
-    _wakeup_fd = writer
-    signal.signal(signal.SIGTERM, _on_sigterm)
-    threading.Thread(target=_watch_signals, args=(reader,), name="slurm-ft signals", daemon=True).start()
-
-
-def _release_sigterm() -> None:
-    global _wakeup_fd
-    if _wakeup_fd < 0 or threading.current_thread() is not threading.main_thread():
-        return
-    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    if (current := signal.set_wakeup_fd(-1)) != _wakeup_fd:
-        signal.set_wakeup_fd(current)
-    os.close(_wakeup_fd)
-    _wakeup_fd = -1
-
-
-os.register_at_fork(after_in_child=_release_sigterm)  # a signal to a data loader's worker is not meant for the rank

@@ -24,6 +24,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit import srun_options
 from slurm_ft.submit.layout import ScriptSize, nodes_for_script
 from slurm_ft.submit.script_submission import Submission, missing_options
@@ -90,6 +91,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     late = late_signal_warning(script, options["sbatch_args"], warning)
     short = short_limit_warning(*limit_and_warning(script, arguments, warning))
     effective_script = replace(script, options=scripts.options_with(script, overrides))
+    refuse_expedite(effective_script.options)
     launch = check_launch(effective_script)
     ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
     if program and ranks:

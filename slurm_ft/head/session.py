@@ -10,6 +10,7 @@ import signal
 import time
 from functools import partial
 
+from slurm_ft import env
 from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.core.spec import RunSpec
@@ -86,6 +87,8 @@ def supervise_run(
     try:
         session = backend.with_resources(session, spec)
         retry(session.write, paths)
+        if session.signals_all:
+            os.environ[env.SIGNALS_ALL] = "1"  # all job steps inherit it
         create_jit_directory(paths, spec)
         if spec.replica.image:
             from slurm_ft.agent.containers.probe import check_container  # most runs use no container

@@ -75,6 +75,7 @@ class Session:
         copy: The node-local directory of the staged Python environment, or '' without staging.
         rate_limit: slurmctld's limit on the user's requests, if it has one.
         holds_cores: Whether an idle job step holds the job's cores (slurm/all_gpus.py).
+        signals_all: Whether a preemption would signal the ranks too. Only the first head reads it.
     """
 
     id: str
@@ -86,6 +87,7 @@ class Session:
     copy: str = ""
     rate_limit: RateLimit | None = None
     holds_cores: bool = False
+    signals_all: bool = False
 
     @property
     def allocation(self) -> Allocation:

@@ -183,6 +183,11 @@ class SlurmClient:
         result = self._commands.execute("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
         return {} if isinstance(result, Unreachable) or result.code else rows.gpus_by_host(result.out)
 
+    def is_expedited(self, job_id: int | str) -> bool:
+        """Returns whether the job is known to have --requeue=expedite."""
+        result = self._commands.execute("scontrol", "show", "job", _validate_id(job_id))
+        return not isinstance(result, Unreachable) and "ExpeditedRequeue=Yes" in result.out.split()
+
     def configuration(self) -> dict[str, str] | Unreachable:
         """Returns the settings of slurm.conf and cgroup.conf by name. Those that are not set are ''."""
         result = self._commands.execute("scontrol", "show", "config")
@@ -214,9 +219,9 @@ class SlurmClient:
         records = [dict(zip(fields, values, strict=True)) for values in lines if len(values) == len(fields)]
         return records if records and not result.code else Unreachable(result.error_line)
 
-    def rate_limit(self) -> RateLimit | None:
-        """Returns slurmctld's limit on the user's requests, if it has one."""
-        settings = self.configuration()
+    def rate_limit(self, configuration: dict[str, str] | Unreachable | None = None) -> RateLimit | None:
+        """Returns slurmctld's limit on the user's requests, if it has one. Passing `configuration` saves a query."""
+        settings = configuration or self.configuration()
         if isinstance(settings, Unreachable):
             is_throttled = "scontrol timed out" in settings.reason  # it gives up sooner on a slurmctld that is down
             return RateLimit() if is_throttled else None

@@ -27,6 +27,7 @@ from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.client import SubmittedJob
+from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.job_environ import submission_environment
@@ -41,6 +42,7 @@ from slurm_ft.submit.sbatch import (
     submitted_job,
 )
 from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.util import private
 
@@ -247,6 +249,7 @@ def prepare(
     folder = runs.absolute()
     network = "SBATCH_NETWORK" in environ
     site = [option for option in settings.get_list("sbatch_args") if not (network and option.startswith("--network"))]
+    refuse_expedite(parse_options([*site, *extra]))
     return JobRequest(
         spec=spec,
         run_dir=str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j",

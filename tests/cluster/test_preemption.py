@@ -42,6 +42,7 @@ class PreemptibleJob:
     """The README's sbatch script, on two nodes."""
 
     def __init__(self, cluster, folder, arguments, signal, environ):
+        self.cluster = cluster
         self.folder = folder
         path = f"{Path(sys.executable).parent}:{cluster.environ['PATH']}"
         self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1", **environ}
@@ -63,7 +64,7 @@ class PreemptibleJob:
         return wait_until(condition, seconds, "", lambda: self.state()[0] in ("FAILED", "COMPLETED", "CANCELLED"))
 
     def preempt(self):
-        self.call("sbatch", "--partition=high", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
+        self.call("sbatch", "--partition=high", "--nodelist=node2", "--exclusive", "--output=/dev/null", "--wrap=true")
 
     def has_stopped(self):
         """Waits until the first session's job has left its nodes, and returns the run's last event."""
@@ -72,9 +73,8 @@ class PreemptibleJob:
         return ended
 
     def resume(self):
-        """Starts the requeued job without Slurm's delay, and waits until it has finished."""
+        """Waits until the requeued job has finished."""
         assert self.state() == ["PENDING", "1"]
-        self.call("scontrol", "update", f"JobId={self.id}", "StartTime=now")
         self.wait_until(lambda: self.events(Kind.RUN_ENDED)[1:])
         assert self.events(Kind.RUN_ENDED)[1].data["code"] == 0
         assert not self.events(*FAILURES)
@@ -87,7 +87,7 @@ def start(short_folder, slurm_root, tmp_path):
         def start(*arguments, mode="REQUEUE", grace=300, user_signal="", proctrack="pgid", environ=None):
             parameters = SEND_USER_SIGNAL if user_signal else ""
             conf = CONF.format(mode=mode, grace=grace, parameters=parameters)
-            shape = {"hosts": 2, "kill_wait": 30, "node_timeout": 60, "proctrack": proctrack, "extra_conf": conf}
+            shape = {"hosts": 2, "kill_wait": 30, "node_timeout": 10, "proctrack": proctrack, "extra_conf": conf}
             cluster = DevCluster(folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, **shape)
             signal = user_signal or "B:USR2@120"
             return PreemptibleJob(stack.enter_context(cluster), tmp_path, arguments, signal, environ or {})
@@ -174,6 +174,18 @@ def test_sigterm_to_one_job_step_restarts_its_replica(start, tmp_path):
     job.wait_until(lambda: job.events(Kind.PROGRESSED)[2:])
     assert [event.replica for event in job.events(Kind.RANKS_STARTED)[2:]] == [joined.replica]
     assert not job.events(Kind.STOP_REQUESTED)
+
+
+@LONG
+def test_job_that_has_lost_its_head_node_is_requeued_with_all_nodes(start, tmp_path):
+    job = start_counting(start, tmp_path)
+    job.cluster.kill_host("node1")
+    job.wait_until(lambda: job.events(Kind.ADOPTED) and job.call("squeue", "-h", "--format=%N") == "node2")
+    job.preempt()
+    assert job.has_stopped().data["code"] == 75
+    assert job.events(Kind.SAVED)
+    assert job.state() == ["PENDING", "1"]
+    assert job.call("squeue", "-h", f"--jobs={job.id}", "--format=%D") == "2"
 
 
 @LONG

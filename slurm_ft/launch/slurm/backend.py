@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -37,14 +38,23 @@ class SlurmBackend(Backend):
     def with_resources(self, session: Session, spec: RunSpec) -> Session:
         from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus
         from slurm_ft.slurm.client import SlurmClient
+        from slurm_ft.slurm.requeue_settings import EXPEDITE_HINT, EXPEDITE_PROBLEM, preemption_signals_all
 
         allocation = srun_command.allocation_from(os.environ, spec.host.srun_args)
+        client = SlurmClient()
+        response = client.configuration()
+        settings = response if isinstance(response, dict) else {}
+        allows_expedite = "enable_expedited_requeue" in settings.get("SlurmctldParameters", "")
+        if allows_expedite and client.is_expedited(allocation.slurm_id):
+            # To refuse would waste the job's time in the queue, and leave it held as well.
+            print(f"warning: {EXPEDITE_PROBLEM}; {EXPEDITE_HINT}", file=sys.stderr)
         return replace(
             session,
             cpus_per_host=allocation.cpus_per_host,
             gpus_per_host=allocation.gpus_per_host,
             task=_confirmed_array_task(allocation),
-            rate_limit=SlurmClient().rate_limit(),
+            rate_limit=client.rate_limit(response),
+            signals_all=preemption_signals_all(settings),
             holds_cores=ensure_all_gpus(allocation, session.hosts),
         )
 

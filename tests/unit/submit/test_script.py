@@ -206,6 +206,16 @@ def test_late_signal_causes_a_warning(folder: Path, signal: str, typed: tuple[st
     assert ("warning" in result.stderr) is bool(expected) and expected in result.stderr
 
 
+@pytest.mark.parametrize(
+    "arguments", [("mine.sbatch",), ("--local-run-dir", "--sbatch-arg=--requeue=expedite", "--", "true")]
+)
+def test_expedited_requeue_is_refused(folder: Path, arguments: tuple[str, ...]) -> None:
+    (folder / "mine.sbatch").write_text(PLAIN.format(line="#SBATCH --requeue=expedite"))
+    result = call("submit", "--dry-run", *arguments)
+    assert result.exit_code == 2
+    assert "requeues and holds" in result.stderr
+
+
 def test_run_folder_name_precedence(folder: Path) -> None:
     (folder / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 1\nslurm-ft run -- true\n")
     assert f"--run-dir={folder}/runs/mine-%j" in call("submit", "--dry-run", "mine.sbatch").stdout

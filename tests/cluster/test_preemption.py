@@ -288,7 +288,7 @@ def test_titan_continues_exactly_after_a_preemption(start, tmp_path):
     from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
     def final_model(run):
-        (folder,) = (tmp_path / run).glob("titan/**/step-30")
+        folder = tmp_path / run / "titan" / "final" / "step-30"
         dcp_to_torch_save(folder, tmp_path / "model.pt")
         return torch.load(tmp_path / "model.pt")
 

@@ -68,7 +68,7 @@ class PreemptibleJob:
 
     def has_stopped(self):
         """Waits until the first session's job has left its nodes, and returns the run's last event."""
-        wait_until(lambda: self.state()[0] not in ("RUNNING", "COMPLETING"), 120)
+        wait_until(lambda: self.state()[0] in ("PENDING", "PREEMPTED", "CANCELLED", "FAILED", "COMPLETED"), 120)
         (ended,) = self.events(Kind.RUN_ENDED)
         return ended
 
@@ -250,6 +250,7 @@ PAUSES = "1:4:forward:wait 1:12:forward:wait"
         pytest.param("lightning", {"workers": 1, "augment": False}, "linuxproc", id="Lightning with workers"),
         pytest.param("trainer", {**FSDP, "enable_jit_checkpoint": True}, "pgid", id="sharded Trainer"),
         pytest.param("trainer", {"handler": True}, "pgid", id="Trainer with a handler"),
+        pytest.param("lightning", {"handler": True}, "pgid", id="Lightning with a handler"),
     ],
 )
 def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program, recipe, proctrack):

@@ -113,8 +113,9 @@ class LightningReplay:
         self._rng_before_loaders = state
 
     def _load_loop(self, state: tuple[State, State]) -> None:
-        self._before_batch = state[0]
-        self._loop.load_state_dict(state[1])
+        keeps_going = {"should_stop": False} if self.protector.was_interrupted else {}
+        self._before_batch = state[0] and state[0] | keeps_going
+        self._loop.load_state_dict(state[1] | keeps_going)
 
     def _checkpoint_hooks(self, name: str) -> list[Callable[[State], None]]:
         trainer = self._trainer

@@ -42,7 +42,7 @@ from slurm_ft.train.recovery.opening import open_training
 from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
 from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import automatic, collectives, progress, protection
+from slurm_ft.train.runtime import automatic, collectives, progress, protection, sigterm
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.shards import local
@@ -170,6 +170,9 @@ class Protector:
         self._loss_was_finite = True
         self._protection: dict[str, Any] = {"resumes": True}
         self.total_steps: int | None = None
+        self.was_interrupted = bool(training.notes.get("interrupted"))
+        """Whether an earlier attempt got SIGTERM. If its handler has told the loop to stop, that no longer holds."""
+        sigterm.watch()
 
     # The private hooks
 
@@ -349,6 +352,7 @@ class Protector:
             self._step_state.mark(step, stage)
 
     def _commit(self, step: int, stage: int, exchange: bool) -> None:
+        self._note_sigterm()
         if self.jit:
             self.jit.commit(step, stage)
             if exchange:
@@ -357,6 +361,13 @@ class Protector:
             self._kept.commit(step)
         if self._resumed is None or step > self._resumed.step:
             self._resume.note_update()
+            if self.was_interrupted and not sigterm.received:
+                self.training.note(interrupted=False)
+
+    def _note_sigterm(self) -> None:
+        """Precedes each write of a state that the script's own SIGTERM handler may have marked as the last."""
+        if sigterm.received:
+            self.training.note(interrupted=True)
 
     def begin_hooks(self) -> None:
         if self.jit:
@@ -420,6 +431,7 @@ class Protector:
         return True
 
     def before_save(self, step: int, path: str) -> None:
+        self._note_sigterm()
         self.checkpoints.begin(step, absolute(path))
 
     def saved(self, step: int, path: str, can_replay: bool = True) -> None:
@@ -492,6 +504,7 @@ class Protector:
 
         `is_saved` says that training can resume from a checkpoint of this step.
         """
+        self._note_sigterm()
         if not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES:
             with self.phase("checkpoint"), saving_final_state():
                 if self.jit:
@@ -499,7 +512,8 @@ class Protector:
                 elif self._kept and self._step_state:
                     self._kept.keep_final(step, self._step_state)
         self._resume.confirm()
-        self.training.note(finished=step)
+        if not sigterm.received:
+            self.training.note(finished=step)
         self.close()
         training_has_ended()
         self.set_phase("finished")

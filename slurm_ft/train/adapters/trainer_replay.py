@@ -119,7 +119,8 @@ class TrainerReplay:
         control = self._trainer.control
         vars(state).update(saved["state"])
         vars(control).update(saved["flags"])
-        control.should_training_stop = saved["stopped_early"] or state.global_step >= state.max_steps
+        stopped_early = saved["stopped_early"] and not self.protector.was_interrupted
+        control.should_training_stop = stopped_early or state.global_step >= state.max_steps
         self._epoch_step, self.logged_values = saved["step"]
         # An ordinary checkpoint also has the entries that the replay logs again.
         self._logged = saved.get("logged", len(state.log_history))

@@ -1,4 +1,4 @@
-"""Handles SIGTERM in a rank whose script has no handler of its own.
+"""Notices SIGTERM in a rank, and handles it if the script has no handler of its own.
 
 The rank may first have to write a just-in-time checkpoint. Where a preemption signals all processes, it may also have
 to keep training until it has saved. Its main thread can be stuck in a collective, so other threads do the work.
@@ -14,6 +14,9 @@ from collections.abc import Callable
 
 from slurm_ft import env
 from slurm_ft.train.runtime import progress
+
+received = False
+"""Whether SIGTERM has arrived since `watch`, whoever has handled it."""
 
 _before_death: Callable[[], None] | None = None
 _asks_agent = False
@@ -31,7 +34,7 @@ def stop_delaying() -> None:
     global _before_death
     _before_death = None
     if not _asks_agent:
-        _uninstall()
+        _remove_handler()
 
 
 def outlive_preemption() -> None:
@@ -74,42 +77,54 @@ def _die() -> None:
 
 
 def _watch_signals(descriptor: int) -> None:
+    global received
     with open(descriptor, "rb", buffering=0) as pipe:
         while number := pipe.read(1):
-            if number[0] == signal.SIGTERM and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+            if number[0] != signal.SIGTERM:
+                continue
+            received = True
+            if signal.getsignal(signal.SIGTERM) is _on_sigterm:
                 _terminate()
 
 
-def _install() -> None:
+def watch() -> bool:
+    """Starts the thread that notices signals. Returns False if that is impossible, as beside asyncio's handlers."""
     global _wakeup_fd
-    in_main_thread = threading.current_thread() is threading.main_thread()
-    if not in_main_thread or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        return
-    if _wakeup_fd >= 0:  # a framework has reset the handler
-        signal.signal(signal.SIGTERM, _on_sigterm)
-        return
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if _wakeup_fd >= 0:
+        return True
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     if (previous := signal.set_wakeup_fd(writer)) >= 0:
         signal.set_wakeup_fd(previous)
         os.close(reader)
         os.close(writer)
-        return
+        return False
     _wakeup_fd = writer
-    signal.signal(signal.SIGTERM, _on_sigterm)
     threading.Thread(target=_watch_signals, args=(reader,), name="slurm-ft signals", daemon=True).start()
+    return True
 
 
-def _uninstall() -> None:
+def _install() -> None:
+    if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and watch():
+        signal.signal(signal.SIGTERM, _on_sigterm)
+
+
+def _remove_handler() -> None:
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _forget_after_fork() -> None:
     global _wakeup_fd
     if _wakeup_fd < 0 or threading.current_thread() is not threading.main_thread():
         return
-    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _remove_handler()
     if (current := signal.set_wakeup_fd(-1)) != _wakeup_fd:
         signal.set_wakeup_fd(current)
     os.close(_wakeup_fd)
     _wakeup_fd = -1
 
 
-os.register_at_fork(after_in_child=_uninstall)  # a signal to a data loader's worker is not meant for the rank
+os.register_at_fork(after_in_child=_forget_after_fork)  # a signal to a data loader's worker is not meant for the rank

@@ -1,4 +1,6 @@
 import os
+import signal
+import sys
 
 import lightning.pytorch as lightning
 import torch
@@ -70,6 +72,21 @@ class Sharded(Model):
         fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
 
+class StopsOnSigterm(lightning.Callback):
+    def __init__(self):
+        self.is_signaled = False
+        self.has_stopped = False
+        signal.signal(signal.SIGTERM, self.on_signal)
+
+    def on_signal(self, *_):
+        self.is_signaled = True
+        harness.log("sigterm")
+
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.strategy.reduce_boolean_decision(self.is_signaled, all=False):
+            self.has_stopped = trainer.should_stop = True
+
+
 def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment=True, workers=0, **options):
     model = globals()[kind]()
     checkpoints = lightning.callbacks.ModelCheckpoint
@@ -87,11 +104,16 @@ def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment
     }
     if options.get("logger"):
         defaults |= {"default_root_dir": folder, "callbacks": checkpoints(monitor="val_loss", mode="max")}
+    on_sigterm = StopsOnSigterm() if options.pop("handler", False) else None
+    if on_sigterm:
+        defaults["callbacks"].append(on_sigterm)
     trainer = lightning.Trainer(**defaults | options)
     harness.Training.done = lambda: trainer.global_step
     data = harness.Stream() if stream else harness.Data(augment=augment)
     loader = (StatefulDataLoader if stateful else DataLoader)(data, 2, shuffle=not stream, num_workers=workers)
     trainer.fit(model, loader, DataLoader(harness.Data(1), 2))
+    if on_sigterm and on_sigterm.has_stopped:
+        sys.exit()
     mean_loss = trainer.callback_metrics["train_loss"].item()
     return model, [
         mean_loss,

@@ -185,7 +185,9 @@ def test_job_that_has_lost_its_head_node_is_requeued_with_all_nodes(start, tmp_p
     assert job.has_stopped().data["code"] == 75
     assert job.events(Kind.SAVED)
     assert job.state() == ["PENDING", "1"]
-    assert job.call("squeue", "-h", f"--jobs={job.id}", "--format=%D") == "2"
+    job.cluster.revive_host("node1")
+    (started,) = job.wait_until(lambda: job.events(Kind.RUN_STARTED)[1:])
+    assert started.data["replicas"] == [["node1"], ["node2"]]
 
 
 @LONG
@@ -291,7 +293,8 @@ def test_titan_continues_exactly_after_a_preemption(start, tmp_path):
     def final_model(run):
         folder = tmp_path / run / "titan" / "final" / "step-30"
         dcp_to_torch_save(folder, tmp_path / "model.pt")
-        return torch.load(tmp_path / "model.pt")
+        state = torch.load(tmp_path / "model.pt")
+        return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
 
     titan = ("--replicas=2", "--min-replicas=2", "--", "titan", "--mode=per-step", "--steps=30", "--seed=1")
     job = start(*titan)

@@ -24,6 +24,8 @@ STEP = "SLURM_FT_STEP"
 TASK = "SLURM_FT_TASK"
 BASH_ENV = "SLURM_FT_BASH_ENV"
 ATTACH = "SLURM_FT_ATTACH"
+ZYGOTES = "SLURM_FT_ZYGOTES"
+ZYGOTE = "SLURM_FT_ZYGOTE"
 PORT_TAKEN = "SLURM_FT_PORT_TAKEN"
 LAYOUT_CHECK = "SLURM_FT_LAYOUT_CHECK"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
@@ -117,6 +119,8 @@ VARIABLES = (
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),
     Variable(ATTACH, "agent", "the rank that a wrapper's Python processes may be; unset it to run one unmodified"),
+    Variable(ZYGOTES, "agent", "where a wrapper's Python process finds its zygote; unset it to import in that process"),
+    Variable(ZYGOTE, "agent", "the socket on which such a zygote listens"),
     Variable(PORT_TAKEN, "agent", "the rendezvous port that a parent process uses, and which its ranks avoid"),
     Variable(LAYOUT_CHECK, "agent", "the reason for a layout that the ranks have yet to confirm, if any"),
     Variable(TASK, "agent", "connects a launcher such as torchrun to the agent; unset it to run one unmodified"),

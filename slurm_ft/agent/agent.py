@@ -168,7 +168,7 @@ class Agent:
             bus_ids=self._gpus,
         )
         if self._standby_ranks is None:
-            self._ranks = Ranks(self._on_rank_exit, self._planner.preload())
+            self._ranks = Ranks(self._on_rank_exit, self._planner.preload(), self._planner.learning_environment())
         else:
             self._ranks = self._standby_ranks
         self._ranks.on_exit = self._on_rank_exit

@@ -68,6 +68,7 @@ class RankContext:
     seed: str = ""
     workdir: str = ""
     pinned: str = ""
+    zygotes: str = ""
 
     @property
     def hosts(self) -> int:
@@ -205,6 +206,7 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.SEED: context.seed,
         env.WORKDIR: context.workdir,
         env.PINNED: context.pinned,
+        env.ZYGOTES: context.zygotes,
         env.HOST: context.host,
         env.MIN_REPLICAS: str(context.min_replicas),
         env.SOCKET: context.socket,

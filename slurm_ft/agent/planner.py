@@ -19,6 +19,7 @@ from slurm_ft.agent.compile_cache import CompileCache, node_cache
 from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.zygote.client import ZygoteSpec
+from slurm_ft.agent.zygote.learned import ADDRESS_PREFIX
 from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.core import timeouts
 from slurm_ft.core.relaunch import CHECKED
@@ -91,12 +92,26 @@ class Planner:
             modules = pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
         if not modules and not replica.image:
             return None
+        environment = self._zygote_environment()
+        container = self._container() if replica.image else None
+        return ZygoteSpec(self._staged.command(replica.command), modules, environment, replica.environment, container)
+
+    def learning_environment(self) -> dict[str, str] | None:
+        """Returns the variables for zygotes that preload what the first attempt has imported, or None."""
+        return self._zygote_environment() if self._learns_imports else None
+
+    @property
+    def _learns_imports(self) -> bool:
+        """Without pinned files, a restart may run other code than was traced."""
+        replica = self.spec.replica
+        return replica.zygote and replica.pin_files and bool(self._workdir) and not replica.image
+
+    def _zygote_environment(self) -> dict[str, str]:
         # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.
         environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **self._environment(0, 0, "", 0)}
         del environment[env.SOCKET]  # the zygote must not report as a rank
         del environment[env.ATTACH]
-        container = self._container() if replica.image else None
-        return ZygoteSpec(self._staged.command(replica.command), modules, environment, replica.environment, container)
+        return environment
 
     def _container(self) -> Container:
         """Prepares the container. Its name derives from the replica, so that it replaces a stale container of that
@@ -259,6 +274,7 @@ class Planner:
             seed=self._seed,
             workdir=self._workdir,
             pinned=str(self.paths.pinned) if replica.pin_files and self._workdir else "",
+            zygotes=ADDRESS_PREFIX if self._learns_imports else "",
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ = apply_visibility(os.environ, visible)

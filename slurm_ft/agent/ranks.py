@@ -18,7 +18,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
+from slurm_ft.agent.zygote.learned import LearnedZygotes
 from slurm_ft.slurm import job_signals
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_json
@@ -112,9 +113,15 @@ class Ranks:
     """The ranks of the current attempt on this node. `on_exit` is called for each rank, in order of exit.
 
     With `zygote_spec`, ranks are forked from a zygote, which starts immediately and is restarted if it dies.
+    Otherwise, with `learning_environment`, zygotes are started for what the first attempt has imported.
     """
 
-    def __init__(self, on_exit: Callable[[Exit], None], zygote_spec: ZygoteSpec | None = None) -> None:
+    def __init__(
+        self,
+        on_exit: Callable[[Exit], None],
+        zygote_spec: ZygoteSpec | None = None,
+        learning_environment: Mapping[str, str] | None = None,
+    ) -> None:
         self.on_exit = on_exit
         self.attached_pid: Callable[[int], int | None] = lambda number: None
         """Returns the process that runs a rank's program with the bootstrap, if that is known."""
@@ -129,6 +136,7 @@ class Ranks:
         self._clearing = False  # from `clear` until the next `start`; exits are expected then, and not reported
         self._zygote_spec = zygote_spec
         self._zygote = self._start_zygote()
+        self._learned = LearnedZygotes(learning_environment) if learning_environment and not zygote_spec else None
 
     def __bool__(self) -> bool:
         return bool(self._ranks or self._launched)
@@ -372,6 +380,8 @@ class Ranks:
         self._remove(rank, -signal.SIGKILL, time.monotonic())
 
     def close(self) -> None:
+        if self._learned is not None:
+            self._learned.close()
         if self._zygote is not None:
             self._zygote.close()
             self._zygote = None

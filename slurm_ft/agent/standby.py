@@ -41,7 +41,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
     gpus = await asyncio.to_thread(all_gpus)
     platform = next((gpu.platform for gpu in gpus), "")
     planner = Planner(paths, spec, 0, [host], 0, socket="", lighthouse="", platform=platform, gpus=len(gpus))
-    ranks = Ranks(lambda rank_exit: None, planner.preload())
+    ranks = Ranks(lambda rank_exit: None, planner.preload(), planner.learning_environment())
     client = AgentClient(paths, f"standby.{host}.{os.getpid()}".encode())
     last_received = time.monotonic()
     last_sent = float("-inf")

@@ -21,6 +21,7 @@ import importlib.util
 import json
 import os
 import pkgutil
+import random
 import runpy
 import signal
 import sys
@@ -204,7 +205,33 @@ def _hooks_can_load() -> bool:
     return True
 
 
-def main() -> None:
+def preload_for(command: list[str], entry: str) -> ModuleType | None:
+    """Has a zygote run the program if one can, and then never returns. Otherwise returns train/preload/start.py.
+
+    Returns None if this process has no use for a zygote.
+    """
+    is_forked = "_slurm_ft_preloader" in sys.modules
+    if is_forked or not os.environ.get("SLURM_FT_ZYGOTES") or not hasattr(sys, "stdlib_module_names"):  # Python 3.10
+        return None
+    try:
+        start = importlib.import_module("slurm_ft.train.preload.start")
+    except ImportError:
+        return None
+    start.hand_over(command, entry)
+    return start
+
+
+def continue_in_fork(entry: str, arguments: list[str], draws: int) -> None:
+    """Runs the program of a process that has handed it over with `preload_for`."""
+    if entry == "launcher":
+        _run(arguments)
+        return
+    sys.argv = [__file__, *(["--wrapped"] if entry == "wrapped" else []), *arguments]
+    main(draws)
+
+
+def main(draws: int = 0) -> None:
+    """`draws` is the number of words that the imports in a zygote would have taken from `random`."""
     wrapped = sys.argv[1] == "--wrapped"
     if wrapped:
         del sys.argv[1]
@@ -217,6 +244,8 @@ def main() -> None:
     if wrapped and not _hooks_can_load():
         _run(sys.argv[1:])
         return
+    flags = getattr(sys, "orig_argv", [])[: -len(sys.argv) - wrapped]
+    preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
     channel = progress.channel()
     if channel is not None:
@@ -226,6 +255,10 @@ def main() -> None:
             importlib.import_module("slurm_ft.util.storage").protect_output()
             importlib.import_module("slurm_ft.train.world.start").install(sys.argv[1:])
     sys.excepthook = _excepthook
+    if preload is not None:
+        preload.trace()
+    if draws:
+        random.getrandbits(32 * draws)
     try:
         _run(sys.argv[1:])
     except BaseException as error:

@@ -57,6 +57,20 @@ def _exec_bootstrap():
         os.execv(sys.executable, arguments)
 
 
+def _preload_launcher():
+    """A launcher does not run through the bootstrap, but it imports torch too."""
+    commands = _load("../node/rank_command.py")
+    arguments = _arguments()
+    arguments[0] = "python"
+    if commands.detect_launcher(arguments) not in commands.SUPPORTED_LAUNCHERS:
+        return
+    bootstrap = _load("bootstrap.py")
+    bootstrap.find_own_package()
+    preload = bootstrap.preload_for(arguments, "launcher")
+    if preload is not None:
+        preload.trace()
+
+
 def _install():
     sys.path[:] = [path for path in sys.path if path != HERE]
     if "SLURM_FT_ATTACH" in os.environ and sys.version_info >= OLDEST_PYTHON:
@@ -71,6 +85,8 @@ def _install():
         __import__(__name__)
     except ImportError:
         sys.modules[__name__] = this
+    if "SLURM_FT_TASK" in os.environ and sys.version_info >= OLDEST_PYTHON:
+        _preload_launcher()
 
 
 if __name__ == "sitecustomize":

@@ -32,6 +32,7 @@ class ZygoteSpec(NamedTuple):
     environment: Mapping[str, str]
     overrides: Mapping[str, str] = {}
     container: Container | None = None
+    directory: str | None = None
 
 
 class ZygoteClient:
@@ -81,6 +82,7 @@ class ZygoteClient:
             self._process = subprocess.Popen(
                 zygote_argv(spec.command, child_end.fileno()),
                 env=self._environment,
+                cwd=spec.directory,
                 stdin=subprocess.DEVNULL,
                 process_group=0,
                 pass_fds=(child_end.fileno(),),

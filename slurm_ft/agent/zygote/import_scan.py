@@ -18,21 +18,11 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from slurm_ft.agent.zygote.preloader import RANK_VARIABLES, SEEDED
+from slurm_ft.train.preload.packages import FRAMEWORKS, IMPORT_FIRST, LIGHTNING_PACKAGES, NATIVE_VARIABLES, PACKAGES
 
-BASE_PACKAGES = frozenset({"torch", "torchft", "numpy", "datasets", "tokenizers"})
-LIGHTNING_PACKAGES = frozenset({"lightning", "pytorch_lightning", "lightning_fabric"})
-FRAMEWORKS = LIGHTNING_PACKAGES | {"transformers", "trl", "peft", "accelerate"}
-PACKAGES = BASE_PACKAGES | FRAMEWORKS | {"torchmetrics", "torchvision", "pandas", "scipy", "sklearn"}
 LAZY_PACKAGES = frozenset({"transformers", "trl"})
-IMPORT_FIRST = frozenset(
-    {"unsloth", "unsloth_zoo", "comet_ml", "isaacgym", "gevent", "eventlet", "autoroot", "autorootcwd"}
-)
-"""Packages that patch or configure what is imported after them."""
-
 MAX_FILES = 200
 
-_NATIVE_VARIABLES = re.compile(r"THREAD|^(G?OMP|KMP|MKL|OPENBLAS|NPY|ATEN|(PY)?TORCH|THP|HSA|CUDA|HIP|ROCR)_")
-"""Variables that shared libraries may read while they load, which the zygote cannot observe."""
 _OPAQUE_CALLS = re.compile(
     r"(os\.environ|sys\.path|sys\.modules|sys\.meta_path)\.(update|setdefault|pop|clear|insert|append|extend|remove)"
     r"|os\.(putenv|unsetenv|chdir)|site\.addsitedir|ctypes\.cdll\.LoadLibrary|(.*\.)?(load_dotenv|read_env|setup_root)"
@@ -295,7 +285,7 @@ class ImportScan:
             self._stop(where)
         elif isinstance(value, str) and "\0" not in value and (operator == "?=" or not RANK_VARIABLES.fullmatch(name)):
             self._add(f"{name}{operator}{value}")
-        elif _NATIVE_VARIABLES.search(name) and "torch" not in self.packages:
+        elif NATIVE_VARIABLES.search(name) and "torch" not in self.packages:
             self._stop(where)
         else:
             self._add(f"?{name}")

@@ -11,8 +11,9 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.agent.zygote.import_scan import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST, ImportScan
+from slurm_ft.agent.zygote.import_scan import ImportScan
 from slurm_ft.node.rank_command import needs_launcher_hook, program_index, split_program_flag
+from slurm_ft.train.preload.packages import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST
 
 log = logging.getLogger(__name__)
 

@@ -45,6 +45,7 @@ RANK_ZERO_MODULES = {
 COMPUTE_DEVICES = ("/dev/kfd", "/dev/nvidia-uvm")
 """The GPU runtimes keep these open. /dev/nvidiactl is also opened to count GPUs, which is safe."""
 
+variables_read: set[str] = set()
 _unseeded: list[random.Random] = []
 
 
@@ -117,6 +118,7 @@ def _import(step: str, unknown: set[str]) -> str:
             pass  # the import is optional, or the program will report it
         except Exception as error:
             print(f"slurm-ft zygote: cannot preload {step}: {error}", file=sys.stderr)
+    variables_read.update(variable for variable, _ in reads)
     for variable, reader in reads:
         if f"?{variable}" in unknown:
             return f"reads {variable} (in {reader}), which the program sets first"

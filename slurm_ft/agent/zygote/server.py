@@ -176,6 +176,19 @@ def _exec_program(command: list[str]) -> None:
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 
+def _serve_stand_ins(agent: socket.socket, bootstrap: ModuleType, preloader: ModuleType, mode: str) -> None:
+    """Runs the zygote of a process behind a wrapper (takeover.py), and that process's program in each child."""
+    environment = dict(os.environ)
+    program_path = sys.path[0]
+    _preload(agent, preloader, mode)
+    takeover = importlib.import_module("slurm_ft.agent.zygote.takeover").Takeover
+    library_path = [entry for entry in sys.path if entry != program_path]
+    request = takeover(agent, environment, preloader.variables_read).serve(environment["SLURM_FT_ZYGOTE"], library_path)
+    if request is not None:
+        preloader.reset_after_fork()
+        bootstrap.continue_in_fork(request["entry"], request["arguments"], request["draws"])
+
+
 def main() -> None:
     """Serves fork requests in the zygote, and runs the program in each forked rank."""
     descriptor, bootstrap_path, mode, *program = sys.argv[1:]
@@ -195,6 +208,9 @@ def main() -> None:
     bootstrap.set_import_path(program)
     bootstrap.find_own_package()
     preloader = _load("_slurm_ft_preloader", os.path.join(os.path.dirname(__file__), "preloader.py"))
+    if "SLURM_FT_ZYGOTE" in os.environ:
+        _serve_stand_ins(agent, bootstrap, preloader, mode)
+        return
     _preload(agent, preloader, mode)
     request = _Zygote(agent).serve()
     if request is not None:

@@ -3,14 +3,40 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Collection
+from types import FrameType
 from typing import Any
 
 from slurm_ft.train.patches.wrapping import replace
 
+ACCESSORS = (__name__, "os", "collections.abc", "_collections_abc", "slurm_ft.train.patches.resources")
+"""The modules between a program's access and its observer."""
+
 
 def on_read(names: Collection[str], callback: Callable[[], None]) -> None:
     """Calls `callback()` before one of these variables is read. Copying the whole environment does not count."""
+    _observe(lambda name: callback() if name in names else None)
+
+
+def on_any_read(callback: Callable[[str, FrameType], None]) -> Callable[[], None]:
+    """Like `on_read`, for `callback(name, reading frame)`. Returns a function that ends the calls."""
+    is_observing = [True]
+    _observe(lambda name: callback(name, find_caller()) if is_observing else None)
+    return is_observing.clear
+
+
+def find_caller() -> FrameType:
+    """Returns the frame whose access to os.environ is being observed."""
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__") not in ACCESSORS:  # the observer's own frames
+        frame = frame.f_back
+    while frame.f_back and frame.f_globals.get("__name__") in ACCESSORS:
+        frame = frame.f_back
+    return frame
+
+
+def _observe(callback: Callable[[str], None]) -> None:
     environ: Any = type(os.environ)
     getitem = environ.__getitem__
     iterate = environ.__iter__
@@ -23,8 +49,8 @@ def on_read(names: Collection[str], callback: Callable[[], None]) -> None:
     def record_read(variables: Any, name: str) -> Any:
         if uncopied[-1:] == [name]:
             del uncopied[-1:]
-        elif name in names:
-            callback()
+        else:
+            callback(name)
         return getitem(variables, name)
 
     replace(environ, "__getitem__", record_read)

@@ -6,7 +6,9 @@ import importlib.abc
 import importlib.machinery
 import importlib.util
 import sys
-from collections.abc import Callable
+import zipimport
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
 from types import ModuleType
 from typing import Any
 
@@ -59,3 +61,48 @@ def cancel(callback: Callable[[ModuleType], None]) -> None:
     for finder in list(sys.meta_path):
         if isinstance(finder, _AfterImport) and finder.callback is callback:
             sys.meta_path.remove(finder)
+
+
+class AroundImports(importlib.abc.MetaPathFinder):
+    """Executes each module of `packages` within `context(name)`, unless another of them is importing it."""
+
+    def __init__(self, packages: Collection[str], context: Callable[[str], AbstractContextManager[None]]) -> None:
+        self._packages = packages
+        self._context = context
+        self._is_active = False
+
+    def install(self) -> None:
+        sys.meta_path.insert(0, self)
+
+    def remove(self) -> None:
+        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
+
+    def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
+        if self._is_active or fullname.partition(".")[0] not in self._packages:
+            return None
+        self._is_active = True  # skip this finder in the nested search
+        try:
+            spec = importlib.util.find_spec(fullname)
+        finally:
+            self._is_active = False
+        if spec is not None and spec.has_location and not isinstance(spec.loader, zipimport.zipimporter):
+            self._wrap(spec.loader, fullname)
+        return spec
+
+    def _wrap(self, loader: Any, name: str) -> None:
+        """Changes the loader itself, which serves only this module. Its other methods remain, as runpy needs."""
+        original = loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            vars(loader).pop("exec_module", None)
+            if self._is_active or self not in sys.meta_path:
+                original(module)
+                return
+            self._is_active = True
+            try:
+                with self._context(name):
+                    original(module)
+            finally:
+                self._is_active = False
+
+        loader.exec_module = exec_module

@@ -7,6 +7,7 @@ The folder SLURM_FT_PINNED belongs to one submission:
     written/<path's digest>     the run has written or deleted this file or directory
     read/<path's digest>        Python has read this config file
     preload.json                what the zygotes import
+    imports/                    what the processes behind wrappers have imported (train/preload/traces.py)
     preloaded/<path's digest>   a zygote imports this pinned module
     <process>/first.<replica>   the first attempt in which this replica ran the process
     <process>/copies/<path>     a copy
@@ -48,7 +49,7 @@ def read_file(path: str, limit: int = MAX_DIGEST_BYTES) -> bytes | None:
         return None
 
 
-def _create(path: str, content: bytes = b"") -> None:
+def create_file(path: str, content: bytes = b"") -> None:
     """Creates a private file with all its content, unless it exists."""
     if os.path.exists(path):
         return
@@ -79,7 +80,7 @@ def pin_preload(root: Path, scan: Callable[[], Sequence[str]]) -> tuple[str, ...
     file = str(root / "preload.json")
     with contextlib.suppress(OSError, ValueError):
         if not os.path.exists(file):
-            _create(file, json.dumps(scan()).encode())
+            create_file(file, json.dumps(scan()).encode())
         for marker in _files_below(str(root / "preloaded")):
             path, copy = json.loads(read_file(marker) or b"")
             if read_file(path) != read_file(copy):
@@ -112,7 +113,7 @@ class Pins:
 
     def _begin(self) -> None:
         if not self._has_begun:
-            _create(self._first, self._attempt)
+            create_file(self._first, self._attempt)
             self._has_begun = True
 
     # What the whole run has done to a file
@@ -122,7 +123,7 @@ class Pins:
 
     def note_written(self, path: str) -> None:
         for name in {path, os.path.realpath(path)}:  # the reader may use another name than the writer
-            _create(self._marker("written", name))
+            create_file(self._marker("written", name))
 
     def is_written(self, path: str) -> bool:
         names = {Path(path), Path(os.path.realpath(path))}
@@ -141,11 +142,11 @@ class Pins:
         return False
 
     def note_read(self, path: str) -> None:
-        _create(self._marker("read", path))
+        create_file(self._marker("read", path))
 
     def note_preloaded(self, path: str) -> None:
         if os.path.exists(self.copy_path(path)):
-            _create(self._marker("preloaded", path), json.dumps([path, self.copy_path(path)]).encode())
+            create_file(self._marker("preloaded", path), json.dumps([path, self.copy_path(path)]).encode())
 
     # Copies
 
@@ -158,7 +159,7 @@ class Pins:
 
     def add_copy(self, path: str, content: bytes) -> None:
         self._begin()
-        _create(self.copy_path(path), content)
+        create_file(self.copy_path(path), content)
 
     def is_edited(self, path: str) -> bool:
         """Returns whether a file has a copy, and somebody other than the run has changed or deleted the file."""
@@ -173,7 +174,7 @@ class Pins:
         file = os.path.join(self._digests, digest(path, until_read))
         if not os.path.exists(file) and (content := read_file(path)) is not None:
             record = {"path": path, "sha256": hashlib.sha256(content).hexdigest(), "why": why, "until_read": until_read}
-            _create(file, json.dumps(record).encode())
+            create_file(file, json.dumps(record).encode())
 
     def find_change(self, path: str = "") -> str:
         """Describes a change to a file that has only a digest, or returns ''. Looks at `path`, or else at all."""

@@ -5,7 +5,7 @@ starts as a zygote hands itself over to that server (client.py). Without that fi
 
 A warm zygote runs the product's code, with the environment, files and signals that the agent gave it. But it is not a
 descendant of the agent, so `slurm-ft inject` cannot freeze it with its node. Mark such tests, and tests of the zygote
-itself, with `pytest.mark.cold`.
+itself, with `pytest.mark.cold`. Only those tests have zygotes behind wrappers and launchers.
 """
 
 import os

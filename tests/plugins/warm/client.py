@@ -43,6 +43,8 @@ def surroundings():
 def hand_over():
     """Returns only if this zygote has to start cold."""
     _, _, descriptor, _, mode, *_ = sys.orig_argv
+    if "SLURM_FT_ZYGOTE" in os.environ:  # it would import in the background, and most tests end before it is of use
+        os._exit(0)
     if mode != "preload":  # it has started over after an unsafe import
         return
     with socket.socket(fileno=os.dup(int(descriptor))) as agent:

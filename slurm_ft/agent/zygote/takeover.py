@@ -1,0 +1,211 @@
+"""The zygote of a process that the agent does not start itself: one behind a wrapper or a launcher.
+
+That process connects, and describes itself (train/preload/stand_in.py). If its imports would have had the same result
+as the zygote's, a forked child takes over its files, variables and limits, and runs the program. The child is killed
+when the stand-in dies.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import fcntl
+import gc
+import json
+import os
+import resource
+import select
+import signal
+import socket
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.agent.zygote.preloader import RANK_VARIABLES
+from slurm_ft.train.preload import stand_in
+from slurm_ft.train.preload.packages import DRAWS_ONCE, LATE_VARIABLES, is_own, is_read_natively
+
+PR_SET_PDEATHSIG = 1
+JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""Slurm sends these to all processes. The zygote must survive them, because its children die with it."""
+SHOWN_VARIABLES = (env.ATTEMPT, env.REPLICA)
+ROOM = "0" * 10
+"""The zygote's value of those variables, which a child overwrites."""
+
+
+class Takeover:
+    """Serves the stand-ins of one program.
+
+    Args:
+        agent: The connection to the agent, with which the zygote exits.
+        environment: The zygote's variables before its imports.
+        read: The variables that the imports have read.
+    """
+
+    def __init__(self, agent: socket.socket, environment: Mapping[str, str], read: Collection[str]) -> None:
+        self._agent = agent
+        self._environment = environment
+        self._read = read
+        self._opened_by_imports = set(_open_descriptors()) - {0, 1, 2, agent.fileno()}
+        self._children: dict[int, socket.socket | None] = {}  # None once the stand-in has died
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._wakeup, self._wakeup_writer = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+
+    def serve(self, address: str, library_path: Sequence[str]) -> dict[str, Any] | None:
+        """Returns the request in each child, once that has taken over. Returns None in the zygote."""
+        if own := [name for name, module in list(sys.modules.items()) if is_own(module, library_path)]:
+            _say(f"the imports include your module {own[0]}, which each rank must run itself")
+            return None
+        for number in JOB_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        # A child's signals wait until it has the stand-in's actions and mask.
+        signal.pthread_sigmask(signal.SIG_SETMASK, stand_in.FORWARDED)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        self._listener.bind(f"\0{address}")
+        self._listener.listen(128)
+        _say("ready for restarts")
+        while True:
+            connections = filter(None, self._children.values())
+            ready, _, _ = select.select([self._agent, self._listener, self._wakeup, *connections], [], [])
+            if self._agent in ready:
+                return None
+            self._reap(ready)
+            if self._listener in ready and (request := self._accept()):
+                return request
+
+    def _reap(self, ready: Collection[socket.socket]) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._wakeup.recv(4096)
+        for pid, connection in list(self._children.items()):
+            ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            is_orphan = connection in ready
+            if is_orphan or (ended is not None and ended.si_status):
+                # Before reaping, while the PID cannot be reused. Its group does not exist until it has called setsid().
+                os.kill(pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)  # data loader workers
+            if ended is not None:
+                code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+                del self._children[pid]
+                if connection is not None:
+                    with connection, contextlib.suppress(OSError):
+                        connection.send(str(code).encode())
+            elif is_orphan and connection is not None:
+                connection.close()
+                self._children[pid] = None
+
+    def _accept(self) -> dict[str, Any] | None:
+        """Returns the request in the child. Closing the connection makes the stand-in run its program itself."""
+        connection, _ = self._listener.accept()
+        descriptors: list[int] = []
+        try:
+            if not stand_in.peer_is_same_user(connection):
+                raise PermissionError("it belongs to another user")
+            packet, descriptors, _, _ = socket.recv_fds(connection, stand_in.PACKET_BYTES, stand_in.MAX_DESCRIPTORS)
+            request: dict[str, Any] = json.loads(packet)
+            if difference := self._find_difference(request, descriptors):
+                raise ValueError(f"its {difference} differs")
+            zygote = os.getpid()
+            pid = os.fork()
+        except (OSError, ValueError) as error:
+            _say(f"a process imports its packages itself: {error}")
+            connection.close()
+        else:
+            if not pid:
+                self._become(request, descriptors, connection, zygote)
+                return request if DRAWS_ONCE in sys.modules else {**request, "draws": 0}  # an import was unsafe
+            self._children[pid] = connection
+        for descriptor in descriptors:
+            os.close(descriptor)
+        return None
+
+    def _find_difference(self, request: Mapping[str, Any], descriptors: Sequence[int]) -> str:
+        theirs = request["environment"]
+        for name in sorted({*theirs, *self._environment}):
+            is_reset = RANK_VARIABLES.fullmatch(name) or LATE_VARIABLES.fullmatch(name)
+            matters = (name in self._read or is_read_natively(name)) and not is_reset
+            if matters and theirs.get(name) != self._environment.get(name):
+                return name
+        for name, value in stand_in.fixed_properties().items():
+            if request["fixed"].get(name) != value:
+                return name
+        for limit, (_, wanted) in request["limits"]:
+            _, allowed = resource.getrlimit(limit)
+            if allowed != resource.RLIM_INFINITY and not 0 <= wanted <= allowed:
+                return "resource limit"
+        clashes = self._opened_by_imports.intersection(request["descriptors"])
+        return "set of open files" if clashes or len(descriptors) != len(request["descriptors"]) else ""
+
+    def _sockets(self) -> list[socket.socket]:
+        return [self._agent, self._listener, self._wakeup, self._wakeup_writer, *filter(None, self._children.values())]
+
+    def _become(
+        self, request: Mapping[str, Any], descriptors: Sequence[int], connection: socket.socket, zygote: int
+    ) -> None:
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != zygote:
+            os._exit(128 + signal.SIGKILL)
+        os.setsid()
+        signal.set_wakeup_fd(-1)
+        for each in self._sockets():
+            each.close()
+        # The stand-in does not run the program once it has this answer, and this process does not without it.
+        with connection:
+            connection.send(str(os.getpid()).encode())
+        _move_descriptors(descriptors, request["descriptors"])
+        self._adopt_environment(request["environment"])
+        os.umask(request["umask"])
+        os.sched_setaffinity(0, request["cpus"])
+        for limit, values in request["limits"]:
+            resource.setrlimit(limit, values)
+        for number in stand_in.CATCHABLE:
+            if number in request["ignored"]:
+                signal.signal(number, signal.SIG_IGN)
+            elif signal.getsignal(number) is signal.SIG_IGN or number == signal.SIGCHLD:
+                signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, request["blocked"])
+        atexit.register(gc.unfreeze)  # see server.py
+
+    def _adopt_environment(self, theirs: Mapping[str, str]) -> None:
+        """Takes the stand-in's variables, and keeps those that the imports have set."""
+        before = self._environment
+        set_by_imports = {
+            name: value for name, value in os.environ.items() if value != before.get(name) == theirs.get(name)
+        }
+        os.environ.clear()
+        os.environ.update({**theirs, **set_by_imports})
+        _show_attempt()
+
+
+def _say(text: str) -> None:
+    print(f"slurm-ft zygote of {sys.argv[-1]}: {text}", file=sys.stderr, flush=True)
+
+
+def _open_descriptors() -> list[int]:
+    return [int(name) for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
+
+
+def _move_descriptors(received: Sequence[int], numbers: Sequence[int]) -> None:
+    """Gives the stand-in's files their numbers, which some of the received descriptors may have now."""
+    above = max([2, *received, *numbers]) + 1
+    moved = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, above) for descriptor in received]
+    for descriptor in received:
+        os.close(descriptor)
+    for descriptor, number in zip(moved, numbers, strict=True):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+
+
+def _show_attempt() -> None:
+    """Writes the attempt into /proc/self/environ, by which the agent finds what is left of it (leftovers.py)."""
+    with open("/proc/self/stat") as stat:
+        start, end = map(int, stat.read().rpartition(")")[2].split()[47:49])
+    block = ctypes.string_at(start, end - start) if start else b""
+    for name in SHOWN_VARIABLES:
+        offset = block.find(f"{name}={ROOM}".encode())
+        value = os.environ.get(name, "").encode().ljust(len(ROOM), b"\0")
+        if offset >= 0:
+            ctypes.memmove(start + offset + len(name) + 1, value, len(ROOM))

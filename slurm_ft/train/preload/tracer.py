@@ -1,0 +1,183 @@
+"""Observes which packages a process imports, up to the first event that a zygote could not repeat.
+
+The program's own modules and unknown packages are not steps. They run in every attempt, and only the packages that they
+import are preloaded. The tracer changes nothing, so a first attempt runs as it would without it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import re
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from slurm_ft.node.rank_command import BOOTSTRAP, detect_launcher, is_python
+from slurm_ft.train.patches import environ as environ_patches
+from slurm_ft.train.patches import generators
+from slurm_ft.train.patches.import_hooks import AroundImports
+from slurm_ft.train.patches.resources import before_audit_event
+from slurm_ft.train.preload.packages import DRAWS_ONCE, NATIVE_VARIABLES, PACKAGES, is_own, is_read_natively
+from slurm_ft.train.preload.surroundings import Surroundings
+from slurm_ft.train.preload.traces import Program
+from slurm_ft.train.world import phase
+from slurm_ft.train.world.locations import OWN_PACKAGE
+from slurm_ft.train.world.processes import digest
+
+DEPENDENCIES = frozenset(
+    {"huggingface_hub", "safetensors", "pyarrow", "rich", "sympy", "torchao", "torchaudio", "torchdata", "triton"}
+)
+"""The frameworks import these, so a program's patches of them matter too."""
+TRACED = (PACKAGES | DEPENDENCIES) - {"torchft"}
+"""Not torchft: slurm-ft must replace its classes before another package refers to them."""
+
+PER_ATTEMPT = re.compile(r"MASTER_(ADDR|PORT)|TORCHELASTIC_(RESTART_COUNT|ERROR_FILE)|SLURM_FT_ATTEMPT|\w*NODELIST")
+SECRET = re.compile(r"TOKEN$|KEY|SECRET|PASSW|CREDENTIAL")
+"""These are not stored. A zygote has the agent's values, and refuses a process that has others."""
+
+
+class Obstacle(Exception):
+    """The program has done something that a zygote cannot repeat."""
+
+
+class Tracer:
+    """Traces this process, and stores the trace when it starts to train or launches the next process."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._trace = program.new_trace
+        self._pid = os.getpid()
+        self._environ = program.environ
+        self._library_path = [entry for entry in sys.path if entry != os.path.dirname(BOOTSTRAP)]
+        self._unused_random = random.getstate()
+        self._surroundings = Surroundings(TRACED)
+        self._hook = AroundImports(TRACED, self._import)
+        self._is_tracing = True
+        self._is_importing = False
+        self._has_torch = False
+        self._is_stored = False
+        # What the program has done since the last import. It counts only if another import follows.
+        self._assignments: list[str] = []
+        self._reads: set[str] = set()
+        self._obstacle = ""
+
+    def install(self) -> None:
+        self._trace.variables = {name: value for name, value in self._environ.items() if is_read_natively(name)}
+        self._hook.install()
+        self._stop_reads = environ_patches.on_any_read(self._on_read)
+        before_audit_event("os.putenv", self._on_assignment)
+        before_audit_event("os.unsetenv", self._on_assignment)
+        before_audit_event("subprocess.Popen", self._on_subprocess)
+        phase.on_first_update.append(self._store)
+
+    @contextlib.contextmanager
+    def _import(self, name: str) -> Iterator[None]:
+        """Surrounds an import of a traced package that is not part of another."""
+        self._is_importing = True
+        modules = sys.modules.keys() - {name}
+        path = set(sys.path)
+        states = {"random": random.getstate()}
+        with self._checking(name):
+            self._stop_at(self._obstacle or self._surroundings.find_change(name))
+            if name not in ("torch", "numpy.random"):  # their generators do not exist yet
+                states = generators.states()
+        try:
+            yield
+        except BaseException:  # the program may handle that, and the zygote would be left with half a package
+            self._stop()
+            raise
+        finally:
+            self._is_importing = False
+        if self._is_tracing:
+            with self._checking(name):
+                self._library_path += set(sys.path) - path
+                self._stop_at(self._find_side_effect(sys.modules.keys() - modules, states))
+                self._add(name)
+
+    @contextlib.contextmanager
+    def _checking(self, module: str) -> Iterator[None]:
+        """Ends the trace before `module` on any error. An unusual module must not break the program's import."""
+        try:
+            yield
+        except Exception as error:
+            why = f"the program {error}" if isinstance(error, Obstacle) else f"tracing has failed ({error!r})"
+            self._trace.end = f"{module} and later packages, because {why}"
+            self._stop()
+
+    def _stop_at(self, obstacle: str) -> None:
+        if obstacle:
+            raise Obstacle(obstacle)
+
+    def _find_side_effect(self, modules: set[str], states: dict[str, Any]) -> str:
+        for name in modules:
+            if name == "torchft" or is_own(sys.modules.get(name), self._library_path):
+                return f"would import {name} with it"
+        drawn = {name for name, state in generators.states().items() if states.get(name, state) != state}
+        if drawn == {"random"} and DRAWS_ONCE in modules and states["random"] == self._unused_random:
+            expected = random.Random(0)
+            expected.setstate(self._unused_random)
+            expected.getrandbits(32)
+            if expected.getstate() == random.getstate():
+                self._trace.draws = 1
+                return ""
+        return "would get other random numbers" if drawn else ""
+
+    def _add(self, module: str) -> None:
+        self._trace.steps += [*self._assignments, module]
+        self._trace.conditions.update({name: digest(self._environ.get(name)) for name in self._reads})
+        self._assignments.clear()
+        self._has_torch = "torch" in sys.modules
+        self._surroundings.remember()
+
+    def _on_read(self, name: str, caller: FrameType) -> None:
+        if caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # the hooks run in every attempt
+            return
+        if self._is_importing:
+            self._trace.variables[name] = self._environ.get(name)
+        elif PER_ATTEMPT.fullmatch(name):
+            self._obstacle = self._obstacle or f"reads {name}"
+        else:
+            self._reads.add(name)
+
+    def _on_assignment(self, key: bytes, value: bytes | None = None) -> None:
+        if not self._is_tracing or self._is_importing:
+            return
+        name = os.fsdecode(key)
+        caller = environ_patches.find_caller()
+        text = None if value is None else os.fsdecode(value)
+        if caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):
+            return
+        # Only a literal is sure to be the same in the next attempt. A zygote corrects the rank before the program runs.
+        if text is not None and text in caller.f_code.co_consts and not name.endswith("RANK"):
+            self._assignments.append(f"{name}={text}")
+        elif NATIVE_VARIABLES.search(name) and "torch" not in sys.modules:
+            self._obstacle = self._obstacle or f"computes {name}"
+        else:
+            self._assignments.append(f"?{name}")
+
+    def _on_subprocess(self, executable: Any, arguments: Any, *_: Any) -> None:
+        """A launcher never trains. It has made its imports when it starts the next process of the command."""
+        argv = [os.fsdecode(word) for word in arguments]
+        is_launch = self._program.is_launcher or is_python(argv[0]) or bool(detect_launcher(argv))
+        if is_launch and not self._is_importing:
+            self._store()
+
+    def _stop(self) -> None:
+        if self._is_tracing:
+            self._is_tracing = False
+            self._hook.remove()
+            self._stop_reads()
+            del self._surroundings
+
+    def _store(self) -> None:
+        self._stop()
+        if self._is_stored or os.getpid() != self._pid:
+            return
+        self._is_stored = True
+        variables = self._trace.variables
+        self._trace.variables = {name: variables[name] for name in variables if not SECRET.search(name)}
+        with contextlib.suppress(OSError):  # restarts are then only slower
+            self._program.store(self._trace, is_worth_a_zygote=self._has_torch)

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import sys
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -50,6 +51,7 @@ seeds.restores_state()
 main()
 """
 HELPER = "import os, torch\nRANK = os.environ['RANK']"
+STANDBY = ("--ranks-per-node", "2", "--standby", "all")
 
 
 def listening(pid):
@@ -62,7 +64,7 @@ def listening(pid):
     ("line", "options", "zygotes"),
     [
         ("torchrun --nproc-per-node 2 train.py 'a b'", (), 2),
-        pytest.param("python train.py 'a b'", ("--ranks-per-node", "2"), 1, marks=pytest.mark.tier("long")),
+        pytest.param("python train.py 'a b'", STANDBY, 1, marks=pytest.mark.tier("long")),
     ],
 )
 def test_restart_is_forked_and_does_what_the_first_attempt_did(run, line, options, zygotes):
@@ -83,7 +85,12 @@ def test_restart_is_forked_and_does_what_the_first_attempt_did(run, line, option
     run.wait_until(lambda: listening(first[0]["pid"]) == zygotes, STARTUP, "the zygotes are ready")
     os.kill(first[1]["pid"], signal.SIGKILL)
     second = records(2)
-    os.kill(second[1]["pid"], signal.SIGKILL)
+    if options == STANDBY:  # another agent takes over, as on a spare node
+        logs = partial(run.paths.root.rglob, "*.log")
+        run.wait_until(lambda: sum(log.read_text().count("ready for restarts") for log in logs()) == 2, STARTUP)
+        os.kill(run.agent(0), signal.SIGKILL)
+    else:
+        os.kill(second[1]["pid"], signal.SIGKILL)
     third = records(3)
 
     for cold, forked in zip(first + first, second + third, strict=True):
@@ -91,8 +98,8 @@ def test_restart_is_forked_and_does_what_the_first_attempt_did(run, line, option
         for name in ("random", "surroundings", "rank"):
             assert forked[name] == cold[name]
     assert first[0]["random"] != first[1]["random"]
-    assert not any(lives(record["pid"]) for record in second)
+    run.wait_until(lambda: not any(lives(record["pid"]) for record in second))
     assert run.finished() == 0
     assert (project / "done").exists()
     assert "a line of attempt 3" in run.paths.rank_log(0, 3, 1).read_text()
-    assert [event.data["rank"] for event in run.events(Kind.RANK_FAILED)] == [1, 1]
+    assert run.events(Kind.RANK_FAILED)[0].data["rank"] == 1

@@ -20,10 +20,11 @@ def on_read(names: Collection[str], callback: Callable[[], None]) -> None:
 
 
 def on_any_read(callback: Callable[[str, FrameType], None]) -> Callable[[], None]:
-    """Like `on_read`, for `callback(name, reading frame)`. Returns a function that ends the calls."""
-    is_observing = [True]
-    _observe(lambda name: callback(name, find_caller()) if is_observing else None)
-    return is_observing.clear
+    """Like `on_read`, for `callback(name, reading frame)`. Returns a function that removes the patch.
+
+    The calls continue if another patch has been applied on top.
+    """
+    return _observe(lambda name: callback(name, find_caller()))
 
 
 def find_caller() -> FrameType:
@@ -36,7 +37,7 @@ def find_caller() -> FrameType:
     return frame
 
 
-def _observe(callback: Callable[[str], None]) -> None:
+def _observe(callback: Callable[[str], None]) -> Callable[[], None]:
     environ: Any = type(os.environ)
     getitem = environ.__getitem__
     iterate = environ.__iter__
@@ -53,5 +54,11 @@ def _observe(callback: Callable[[str], None]) -> None:
             callback(name)
         return getitem(variables, name)
 
+    def remove() -> None:
+        if environ.__getitem__ is record_read:
+            replace(environ, "__getitem__", getitem)
+            replace(environ, "__iter__", iterate)
+
     replace(environ, "__getitem__", record_read)
     replace(environ, "__iter__", record_iteration)
+    return remove

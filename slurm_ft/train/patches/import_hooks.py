@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.abc
 import importlib.machinery
 import importlib.util
@@ -86,23 +87,19 @@ class AroundImports(importlib.abc.MetaPathFinder):
         finally:
             self._is_active = False
         if spec is not None and spec.has_location and not isinstance(spec.loader, zipimport.zipimporter):
-            self._wrap(spec.loader, fullname)
+            # The loader serves only this module. It keeps its class and its other methods, which runpy needs.
+            loader: Any = spec.loader
+            loader.exec_module = functools.partial(self.execute, loader, loader.exec_module, fullname)
         return spec
 
-    def _wrap(self, loader: Any, name: str) -> None:
-        """Changes the loader itself, which serves only this module. Its other methods remain, as runpy needs."""
-        original = loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            vars(loader).pop("exec_module", None)
-            if self._is_active or self not in sys.meta_path:
+    def execute(self, loader: Any, original: Callable[[ModuleType], None], name: str, module: ModuleType) -> None:
+        vars(loader).pop("exec_module", None)
+        if self._is_active or self not in sys.meta_path:
+            original(module)
+            return
+        self._is_active = True
+        try:
+            with self._context(name):
                 original(module)
-                return
-            self._is_active = True
-            try:
-                with self._context(name):
-                    original(module)
-            finally:
-                self._is_active = False
-
-        loader.exec_module = exec_module
+        finally:
+            self._is_active = False

@@ -18,6 +18,7 @@ from typing import Any
 from slurm_ft.node.rank_command import BOOTSTRAP, detect_launcher, is_python
 from slurm_ft.train.patches import environ as environ_patches
 from slurm_ft.train.patches import generators
+from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import AroundImports
 from slurm_ft.train.patches.resources import before_audit_event
 from slurm_ft.train.preload.packages import DRAWS_ONCE, NATIVE_VARIABLES, PACKAGES, is_own, is_read_natively
@@ -66,6 +67,8 @@ class Tracer:
 
     def install(self) -> None:
         self._trace.variables = {name: value for name, value in self._environ.items() if is_read_natively(name)}
+        for function in (AroundImports.find_spec, AroundImports.execute, self._on_read):
+            never_compile(function)
         self._hook.install()
         self._stop_reads = environ_patches.on_any_read(self._on_read)
         before_audit_event("os.putenv", self._on_assignment)
@@ -133,7 +136,7 @@ class Tracer:
         self._surroundings.remember()
 
     def _on_read(self, name: str, caller: FrameType) -> None:
-        if caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # the hooks run in every attempt
+        if not self._is_tracing or caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
             return
         if self._is_importing:
             self._trace.variables[name] = self._environ.get(name)

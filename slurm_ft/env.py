@@ -34,6 +34,7 @@ KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
 SAVES = "SLURM_FT_SAVES"
 ADAPTERS = "SLURM_FT_ADAPTERS"
+PRESET = "SLURM_FT_PRESET"
 JIT_DIR = "SLURM_FT_JIT_DIR"
 RUNS = "SLURM_FT_RUNS"
 ADDRESS = "SLURM_FT_ADDRESS"
@@ -135,6 +136,7 @@ VARIABLES = (
     Variable(HURRY, "check", "set if training is waiting for the health check, which should skip tests over 5 s"),
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
+    Variable(PRESET, "agent", "the run's `--preset`, `--checkpoints` and `--resume-args` (JSON), or empty"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
     Variable(JIT_DIR, "agent", "the run's directory for just-in-time checkpoints; see `--jit-dir`"),
     Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),

@@ -181,6 +181,8 @@ class ReportAggregator:
         elif kind == "warning" and packet["key"] not in self._warned:
             self._warned.add(packet["key"])
             self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
+        elif kind == "unfinished":
+            self.send({"type": "unfinished", **origin, "why": str(packet.get("why"))})
         elif kind == "stepped":
             world = packet.get("world")
             loaded = packet.get("loaded")

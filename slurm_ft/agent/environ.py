@@ -61,6 +61,7 @@ class RankContext:
     restarts: int = 0
     tracked_as: str = "run"
     saves: str = ""
+    preset: str = ""
     jit_dir: str = ""
     adapters: bool = True
     layout_check: str = ""
@@ -214,6 +215,7 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.TIMEOUTS: context.timeouts,
         env.LAYOUT_CHECK: context.layout_check,
         env.SAVES: context.saves,
+        env.PRESET: context.preset,
         env.JIT_DIR: context.jit_dir,
         **({} if context.adapters else {env.ADAPTERS: "0"}),
         env.ERROR_FILE: context.error_file,

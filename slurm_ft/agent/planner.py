@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -242,12 +242,14 @@ class Planner:
         replica = self.spec.replica
         host = self.hosts[self.index]
         rank = self.index * replica.ranks_per_host + local_rank
+        preset = replace(replica.preset, save_signal=replica.save_signal)
         context = RankContext(
             run=str(self.paths.root),
             replica=self.replica,
             replicas=self.spec.replicas,
             min_replicas=self.spec.policy.min_replicas,
             saves=json.dumps({"every": self.spec.policy.save_every, "keep": self.spec.policy.keep_saves}),
+            preset=json.dumps(asdict(preset)) if replica.preset.is_set else "",
             attempt=attempt,
             rank=rank,
             local_rank=local_rank,
@@ -268,7 +270,7 @@ class Planner:
             restarts=self.spec.policy.in_place.restarts + self.spec.policy.step.restarts,
             tracked_as=self._tracked_as,
             jit_dir=self._jit_dir,
-            adapters=replica.adapters,
+            adapters=replica.adapters and not replica.preset.is_set,
             layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
             submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
             seed=self._seed,

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.settings import config
+from slurm_ft.settings import config, presets
 
 
 @common.command(
@@ -77,6 +77,10 @@ def _lines(settings: config.Settings, show_origin: bool) -> Iterator[str]:
         yield "\n[timeouts]"
     for name, item in settings.timeouts.items():
         yield _line(f"{name} = {item.value:g}", item, show_origin)
+    for name, item in settings.presets.items():
+        yield "\n" + _line(f"[presets.{json.dumps(name)}]", item, show_origin)
+        for field, value in presets.fields_of(item.value).items():
+            yield f"{field} = {json.dumps(value, ensure_ascii=False)}"
 
 
 def _line(text: str, item: config.Value, show_origin: bool) -> str:
@@ -95,4 +99,7 @@ def _as_json(settings: config.Settings) -> dict[str, object]:
         | {name: [entry(item) for item in items] for name, items in settings.lists.items()},
         "network": {name: entry(item) for name, item in settings.network.items()},
         "timeouts": {name: entry(item) for name, item in settings.timeouts.items()},
+        "presets": {
+            name: entry(item) | {"value": presets.fields_of(item.value)} for name, item in settings.presets.items()
+        },
     }

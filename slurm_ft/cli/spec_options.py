@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from slurm_ft import env
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_explicit
 from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
+from slurm_ft.core.preset import Preset
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
     MAX_COPIES,
@@ -34,6 +36,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
+from slurm_ft.settings.presets import find_preset
 from slurm_ft.submit.scripts.launch_hint import main_program
 from slurm_ft.util.installation import install_hint
 
@@ -95,6 +98,15 @@ _OPTIONS = (
     click.option("--save-signal", default="", metavar="SIGNAL",
                  help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with "
                       "slurm_ft.train.  [default: none]"),
+    click.option("--preset", default="", metavar="NAME",
+                 help="Resume a program that keeps its own checkpoints, such as megatron or nanogpt: see "
+                      "docs/presets.md."),
+    click.option("--checkpoints", multiple=True, metavar="PATTERN",
+                 help="The end of the path of the program's own checkpoints, such as `step_{step}`. Repeatable.  "
+                      "[default: the preset's]"),
+    click.option("--resume-args", metavar="ARGS",
+                 help="Arguments to add once a complete checkpoint exists, such as `--resume {checkpoint}`.  "
+                      "[default: the preset's]"),
     click.option("--adapters/--no-adapters", default=True, show_default=True,
                  help="Save and resume unmodified Trainer and Lightning scripts, and report their progress."),
     click.option("--pin-files/--no-pin-files", default=True, show_default=True,
@@ -186,6 +198,9 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
     command = tuple(options["command"])
     ignores_site_image = backend_of(cluster).is_one_machine and not is_explicit("image")
     image = "" if ignores_site_image else options["image"]
+    preset = _preset(options)
+    if preset.is_set:
+        options = _with_defaults_of(preset, options)
     policy = Policy(
         min_replicas=options["min_replicas"],
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
@@ -218,6 +233,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
             on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
             adapters=options["adapters"],
             pin_files=options["pin_files"],
+            preset=preset,
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
         replicas=options["replicas"],
@@ -229,6 +245,28 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
         force_resume=options["force_resume"],
         layout=options["layout"],
     ).validate()
+
+
+def _preset(options: Mapping[str, Any]) -> Preset:
+    preset = Preset()
+    if options["preset"]:
+        configured = config.settings(os.environ, Path.cwd()).presets
+        preset = find_preset(options["preset"], {name: item.value for name, item in configured.items()})
+    if options["checkpoints"]:
+        preset = replace(preset, checkpoints=tuple(options["checkpoints"]))
+    if options["resume_args"] is not None:
+        preset = replace(preset, resume_args=options["resume_args"])
+    return preset
+
+
+def _with_defaults_of(preset: Preset, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The preset knows the program better than the job's `--signal` and the site's `save_every` do."""
+    options = dict(options)
+    if preset.save_signal and (options.get("signal_is_warning") or not options["save_signal"]):
+        options |= {"save_signal": preset.save_signal, "signal_is_warning": False}
+    if not is_explicit("save_every"):
+        options["save_every"] = ""
+    return options
 
 
 def _periodic_signal(options: Mapping[str, Any]) -> bool:

@@ -140,6 +140,8 @@ class Dispatcher:
             training.on_member(replica, report)
         elif report["type"] == "warning":
             training.on_warning(report)
+        elif report["type"] == "unfinished":
+            self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "quorum":
             training.on_quorum(replica, report)
         elif report["type"] == "stepped":

@@ -20,6 +20,11 @@ from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.wire.protocol import Packet
 
+UNATTACHED = (
+    "slurm-ft cannot attach to the training, so it could not add the resume arguments and a restart would start over: "
+    "let the wrapper keep PYTHONPATH and the SLURM_FT_* variables"
+)
+
 
 class ProtectionTracker:
     """A node's descriptions hold until it sends others, so a restart alone changes nothing.
@@ -41,6 +46,7 @@ class ProtectionTracker:
         self._stated: Mapping[str, Any] | None = None  # this session's latest PROTECTION event
         self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
         self._must_verify = spec.policy.require_protection
+        self._has_preset = spec.replica.preset.is_set
 
     def restore(self, history: History, same_session: bool) -> None:
         """Each job's log gets the statement, but a run is verified only once."""
@@ -77,7 +83,11 @@ class ProtectionTracker:
         if statement != self._stated:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
-        if self._must_verify:
+        if self._has_preset and any(not description.world for description in self._descriptions):
+            self._supervisor.record(
+                Kind.STOP_REQUESTED, why=UNATTACHED, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT
+            )
+        elif self._must_verify:
             self._verify(replace(setup, absent=0))  # a node that is down says nothing about the program
 
     def _verify(self, setup: Setup) -> None:

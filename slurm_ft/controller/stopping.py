@@ -12,6 +12,7 @@ from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import SaveRequests, save_request
+from slurm_ft.core import saves
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -69,6 +70,18 @@ class Stopper:
         elif preemption.grace_ends is not None:
             why += f" with {max(0.0, preemption.grace_ends - time.time()):.0f} s of grace time"
         self.stop(why, EXIT_TRY_AGAIN, Reason.PREEMPTED)
+
+    def on_unfinished(self, replica: int, attempt: int, why: str) -> None:
+        """Continues the run in another job, because a program with a preset has saved and left its training."""
+        state = self.supervisor.state
+        if state.running.get(replica) != attempt:
+            return
+        if len(state.running) > 1:  # the others have yet to save
+            self.stop(why, EXIT_TRY_AGAIN)
+            return
+        self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=EXIT_TRY_AGAIN)
+        if save := self.supervisor.state.save:  # its ranks will neither save again nor exit
+            self.supervisor.record(Kind.SAVE_ENDED, id=save.id, **saves.outcome(save, state.uses_torchft).data)
 
     def cancel(self, why: str) -> None:
         """Stops waiting for checkpoints, because Slurm is about to kill the job."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar, get_type_hints
 
 from slurm_ft.core import interval
+from slurm_ft.core.preset import Preset
 from slurm_ft.env import KEEPER_MODES, STATE_TRANSPORT, STATE_TRANSPORT_HINT, STATE_TRANSPORTS
 from slurm_ft.errors import SpecError
 from slurm_ft.util.units import parse_duration
@@ -374,6 +375,7 @@ class ReplicaSpec:
             This is their `copies`, as far as the run has nodes. 0 never starts them.
         pin_files: Give automatic restarts the program's script, modules and config files as the first attempt read
             them. Otherwise each restart picks up edits, like a resubmission.
+        preset: The conventions of a program that keeps its own checkpoints. It turns the adapters off.
     """
 
     command: tuple[str, ...]
@@ -393,6 +395,10 @@ class ReplicaSpec:
     jit_dir: str = ""
     on_demand_copies: int = MAX_COPIES
     pin_files: bool = True
+    preset: Preset = field(default_factory=Preset)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "save_signal", self.save_signal or self.preset.save_signal)
 
     @property
     def ranks(self) -> int:
@@ -404,7 +410,7 @@ class ReplicaSpec:
         slurm = sorted(name for name in self.environment if name.startswith("SLURM_") and "_FT_" not in name)
         transport = self.environment.get(STATE_TRANSPORT, "auto")
         bad_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
-        return _failed_checks(
+        return self.preset.problems() + _failed_checks(
             (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
             (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
             (self.ranks_per_host < 1, f"--ranks-per-node is {self.ranks_per_host}", "at least 1"),
@@ -494,6 +500,8 @@ class RunSpec:
             SpecError: Some fields are invalid. The error lists all of them.
         """
         minimum = self.policy.min_replicas
+        every = interval.parse_interval(self.policy.save_every) or interval.Interval()
+        cannot_ask = every.steps or (every.seconds and not self.replica.periodic_signal)
         problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
             (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",
              "use letters, digits and . _ = + -"),
@@ -503,6 +511,8 @@ class RunSpec:
              "between 1 and --replicas"),
             (1 < self.replica.copies <= MAX_COPIES and self.hosts < self.replica.copies,
              f"--copies is {self.replica.copies} with {self.hosts} node", "a copy needs another node: add --spares 1"),
+            (self.replica.preset.is_set and cannot_ask, "--save-every cannot make this program save",
+             "use its own option, or a duration and a --save-signal after which it keeps training"),
             (self.cluster not in CLUSTERS, f"the cluster `{self.cluster}` is unknown", f"one of {', '.join(CLUSTERS)}"),
         )  # fmt: skip
         if problems:

@@ -23,6 +23,7 @@ saved.json                  the newest complete checkpoints, written by the cont
 jit/                        just-in-time checkpoints, written by the ranks (unless --jit-dir is given)
 holdings/<r>/               the lock files and shared memory that running ranks hold
 preserved/<r>/              the checkpoints of a program that started over (preserved.py)
+preset/<r>/                 the checkpoints that a program with a preset has written (train/presets/journal.py)
 errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
 replicas/<r>/attempt_<n>/<rank>.log        a rank's output
 replicas/<r>/step_<n>.log                  output of a job step's srun and agents

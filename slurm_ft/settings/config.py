@@ -25,8 +25,10 @@ from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.core.spec import BAD_NODES, HostSpec
+from slurm_ft.core.preset import Preset
 from slurm_ft.core.timeout_settings import parse_timeout
 from slurm_ft.errors import UsageError
+from slurm_ft.settings.presets import parse_presets
 from slurm_ft.util.text_files import parse_toml, read_text_file
 from slurm_ft.util.units import parse_duration
 
@@ -103,6 +105,7 @@ class Layer:
     sources: Mapping[str, str] = field(default_factory=dict)
     profile: str = ""
     timeouts: Mapping[str, float] = field(default_factory=dict)
+    presets: Mapping[str, Preset] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -122,6 +125,7 @@ class Settings:
     lists: Mapping[str, tuple[Value, ...]]
     network: Mapping[str, Value]
     timeouts: Mapping[str, Value]
+    presets: Mapping[str, Value]
 
     def get_list(self, name: str) -> tuple[str, ...]:
         return tuple(item.value for item in self.lists[name])
@@ -225,7 +229,7 @@ def parse(text: str, origin: str) -> Layer:
         data = parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{origin} is not TOML: {error}", 'values are written as name = "value"') from None
-    known = [*BY_NAME, *TABLES, "timeouts", "profile"]
+    known = [*BY_NAME, *TABLES, "timeouts", "presets", "profile"]
     for name in data:
         if name not in known:
             close = difflib.get_close_matches(name, known, 1)
@@ -236,7 +240,9 @@ def parse(text: str, origin: str) -> Layer:
     profile_name = data.get("profile", "")
     if not isinstance(profile_name, str):
         raise UsageError(f"{origin}: invalid profile {profile_name!r}", _profiles_hint())
-    return Layer(origin, values, network, sources, profile_name, _timeouts(data.get("timeouts", {}), origin))
+    timeouts = _timeouts(data.get("timeouts", {}), origin)
+    presets = parse_presets(data.get("presets", {}), origin)
+    return Layer(origin, values, network, sources, profile_name, timeouts, presets)
 
 
 def _timeouts(table: Any, origin: str) -> dict[str, float]:
@@ -307,7 +313,8 @@ def combine(loaded: list[Layer], environ: Mapping[str, str]) -> Settings:
     single |= dict(_from_variables(environ))
     single["runs"] = replace(single["runs"], value=expand_path(single["runs"].value, environ))
     timeouts = {name: Value(seconds, layer.origin) for layer in loaded for name, seconds in layer.timeouts.items()}
-    return Settings(single, lists, network, timeouts)
+    presets = {name: Value(preset, layer.origin) for layer in loaded for name, preset in layer.presets.items()}
+    return Settings(single, lists, network, timeouts, presets)
 
 
 def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
@@ -349,6 +356,11 @@ def sample() -> str:
         "# Defaults for --timeout NAME=DURATION: see `slurm-ft docs settings`.",
         "[timeouts]",
         '# collective = "5m"',
+        "",
+        "# A row for --preset NAME: see presets.md.",
+        "# [presets.NAME]",
+        '# checkpoints = ["step_{step}"]',
+        '# resume_args = "--resume {checkpoint}"',
         "",
         "# Optional: where each value above is documented.",
         "[sources]",

@@ -248,19 +248,23 @@ def main(draws: int = 0) -> None:
     preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
     channel = progress.channel()
+    command = sys.argv[1:]
     if channel is not None:
+        identity = ""
         importlib.import_module("slurm_ft.train.runtime.attachment").begin(wrapped)
         importlib.import_module("slurm_ft.train.hooks").install(channel)
         with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
             importlib.import_module("slurm_ft.util.storage").protect_output()
-            importlib.import_module("slurm_ft.train.world.start").install(sys.argv[1:])
+            identity = importlib.import_module("slurm_ft.train.world.start").install(command)
+        if os.environ.get("SLURM_FT_PRESET"):
+            command = importlib.import_module("slurm_ft.train.presets.start").prepare(command, identity)
     sys.excepthook = _excepthook
     if preload is not None:
         preload.trace()
     if draws:
         random.getrandbits(32 * draws)
     try:
-        _run(sys.argv[1:])
+        _run(command)
     except BaseException as error:
         if isinstance(error, SystemExit) and error.code in (None, 0):
             _succeed()

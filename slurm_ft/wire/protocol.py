@@ -147,6 +147,13 @@ class PatchWarning(_RankReport):
     text: str
 
 
+class Unfinished(_RankReport):
+    """The program has saved and left its training early. Its ranks wait to be stopped."""
+
+    type: Literal["unfinished"]
+    why: str
+
+
 class NonFiniteGradient(_RankReport):
     """A rank's own gradient was not finite. The node's other ranks are not reported for the same pass."""
 
@@ -293,7 +300,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | NonFiniteGradient | DataMode | JitReport
+    | PatchWarning | Unfinished | NonFiniteGradient | DataMode | JitReport
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

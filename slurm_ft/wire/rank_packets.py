@@ -53,6 +53,13 @@ class Refused(_Packet):
     what: str
 
 
+class Unfinished(_Packet):
+    """The program has exited with code 0, but its preset shows that the training must continue in another job."""
+
+    type: Literal["unfinished"]
+    why: str
+
+
 class PatchWarning(_Packet):
     type: Literal["warning"]
     key: str
@@ -269,5 +276,5 @@ RankPacket = (
     Hello | Attached | WrappedTraining | Crashed | Refused | PatchWarning | Protection | ReplicaUse | KeeperRequest
     | Progress | Stepped | OptimizerSteps | Pace | NonFiniteGradient | DataMode
     | Member | Quorum | Commit | TorchftError | Retry | Waits | Confirm | Weights | Transfer
-    | CanSave | Checkpoint | Jit | Sigterm | CanPause | Paused
+    | CanSave | Checkpoint | Jit | Sigterm | CanPause | Paused | Unfinished
 )  # fmt: skip

@@ -93,6 +93,7 @@ class Schedule:
 
     def _request(self, owner: int, replicas: Sequence[Replica], now: float, signal: bool = False) -> None:
         self._tried[owner] = now
+        signal = signal or self._spec.replica.preset.is_set  # then only rank 0 accepts requests
         message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
         for replica in replicas:
             self._send(replica, message)

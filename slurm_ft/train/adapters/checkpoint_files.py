@@ -4,31 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-import zipfile
 from pathlib import Path
 
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.catalog import set_aside
+from slurm_ft.train.recovery.file_formats import is_truncated
 
 TRAINER_STATE = "trainer_state.json"
 """Trainer writes this file last."""
-
-
-def is_truncated(file: Path) -> bool:
-    """Returns whether a file of torch.save or safetensors ends early. Reads only its header or its end."""
-    with file.open("rb") as stream:
-        start = stream.read(8)
-        size = file.stat().st_size
-        if len(start) < 8:
-            return True
-        if file.suffix != ".safetensors":
-            return start.startswith(b"PK") and not zipfile.is_zipfile(stream)
-        length = int.from_bytes(start, "little")
-        try:
-            entries = json.loads(stream.read(min(length, size))).values()
-        except ValueError:
-            return True
-        return bool(size < 8 + length + max((e["data_offsets"][1] for e in entries if "data_offsets" in e), default=0))
 
 
 def trainer_step(path: str | Path) -> int | None:

@@ -37,6 +37,11 @@ MIN_SIZE_SHARE = 0.1
 """A program has resumed only if it loads a file that is this recent and this large, compared with the others. An early
 file may be a cache, and a small one a history of losses."""
 
+on_save: list[Callable[[str, bool], None]] = []
+"""Called before each save of torch or safetensors, with the path and whether the file has yet to be opened."""
+on_load: list[Callable[[str], None]] = []
+"""Called with the path after each load of torch or safetensors, in a run with a preset."""
+
 
 class CheckpointGuard:
     """The guard of one process. Its hooks suppress OSError, and may run in a thread that saves in the background."""
@@ -95,6 +100,10 @@ class CheckpointGuard:
     def before_save(self, file: Any) -> None:
         """Precedes torch.save() or a write of safetensors."""
         path = _path_of(file)
+        for listener in on_save:
+            with contextlib.suppress(OSError):
+                if path is not None:
+                    listener(path, isinstance(file, (str, bytes, os.PathLike)))
         if path is None or not _may_write_checkpoints():
             return
         self._watch_files()
@@ -108,9 +117,12 @@ class CheckpointGuard:
 
     def after_load(self, file: Any) -> None:
         """Follows a successful load. One from a buffer is attributed to the checkpoint that was opened last."""
+        path = _path_of(file)
+        for listener in on_load:
+            if path is not None:
+                listener(path)
         if self._undecided is None or _is_loader_worker():
             return
-        path = _path_of(file)
         with contextlib.suppress(OSError):
             link = self._opened if path is None else self._source_of(path)
             if link is not None and link in self._resume_points:
@@ -134,11 +146,11 @@ class CheckpointGuard:
             return
         if is_write:
             with contextlib.suppress(OSError):
-                if _is_checkpoint_name(path):
+                if is_checkpoint_name(path):
                     self._record(path)
             if flags & os.O_TRUNC:
                 self._protect(path, in_place=True)
-        elif _is_checkpoint_name(path) and flags & os.O_ACCMODE == os.O_RDONLY:
+        elif is_checkpoint_name(path) and flags & os.O_ACCMODE == os.O_RDONLY:
             self._opened = self._source_of(path) or self._opened
             if os.path.splitext(path)[1] in OTHER_SUFFIXES:
                 self.after_load(path)
@@ -152,7 +164,7 @@ class CheckpointGuard:
             if os.path.isdir(old):
                 for path in [path for path in list(self._written) if path.startswith(f"{old}/")]:
                     self._record(new + path.removeprefix(old))
-            elif old in self._written or _is_checkpoint_name(new):
+            elif old in self._written or is_checkpoint_name(new):
                 self._record(new)
         self._protect(new, in_place=False)
 
@@ -252,7 +264,7 @@ def describe(known: list[preserved.Series]) -> str:
     )
 
 
-def _is_checkpoint_name(path: str) -> bool:
+def is_checkpoint_name(path: str) -> bool:
     return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
 
 
@@ -293,6 +305,6 @@ def watch(on_resume: Callable[[Any], None]) -> None:
     after_import("torch.optim.optimizer", watch_optimizers)
     after_import("torch", lambda module: torch_patches.before_file_save(module, guard.before_save))
     after_import("safetensors.torch", lambda module: torch_patches.before_safetensors_file(module, guard.before_save))
-    if guard.is_undecided:
+    if guard.is_undecided or os.environ.get(env.PRESET):
         after_import("torch", lambda module: torch_patches.on_file_load(module, guard.after_load))
         after_import("safetensors.torch", lambda module: torch_patches.on_safetensors_load(module, guard.after_load))

@@ -26,10 +26,10 @@ replay_in_child({identity!r})
 """
 
 
-def install(command: Sequence[str]) -> None:
-    """`command` is the Python command line, from the script, `-m` or `-c` on."""
+def install(command: Sequence[str]) -> str:
+    """Returns the process's identity, or ''. `command` is the Python command line, from the script, `-m` or `-c` on."""
     if not os.environ.get(env.SEED):  # no head has started this run
-        return
+        return ""
     try:
         log = ProcessLog(command)
         attachment.on_success.append(lambda: log.mark(FINISHED))
@@ -39,6 +39,8 @@ def install(command: Sequence[str]) -> None:
             _pin_files(log.this.identity, command)
     except OSError as error:
         warn("world", f"restarts may not get the seeds and files of the first attempt: {error}")
+        return ""
+    return log.this.identity
 
 
 def _pin_files(identity: str, command: Sequence[str]) -> None:

@@ -1,0 +1,14 @@
+"""Applies a preset (core/preset.py) to a program that keeps its own training loop and checkpoints.
+
+slurm-ft restores none of such a program's state. It observes which checkpoints the program completes, and starts it
+with the arguments that load the newest. This package needs only the standard library.
+
+start.py         prepares a process, and returns its arguments
+arguments.py     edits the arguments
+resume.py        chooses the checkpoint, and repairs what a kill has left
+watcher.py       follows the steps and checkpoints in rank 0
+ending.py        decides whether exit code 0 means that the training is finished
+activity.py      tells an evaluation from a hang
+files.py         decides when a checkpoint is complete, and keeps its files
+journal.py       records all of that in the run folder
+"""

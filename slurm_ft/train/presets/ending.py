@@ -1,0 +1,112 @@
+"""Decides whether a program that exits with code 0 has finished its training. Rank 0 decides, and the others wait.
+
+If it has not, no rank exits. A wrapper script would go on to its next command, such as the export of the model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import time
+from collections.abc import Callable
+
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.presets.files import release
+from slurm_ft.train.presets.journal import FINISHED, UNFINISHED, Journal, Start
+from slurm_ft.train.presets.watcher import Watcher
+from slurm_ft.train.runtime import progress
+
+POLL_INTERVAL = 0.1
+LAST_WRITE_TIMEOUT = 600.0
+"""Seconds that rank 0 waits for the other ranks to return from the last checkpoint."""
+BACKGROUND_TIMEOUT = 30.0
+"""Seconds that it waits for a thread's write. The thread of a pool stays alive after its work."""
+
+
+def end_in_first_rank(journal: Journal, start: Start, watcher: Watcher) -> None:
+    watcher.require_resume("has exited")
+    _settle_last_write(journal, start, watcher)
+    watcher.close()
+    watcher.answer_with_newest()
+    why = _why_unfinished(watcher)
+    start.outcome = UNFINISHED if why else FINISHED
+    journal.write(start)
+    if why:
+        _hold(why)
+    elif watcher.newest is not None and journal.of_training(start.training)[-1].id == watcher.newest.id:
+        release(watcher.newest, journal)
+
+
+def end_in_other_rank(journal: Journal, start: Start, rank: int) -> None:
+    def is_decided() -> bool:
+        journal.refresh()
+        has_moved_on = next(reversed(journal.starts.values())).id != start.id  # its wrapper has ignored a failure
+        return bool(journal.starts[start.id].outcome) or has_moved_on
+
+    journal.note_exit(start, rank)
+    wait_until(is_decided, timeout=float("inf"))
+    if journal.starts[start.id].outcome == UNFINISHED:
+        _hold("")
+
+
+def wait_until(condition: Callable[[], object], timeout: float) -> bool:
+    """Polls less often as time passes, because all ranks share one file system."""
+    began = time.monotonic()
+    while not condition():
+        waited = time.monotonic() - began
+        if waited > timeout:
+            return False
+        time.sleep(min(max(POLL_INTERVAL, waited / 10), 5.0))
+    return True
+
+
+def _settle_last_write(journal: Journal, start: Start, watcher: Watcher) -> None:
+    def have_all_exited() -> bool:
+        return journal.count_exits(start) >= start.ranks - 1
+
+    def is_written() -> bool:
+        watcher.settle(moved_on=have_all_exited())
+        return not watcher.awaits_background
+
+    def is_complete_or_abandoned() -> bool:
+        is_over = have_all_exited()
+        watcher.settle(moved_on=is_over)
+        return is_over or not watcher.is_writing
+
+    wait_until(is_complete_or_abandoned, LAST_WRITE_TIMEOUT)
+    wait_until(is_written, BACKGROUND_TIMEOUT)
+
+
+def _why_unfinished(watcher: Watcher) -> str:
+    """Returns why the training must continue in another job, or ''."""
+    newest = watcher.newest
+    step = max(watcher.step, newest.step if newest else 0)
+    if watcher.total is not None and step < watcher.total:
+        why = f"the program has exited at step {step} of {watcher.total}"
+    elif watcher.total is None and watcher.was_asked:
+        why = f"the program has exited on request at step {step}"
+    else:
+        return ""
+    resumed_step = watcher.resumed.step if watcher.resumed else 0
+    if newest is not None and newest.step > resumed_step:
+        return why
+    if step > resumed_step:
+        warn("preset_no_advance", f"{why} without a new checkpoint, so another job would only repeat its steps")
+    return ""
+
+
+def _hold(why: str) -> None:
+    """Waits for the agent's SIGTERM, after rank 0 has told it `why`."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    channel = progress.channel()
+    if channel is None:
+        return
+    if why:
+        channel.send("unfinished", why=why)
+        channel.flush()
+    # Without the handler, the agent does not send SIGTERM as a request for a checkpoint either.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    wait_until(lambda: not channel.has_sent_all, timeout=float("inf"))

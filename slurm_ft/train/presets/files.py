@@ -1,0 +1,313 @@
+"""Decides from its files whether a checkpoint is complete, and keeps the newest complete one from being destroyed.
+
+Its files get hard links, which take no space until the program deletes or replaces them. A *stamp* is a file's size and
+modification time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import stat
+import zipfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
+from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Checkpoint, Journal
+from slurm_ft.train.recovery.file_formats import is_truncated
+from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name
+from slurm_ft.util import private
+
+SET_ASIDE = ".incomplete"
+KEPT_BESIDE = ".slurm-ft-kept"
+DCP_METADATA = ".metadata"
+DCP_SHARD = ".distcp"
+
+
+def stamp(path: str) -> list[int] | None:
+    """Returns None if there is no such file. Opening it makes NFS fetch the attributes that another node has set."""
+    try:
+        with open(path, "rb") as file:
+            status = os.fstat(file.fileno())
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        return None
+    return [status.st_size, status.st_mtime_ns]
+
+
+def unshare(path: str) -> None:
+    """Gives `path` a new file if it has other links, so that writing it in place leaves those alone."""
+    with contextlib.suppress(FileNotFoundError):
+        status = os.stat(path)
+        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+            target = Path(os.path.realpath(path))
+            target.unlink()
+            target.touch(stat.S_IMODE(status.st_mode))
+
+
+def set_aside(path: str) -> str:
+    """Renames a file or directory so that no program takes it for a checkpoint. Returns the new path."""
+    target = os.path.join(os.path.dirname(path), f".{os.path.basename(path)}{SET_ASIDE}")
+    shutil.rmtree(target, ignore_errors=True)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(target)
+    os.rename(path, target)
+    return target
+
+
+class CheckpointFiles:
+    """The files of one checkpoint."""
+
+    def __init__(self, preset: Preset, checkpoint: Checkpoint, journal: Journal) -> None:
+        self._preset = preset
+        self._journal = journal
+        self.checkpoint = checkpoint
+        self._path = checkpoint.path
+        self._tracker = os.path.join(os.path.dirname(checkpoint.path), preset.tracker) if preset.tracker else ""
+
+    # Which files there are
+
+    def required(self, ranks: Iterable[int] | None = None) -> list[str]:
+        """Returns the paths of the preset's `files`, by default for all ranks."""
+        folder = self._path if os.path.isdir(self._path) else os.path.dirname(self._path)
+        numbers = range(self.checkpoint.ranks) if ranks is None else ranks
+        names = {fill(name, {**self.checkpoint.values, RANK: rank}) for rank in numbers for name in self._preset.files}
+        return [os.path.join(folder, name) for name in sorted(names)]
+
+    def on_disk(self) -> list[str]:
+        found = {self._path, *self.required()}
+        for folder, _, names in os.walk(self._path):
+            found.update(os.path.join(folder, name) for name in names if not name.endswith(SET_ASIDE))
+        return sorted(filter(os.path.isfile, found))
+
+    def state_files(self, paths: Iterable[str]) -> list[str]:
+        """Returns the files with the training's state. A log beside them may still change."""
+        paths = list(paths)
+        found = [path for path in paths if is_checkpoint_name(path) or os.path.basename(path) == DCP_METADATA]
+        return found or paths
+
+    # Completion
+
+    def note_stale_evidence(self, previous: Checkpoint | None) -> None:
+        """Precedes rank 0's first write. `previous` is the last complete checkpoint at the same path.
+
+        The other ranks may have written their files already, so only `previous` can tell which of those are stale.
+        """
+        checkpoint = self.checkpoint
+        if previous is not None:
+            stamps = self._journal.files(previous)
+            checkpoint.stale = {path: stamps[path] for path in self.required() if path in stamps}
+        for path in (self._path, *self.required([0])):
+            if current := stamp(path):
+                checkpoint.stale[path] = current
+        if self._tracker:
+            checkpoint.tracker = self._read_tracker()
+            checkpoint.stale[self._tracker] = self._tracker_stamp()
+
+    @property
+    def proves_itself(self) -> bool:
+        """Whether the files alone show the end of the write. Otherwise all ranks must have moved on as well."""
+        if self._tracker:
+            return True
+        if self._preset.files:
+            return self.checkpoint.stale.keys().isdisjoint(self.required([0]))
+        return self._path.endswith(".safetensors") or _is_zip(self._path)
+
+    @property
+    def has_end_marker(self) -> bool:
+        """Whether some file shows the end of a write in the background."""
+        has_shards = any(path.endswith(DCP_SHARD) for path in self.on_disk())
+        return self.proves_itself or bool(self._preset.files) or has_shards
+
+    def what_is_missing(self) -> str:
+        """Returns why the files do not make a complete checkpoint, or ''."""
+        stale = self.checkpoint.stale
+        if self._tracker and not self._is_tracked():
+            return f"{self._tracker} does not name it"
+        for path in self.required() if os.path.isdir(self._path) else [self._path, *self.required()]:
+            if stamp(path) in (None, stale.get(path)):
+                return f"{path} has not been written"
+        return self.damage()
+
+    def damage(self) -> str:
+        """Returns what the formats of the files show to be torn, or ''."""
+        paths = self.on_disk()
+        required = self.required()
+        for path in paths:
+            if _is_torn(path, is_required=path in required):
+                return f"{path} is incomplete"
+        return "" if paths else f"{self._path} is empty"
+
+    # The tracker
+
+    def _read_tracker(self) -> str | None:
+        with contextlib.suppress(FileNotFoundError):
+            is_link = os.path.islink(self._tracker)
+            return os.readlink(self._tracker) if is_link else Path(self._tracker).read_text(errors="replace")
+        return None
+
+    def _tracker_stamp(self) -> list[int]:
+        with contextlib.suppress(FileNotFoundError):
+            status = os.lstat(self._tracker)
+            return [status.st_size, status.st_mtime_ns]
+        return []
+
+    def _is_tracked(self) -> bool:
+        text = self._read_tracker()
+        if text is None:
+            return False
+        is_stale = text == self.checkpoint.tracker and self._tracker_stamp() == self.checkpoint.stale[self._tracker]
+        names = {os.path.basename(self._path), str(self.checkpoint.step)}
+        return not is_stale and os.path.basename(text.strip()) in names
+
+    def restore_tracker(self) -> None:
+        """Undoes what a later or torn write has done to the tracker. A link is left alone: it cannot be torn."""
+        text = self.checkpoint.tracker
+        if not self._tracker or os.path.islink(self._tracker) or self._read_tracker() == text:
+            return
+        if text is None:
+            os.unlink(self._tracker)
+        elif os.path.exists(self._tracker) or self.checkpoint.is_complete:
+            temporary = Path(f"{self._tracker}{SET_ASIDE}")
+            temporary.write_text(text)
+            temporary.replace(self._tracker)
+
+    # Keeping the newest checkpoint
+
+    def record_complete(self) -> None:
+        checkpoint = self.checkpoint
+        stamps = {path: current for path in self.on_disk() if (current := stamp(path))}
+        self._journal.write_files(checkpoint, stamps)
+        checkpoint.kept = self._keep(list(stamps))
+        checkpoint.tracker = self._read_tracker() if self._tracker and not os.path.islink(self._tracker) else None
+        checkpoint.state = COMPLETE
+        self._journal.write(checkpoint)
+
+    def _keep(self, paths: list[str]) -> str:
+        """Links the files, and returns the directory of the links. Only a checkpoint that the next one will overwrite
+        is worth a copy, on a file system without hard links."""
+        in_run = self._journal.folder / "kept" / self.checkpoint.id
+        beside = Path(self._path).with_name(KEPT_BESIDE) / self.checkpoint.id
+        is_numbered = any(name in self.checkpoint.values for name in NUMBERS)
+        ways = [(in_run, _link), (beside, _link), *([] if is_numbered else [(beside, _copy)])]
+        for folder, duplicate in ways:
+            try:
+                private.make_folder(folder)
+                for number, path in enumerate(paths):
+                    duplicate(path, str(folder / str(number)))
+            except OSError:
+                _delete_kept(str(folder))
+            else:
+                return str(folder)
+        return ""
+
+    def kept_files(self) -> dict[str, str]:
+        """Returns where each file is kept, or its own path if it is not."""
+        folder = self.checkpoint.kept
+        paths = self._journal.files(self.checkpoint)
+        return {path: os.path.join(folder, str(number)) if folder else path for number, path in enumerate(paths)}
+
+    def sync(self) -> None:
+        """Writes the files to disk. Only then does it let go of the older checkpoints."""
+        for path in self.kept_files().values():
+            with open(path, "rb") as file:
+                os.fsync(file.fileno())
+        self.checkpoint.state = SYNCED
+        self._journal.write(self.checkpoint)
+        for older in self._journal.of_training(self.checkpoint.training):
+            if older.id == self.checkpoint.id:
+                break
+            release(older, self._journal)
+
+    # Resuming
+
+    def is_intact(self) -> bool:
+        """Returns whether the checkpoint is at its path as it was completed."""
+        return self._is_unchanged({path: path for path in self._journal.files(self.checkpoint)})
+
+    def can_restore(self) -> bool:
+        return bool(self.checkpoint.kept) and self._is_unchanged(self.kept_files())
+
+    def _is_unchanged(self, places: dict[str, str]) -> bool:
+        stamps = self._journal.files(self.checkpoint)
+        state = self.state_files(stamps)
+        if not all(map(os.path.exists, places.values())) or any(stamp(places[path]) != stamps[path] for path in state):
+            return False
+        # After a crash of the node, a file may have its size but not its data.
+        return self.checkpoint.state == SYNCED or all(_has_valid_checksums(places[path], path) for path in state)
+
+    def restore(self) -> Iterator[str]:
+        """Puts the kept files back, and yields the new paths of those that it has moved out of the way."""
+        kept = self.kept_files()
+        stamps = self._journal.files(self.checkpoint)
+        for path in self.on_disk():
+            is_replaced = stamp(path) != stamp(kept[path]) if path in kept else is_checkpoint_name(path)
+            if is_replaced:
+                yield set_aside(path)
+        for path in stamps:
+            if not os.path.exists(path):
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                try:
+                    _link(kept[path], path)
+                except OSError:
+                    _copy(kept[path], path)
+
+    def discard(self) -> Iterator[str]:
+        """Moves the checkpoint out of the program's sight, and yields the new paths."""
+        for path in [self._path] if os.path.isdir(self._path) else self.on_disk():
+            yield set_aside(path)
+
+
+def release(checkpoint: Checkpoint, journal: Journal) -> None:
+    """Deletes the links to a checkpoint's files."""
+    if checkpoint.kept:
+        _delete_kept(checkpoint.kept)
+        checkpoint.kept = ""
+        journal.write(checkpoint)
+
+
+def _delete_kept(folder: str) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        os.rmdir(os.path.dirname(folder))
+
+
+def _link(source: str, target: str) -> None:
+    os.link(os.path.realpath(source), target)
+
+
+def _copy(source: str, target: str) -> None:
+    shutil.copy2(source, target)
+
+
+def _is_zip(path: str) -> bool:
+    with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
+        return file.read(4) == b"PK\x03\x04"
+    return False
+
+
+def _is_torn(path: str, is_required: bool) -> bool:
+    if path.endswith(DCP_SHARD):  # torch.distributed.checkpoint writes its metadata after the shards of all ranks
+        metadata = stamp(os.path.join(os.path.dirname(path), DCP_METADATA))
+        return metadata is None or metadata[1] < os.stat(path).st_mtime_ns
+    if is_required and path.endswith(".json"):
+        try:
+            json.loads(Path(path).read_bytes())
+        except ValueError:
+            return True
+        return False
+    return is_checkpoint_name(path) and is_truncated(Path(path))
+
+
+def _has_valid_checksums(file: str, name: str) -> bool:
+    """Reads all of a file of torch.save(), whose original path is `name`. Other formats have no checksums."""
+    if name.endswith(DCP_SHARD) or not _is_zip(file):
+        return True
+    try:
+        with zipfile.ZipFile(file) as archive:
+            has_checksums = any(entry.CRC for entry in archive.infolist())  # a program can turn them off
+            return not has_checksums or archive.testzip() is None
+    except zipfile.BadZipFile:
+        return False

@@ -1,0 +1,162 @@
+"""Records which checkpoints a replica's program has begun and completed.
+
+    preset/<replica>/
+        journal            one line for each new or changed record; the last line of an ID counts
+        files/<id>.json    the files of a complete checkpoint
+        kept/<id>/         hard links to the files of the newest one
+        exits/<id>.<rank>  exists once that rank's program has succeeded
+
+Only rank 0 writes the journal, so it needs no lock. A checkpoint that it does not list belongs to another run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.util import private
+from slurm_ft.util.storage import retry
+
+FOLDER = "preset"
+
+
+def _new_id() -> str:
+    return os.urandom(8).hex()
+
+
+@dataclass
+class Start:
+    """One Python process of rank 0's command. The processes of the other ranks follow its decisions.
+
+    Attributes:
+        attempt: The attempt's number.
+        program: Its script or module.
+        ranks: Its WORLD_SIZE, which tells a launcher's ranks from the process that has started the launcher.
+        command: A digest of its arguments.
+        training: The same for all processes that continue each other's checkpoints.
+        resumes: The ID of the checkpoint that it is to load, or ''.
+        outcome: FINISHED or UNFINISHED, once its program has exited with code 0.
+    """
+
+    attempt: str
+    program: str
+    ranks: int
+    command: str = ""
+    training: str = ""
+    resumes: str = ""
+    outcome: str = ""
+    id: str = field(default_factory=_new_id)
+
+
+FINISHED = "finished"
+UNFINISHED = "unfinished"
+
+
+@dataclass
+class Checkpoint:
+    """One write of a checkpoint.
+
+    Attributes:
+        training: See `Start`.
+        path: The absolute path of its file or directory.
+        values: The values of the pattern's placeholders.
+        step: The training steps that it contains.
+        ranks: How many ranks may write it.
+        stale: The stamps (files.py) of the files that would prove it complete, but are from an earlier write.
+        tracker: What the tracker said when the write began or, if it is complete, afterwards. None if there was none.
+        state: BEGUN, COMPLETE, SYNCED once it would survive a crash of the node, or DISCARDED.
+        kept: The directory with the hard links to its files, or ''.
+    """
+
+    training: str
+    path: str
+    values: dict[str, str]
+    step: int
+    ranks: int
+    stale: dict[str, list[int]] = field(default_factory=dict)
+    tracker: str | None = None
+    state: str = "begun"
+    kept: str = ""
+    id: str = field(default_factory=_new_id)
+
+    @property
+    def is_complete(self) -> bool:
+        return self.state in (COMPLETE, SYNCED)
+
+
+BEGUN = "begun"
+COMPLETE = "complete"
+SYNCED = "synced"
+DISCARDED = "discarded"
+
+
+class Journal:
+    """The journal of one replica. Its methods wait out a storage outage, and then raise OSError."""
+
+    def __init__(self, run: str, replica: str) -> None:
+        self.folder = Path(run, FOLDER, replica)
+        self.starts: dict[str, Start] = {}
+        self.checkpoints: dict[str, Checkpoint] = {}  # in the order in which they were begun
+        self._offset = 0
+
+    def refresh(self) -> None:
+        """Reads the lines that are new."""
+        for line in retry(self._read_new_lines):
+            with contextlib.suppress(ValueError, TypeError):  # a line that a crash has cut off
+                fields = json.loads(line)
+                self._remember(Start(**fields) if "program" in fields else Checkpoint(**fields))
+
+    def _read_new_lines(self) -> list[bytes]:
+        with open(self._open(), "rb") as file:
+            file.seek(self._offset)
+            whole, newline, _ = file.read().rpartition(b"\n")
+        self._offset += len(whole + newline)
+        return whole.splitlines()
+
+    def _open(self) -> int:
+        """Readers create the file too, because NFS would remember for a while that it was missing."""
+        private.make_folder(self.folder)
+        return os.open(self.folder / "journal", os.O_RDWR | os.O_APPEND | os.O_CREAT, private.FILE_MODE)
+
+    def _remember(self, record: Start | Checkpoint) -> None:
+        if isinstance(record, Start):
+            self.starts[record.id] = record
+        else:
+            self.checkpoints[record.id] = record
+
+    def write(self, record: Start | Checkpoint) -> None:
+        def append() -> None:
+            with open(self._open(), "wb") as file:
+                file.write(f"\n{json.dumps(asdict(record))}\n".encode())  # the first break ends a cut-off line
+                file.flush()
+                os.fsync(file.fileno())
+
+        retry(append)
+        self._remember(record)
+
+    def of_training(self, training: str) -> list[Checkpoint]:
+        return [each for each in list(self.checkpoints.values()) if each.training == training]
+
+    def write_files(self, checkpoint: Checkpoint, stamps: dict[str, list[int]]) -> None:
+        retry(private.make_folder, self.folder / "files")
+        retry(private.write, self.folder / "files" / f"{checkpoint.id}.json", json.dumps(stamps), True)
+
+    def files(self, checkpoint: Checkpoint) -> dict[str, list[int]]:
+        """Returns the stamp of each file of a complete checkpoint."""
+        stamps: dict[str, Any] = json.loads(retry((self.folder / "files" / f"{checkpoint.id}.json").read_bytes))
+        return stamps
+
+    def note_exit(self, start: Start, rank: int) -> None:
+        retry(private.make_folder, self.folder / "exits")
+        retry((self.folder / "exits" / f"{start.id}.{rank}").touch)
+
+    def count_exits(self, start: Start) -> int:
+        return len(list(self.folder.glob(f"exits/{start.id}.*")))
+
+    def other_replicas(self) -> list[Journal]:
+        run = str(self.folder.parents[1])
+        return [Journal(run, folder.name) for folder in self.folder.parent.iterdir() if folder != self.folder]

@@ -1,0 +1,238 @@
+"""Prepares a Python process of a rank's command for a preset.
+
+Any such process may turn out to be the training, so the arguments are edited here and not by the agent. That also puts
+them behind every launcher and wrapper script.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from types import ModuleType
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.core.preset import Preset, find_checkpoint
+from slurm_ft.train.patches import exits, resources
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.presets import arguments, ending, files, resume
+from slurm_ft.train.presets.activity import Activity
+from slurm_ft.train.presets.journal import Journal, Start
+from slurm_ft.train.presets.watcher import Watcher, describe_protection
+from slurm_ft.train.runtime import attachment, checkpoint_guard, progress, protection, refusal, volatile
+from slurm_ft.train.world.processes import digest
+
+OWN_FOLDERS = ("preset", "preserved", "holdings", "secret")
+"""What slurm-ft writes to these parts of the run folder is no checkpoint, whatever the pattern."""
+START_TIMEOUT = 3600.0
+"""Seconds that a rank waits for rank 0 to choose the checkpoint. Rank 0's wrapper may have work of its own."""
+
+
+def prepare(command: Sequence[str], identity: str) -> list[str]:
+    """Installs the hooks, and returns the command to run.
+
+    `command` is the Python command line from the script, `-m` or `-c` on. `identity` is that of world/processes.py.
+    """
+    preset = _preset()
+    length = 2 if command[0] in ("-m", "-c") else 1
+    program = list(command[:length])
+    given = list(command[length:])
+    rank = int(os.environ["RANK"])
+    journal = Journal(os.environ[env.RUN], os.environ[env.REPLICA])
+    journal.refresh()
+    name = digest([volatile.mask(os.path.basename(word) if length == 1 else word) for word in program])
+    this = Start(os.environ[env.ATTEMPT], name, int(os.environ["WORLD_SIZE"]))
+    this.command = digest(volatile.mask(os.getcwd()), [volatile.mask(word) for word in arguments.without_rank(given)])
+    start = _lead(preset, journal, this, identity) if rank == 0 else _follow(journal, this)
+
+    checkpoint = journal.checkpoints.get(start.resumes) if start else None
+    edited = given
+    if checkpoint is not None:
+        edited = arguments.for_resume(preset, given, checkpoint.path, checkpoint.values)
+        protection.note_resume()  # the watcher verifies it
+        added = shlex.join(word for word in edited if word not in given)
+        how = f", adding {added}" if added else ""
+        print(f"slurm-ft: resuming from step {checkpoint.step} in {checkpoint.path}{how}", file=sys.stderr)
+    watcher = Watcher(preset, journal, this, arguments.total_steps(preset, given)) if rank == 0 else None
+    _Hooks(preset, journal, this, start, watcher).install()
+    describe_protection()
+    return [*program, *edited]
+
+
+def _preset() -> Preset:
+    fields: dict[str, Any] = json.loads(os.environ[env.PRESET])
+    fields.update({name: tuple(value) for name, value in fields.items() if isinstance(value, list)})
+    return Preset(**fields)
+
+
+def _lead(preset: Preset, journal: Journal, this: Start, identity: str) -> Start:
+    """Chooses the checkpoint for all ranks."""
+    same = [
+        start for start in journal.starts.values() if (start.program, start.command) == (this.program, this.command)
+    ]
+    this.training = same[-1].training if same else identity or digest(this.program, this.command)
+    try:
+        checkpoint = resume.choose(preset, journal, this.training)
+    except resume.NothingLeft as error:
+        refusal.refuse(str(error), "restore it with its modification times, or use a new --run-dir")
+    this.resumes = checkpoint.id if checkpoint else ""
+    journal.write(this)
+    return this
+
+
+def _follow(journal: Journal, this: Start) -> Start | None:
+    """Waits for rank 0's choice, unless this program has never written a checkpoint."""
+
+    def has_checkpoints(start: Start) -> bool:
+        return start.program == this.program and bool(journal.of_training(start.training))
+
+    def find_leader() -> Start | None:
+        for start in _counterparts(journal, this):
+            is_same = start.command == this.command
+            # A training needs all ranks, so its arguments need not match. Any other process may run in rank 0 alone.
+            if (not start.outcome) if has_checkpoints(start) else is_same:
+                return start
+        return None
+
+    if not any(map(has_checkpoints, journal.starts.values())):
+        return None
+    if not ending.wait_until(find_leader, START_TIMEOUT):
+        sys.exit("slurm-ft: rank 0 has not started this program, so the checkpoint to resume from is unknown")
+    return find_leader()
+
+
+def _counterparts(journal: Journal, this: Start) -> list[Start]:
+    """Returns the processes in which rank 0 has started the same program in this attempt, the latest first."""
+    journal.refresh()
+    key = this.attempt, this.program, this.ranks
+    return [start for start in reversed(journal.starts.values()) if (start.attempt, start.program, start.ranks) == key]
+
+
+class _Hooks:
+    """The hooks of one process. `leader` is rank 0's process, once it is known. Only rank 0 has a `watcher`."""
+
+    def __init__(
+        self, preset: Preset, journal: Journal, this: Start, leader: Start | None, watcher: Watcher | None
+    ) -> None:
+        self._preset = preset
+        self._journal = journal
+        self._this = this
+        self._leader = leader
+        self._own_watcher = watcher
+        self._pid = os.getpid()
+        self._rank = int(os.environ["RANK"])
+        self._surroundings = os.path.join(os.getcwd(), ""), os.path.join(os.environ[env.RUN], "")
+        self._own_folders = tuple(os.path.join(os.environ[env.RUN], name, "") for name in OWN_FOLDERS)
+        self._steps: Counter[int] = Counter()
+        self._updates = 0
+        self._activity = Activity(self._on_pause)
+
+    @property
+    def _watcher(self) -> Watcher | None:
+        """None in a forked child, such as a writer in the background, which may hold a copy of the watcher's lock."""
+        return self._own_watcher if os.getpid() == self._pid else None
+
+    def install(self) -> None:
+        checkpoint_guard.on_save.append(self._before_save)
+        resources.before_audit_event("open", self._before_open)
+        if self._watcher:
+            checkpoint_guard.on_load.append(self._watcher.on_read)
+            resources.before_audit_event("os.mkdir", self._before_mkdir)
+            resources.before_audit_event("os.rename", self._before_rename)
+        after_import("torch.optim.optimizer", self._watch_optimizers)
+        progress.on_reported_step.append(lambda: self._count_step(progress))
+        attachment.on_success.append(self._end)
+        exits.before_direct_exit(self._end)
+
+    # Steps
+
+    def _watch_optimizers(self, module: ModuleType) -> None:
+        def after_step(optimizer: Any, args: Any, kwargs: Any) -> None:
+            if not module.torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
+                self._count_step(optimizer)
+
+        module.register_optimizer_step_post_hook(after_step)
+
+    def _count_step(self, source: object) -> None:
+        """A training step may call several optimizers."""
+        self._steps[id(source)] += 1
+        if self._steps[id(source)] <= self._updates or os.getpid() != self._pid:
+            return
+        if not self._updates:
+            self._activity.start()
+            self._confirm_leader()
+        self._updates += 1
+        self._activity.on_step(time.monotonic())
+        if self._watcher:
+            self._watcher.on_step(self._updates)
+
+    def _confirm_leader(self) -> None:
+        """Rank 0 has taken part in the first step, so its latest process is the one that this rank trains with."""
+        latest = [] if self._rank == 0 else _counterparts(self._journal, self._this)[:1]
+        for start in latest:
+            if start.resumes != (self._leader.resumes if self._leader else ""):
+                cause = f"rank {self._rank} has not got the same resume arguments as rank 0"
+                refusal.refuse(cause, "start the program with the same arguments in all ranks")
+            self._leader = start
+
+    def _on_pause(self) -> str:
+        if self._watcher and self._watcher.is_writing:
+            self._watcher.settle(moved_on=False)
+        return "checkpoint" if self._watcher and self._watcher.is_writing else "eval"
+
+    def _end(self) -> None:
+        if os.getpid() != self._pid or self._leader is None:
+            return
+        self._activity.stop()
+        leader = self._leader
+        self._leader = None  # an exit handler may call os._exit()
+        if self._watcher:
+            ending.end_in_first_rank(self._journal, leader, self._watcher)
+        else:
+            ending.end_in_other_rank(self._journal, leader, self._rank)
+
+    # Files
+
+    def _find(self, path: str) -> tuple[str, dict[str, str]] | None:
+        """Ignores a match in the path of the working directory, which may be called `step_1` for other reasons."""
+        if path.startswith(self._own_folders) or files.KEPT_BESIDE in path:
+            return None
+        found = find_checkpoint(self._preset.checkpoints, path)
+        is_around = found and any(folder.startswith(f"{found[0]}/") for folder in self._surroundings)
+        return None if is_around else found
+
+    def _before_write(self, file: Any, is_state: bool, in_place: bool = False, is_mkdir: bool = False) -> bool:
+        """Returns whether the file belongs to a checkpoint. Only a file with state shows that a write begins."""
+        path = os.path.abspath(os.fsdecode(file))
+        found = self._find(path)
+        if found is None:
+            return False
+        if self._watcher and (is_state or path == found[0]):
+            self._watcher.before_write(*found, target=path, is_mkdir=is_mkdir)
+        if in_place:
+            files.unshare(path)
+        return True
+
+    def _before_save(self, path: str, in_place: bool) -> None:
+        if not self._before_write(path, is_state=True, in_place=in_place) and self._watcher:
+            self._watcher.on_stray_save(path)
+
+    def _before_open(self, file: Any, mode: Any, flags: int) -> None:
+        if isinstance(file, int):
+            return
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            is_state = checkpoint_guard.is_checkpoint_name(os.fsdecode(file))
+            self._before_write(file, is_state, in_place=bool(flags & os.O_TRUNC))
+        elif self._watcher and flags & os.O_ACCMODE == os.O_RDONLY:
+            self._watcher.on_read(os.fsdecode(file))
+
+    def _before_mkdir(self, folder: Any, mode: int, dir_fd: int) -> None:
+        self._before_write(folder, is_state=False, is_mkdir=True)
+
+    def _before_rename(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
+        self._before_write(target, is_state=checkpoint_guard.is_checkpoint_name(os.fsdecode(target)))

@@ -1,0 +1,34 @@
+"""Recognizes a checkpoint file whose writer was killed. Needs only the standard library."""
+
+from __future__ import annotations
+
+import json
+import zipfile
+from pathlib import Path
+from typing import BinaryIO
+
+
+def is_truncated(file: Path) -> bool:
+    """Returns whether a file of torch.save or safetensors ends early. Reads only its header or its end."""
+    with file.open("rb") as stream:
+        start = stream.read(8)
+        size = file.stat().st_size
+        if len(start) < 8:
+            return True
+        if file.suffix != ".safetensors":
+            return start.startswith(b"PK") and not _has_zip_directory(stream)
+        length = int.from_bytes(start, "little")
+        try:
+            entries = json.loads(stream.read(min(length, size))).values()
+        except ValueError:
+            return True
+        return bool(size < 8 + length + max((e["data_offsets"][1] for e in entries if "data_offsets" in e), default=0))
+
+
+def _has_zip_directory(stream: BinaryIO) -> bool:
+    """zipfile.is_zipfile() would accept the four bytes of the end marker in the middle of a tensor."""
+    try:
+        with zipfile.ZipFile(stream) as archive:
+            return bool(archive.namelist())
+    except (zipfile.BadZipFile, ValueError):
+        return False

@@ -14,6 +14,10 @@ def order_kills(folder: Path, *kills: str) -> None:
         (folder / f"kill-{kill}").touch()
 
 
+def both_ranks_wait(folder: Path) -> bool:
+    return len(list(folder.glob("waiting-*"))) == 2
+
+
 def starts(folder: Path) -> list[int]:
     """Returns the step at which each attempt began to train."""
     return [int(line) for line in (folder / "starts").read_text().split()]

@@ -10,7 +10,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.ledger import ledger_of
 from tests.local.running import PYTHON, Run
-from tests.own_checkpoints import PROGRAM, assert_right_model, order_kills, starts
+from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
+from tests.waiting import STARTUP
 
 pytest.importorskip("torch")
 LONG = pytest.mark.tier("long")
@@ -57,7 +58,7 @@ def test_megatron_conventions_behind_a_wrapper_that_forwards_no_arguments(run: R
     order_kills(run.folder, "tracker-10-0")
     training = program(run, "tracker", "--train-iters", "20", "--exit-interval", "12", "--load", "none", "--finetune")
     exported = run.folder / "exported"
-    command = ("bash", "-c", f"{PYTHON} -c pass; {shlex.join(training)}; touch {shlex.quote(str(exported))}")
+    command = ("bash", "-c", f"{PYTHON} -c pass; {shlex.join(training)} && touch {shlex.quote(str(exported))}")
     run.start(*TWO_RANKS, "--preset=megatron", command=command)
     code, output = run.ended()
     assert code == 75 and "exited at step 12 of 20" in output
@@ -74,7 +75,7 @@ def test_signal_saves_once_and_is_confirmed_behind_torchrun(run: Run) -> None:
     training = program(run, "tracker", "--train-iters=20", "--exit-signal-handler", "--wait-at=7")
     command = (str(Path(PYTHON).with_name("torchrun")), "--nproc-per-node=2", *training[1:])
     run.start("--preset=megatron", command=command)
-    run.wait_until(lambda: [event for event in run.events(Kind.PROGRESS) if event.data["step"] == 7], 120)
+    run.wait_until(lambda: both_ranks_wait(run.folder), STARTUP)
     run.head.send_signal(signal.SIGUSR2)
     assert run.ended()[0] == 75
     [save] = run.events(Kind.SAVE_ENDED)

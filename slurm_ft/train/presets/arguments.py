@@ -39,20 +39,20 @@ def _names(arguments: Sequence[str]) -> dict[str, bool]:
     return {_name(group[0]): len(group) > 1 or "=" in group[0] for group in _group(arguments) if _name(group[0])}
 
 
-def _edit(arguments: Sequence[str], removed: Mapping[str, bool], added: Sequence[str]) -> list[str]:
-    """The new arguments go last, where they also override a config file. All that follows `--` is left alone."""
+def resume_args(preset: Preset, path: str, values: Mapping[str, str]) -> list[str]:
+    """Returns the preset's arguments for the checkpoint at `path`, whose name has these placeholder values."""
+    numbers = {name: int(values[name]) for name in NUMBERS if name in values}  # YAML would read 0100 as octal
+    known = {**values, **numbers, "checkpoint": path, "directory": os.path.dirname(path)}
+    return [fill(word, known) for word in shlex.split(preset.resume_args)]
+
+
+def merge(preset: Preset, arguments: Sequence[str], added: Sequence[str]) -> list[str]:
+    """Removes the user's arguments that conflict with resuming, and adds the others last, where they also override a
+    config file. All that follows `--` is left alone."""
+    removed = {**_names(shlex.split(preset.resume_args)), **_names(shlex.split(preset.remove_args))}
     end = arguments.index("--") if "--" in arguments else len(arguments)
     kept = [word for group in _group(arguments[:end], removed) if _name(group[0]) not in removed for word in group]
     return [*kept, *added, *arguments[end:]]
-
-
-def for_resume(preset: Preset, arguments: Sequence[str], path: str, values: Mapping[str, str]) -> list[str]:
-    """Returns the arguments that resume from the checkpoint at `path`, whose name has these placeholder values."""
-    numbers = {name: int(values[name]) for name in NUMBERS if name in values}  # YAML would read 0100 as octal
-    known = {**values, **numbers, "checkpoint": path, "directory": os.path.dirname(path)}
-    template = shlex.split(preset.resume_args)
-    removed = {**_names(template), **_names(shlex.split(preset.remove_args))}
-    return _edit(arguments, removed, [fill(word, known) for word in template])
 
 
 def without_rank(arguments: Sequence[str]) -> list[str]:

@@ -53,10 +53,10 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
     checkpoint = journal.checkpoints.get(start.resumes) if start else None
     edited = given
     if checkpoint is not None:
-        edited = arguments.for_resume(preset, given, checkpoint.path, checkpoint.values)
+        added = arguments.resume_args(preset, checkpoint.path, checkpoint.values)
+        edited = arguments.merge(preset, given, added)
         protection.note_resume()  # the watcher verifies it
-        added = shlex.join(word for word in edited if word not in given)
-        how = f", adding {added}" if added else ""
+        how = f", with {shlex.join(added)}" if added else ""
         print(f"slurm-ft: resuming from step {checkpoint.step} in {checkpoint.path}{how}", file=sys.stderr)
     watcher = Watcher(preset, journal, this, arguments.total_steps(preset, given)) if rank == 0 else None
     _Hooks(preset, journal, this, start, watcher).install()

@@ -2,8 +2,8 @@
 
     python own_checkpoints.py STYLE OUT [options]
 
-It does not import slurm-ft. Files in OUT/.. control it: `kill-EVENT-STEP-RANK` kills a rank once, and it repeats
-nothing but a wait at the step named by `--wait-at`, until it gets SIGTERM or the file `go` exists.
+It does not import slurm-ft. Files beside OUT control it: `kill-EVENT-STEP-RANK` kills a rank once. After the step
+`--wait-at` it waits until it has handled SIGTERM or the file `go` exists.
 """
 
 import argparse
@@ -137,6 +137,7 @@ while step < args.train_iters:
     if is_due("step", step):
         die()
     while step == args.wait_at and not signals and not (control / "go").exists():
+        (control / f"waiting-{rank}").touch()
         time.sleep(0.05)
     must_exit = was_signaled() or (args.exit_interval and step % args.exit_interval == 0)
     if must_exit or step % 5 == 0:

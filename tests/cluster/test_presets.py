@@ -1,0 +1,44 @@
+"""Programs with their own checkpoints survive a killed rank and a time limit on two nodes of a real Slurm."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from tests.cluster import test_training
+from tests.cluster.test_limits import sessions, warn
+from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
+from tests.waiting import STARTUP
+
+submit = test_training.submit  # the fixture
+pytestmark = pytest.mark.tier("long")
+LOAD = "--resume-args=--load {checkpoint}"
+TWO_NODES = ("--replicas=1", "--nodes-per-replica=2", "--ranks-per-node=1")
+
+
+@pytest.mark.parametrize(
+    ("style", "package", "options", "after_time_limit"),
+    [
+        ("tracker", "torch", ["--preset=megatron"], 13),
+        ("fabric", "lightning", ["--preset=litgpt", LOAD], 10),
+        ("accelerate", "accelerate", ["--preset=no-trainer", LOAD], 10),
+    ],
+)
+def test_program_continues_from_its_newest_checkpoint(
+    submit, tmp_path: Path, style: str, package: str, options: list[str], after_time_limit: int
+) -> None:
+    pytest.importorskip(package)
+    order_kills(tmp_path, "step-8-1")
+    handler = ["--exit-signal-handler"] if style == "tracker" else []
+    command = ("python", PROGRAM, style, str(tmp_path / "out"), "--train-iters=20", "--wait-at=13", *handler)
+    job = submit(*TWO_NODES, *options, "--", *command)
+    job.wait_until(lambda: both_ranks_wait(tmp_path), STARTUP)
+    warn(job, sessions(job)[0])
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED))
+    (tmp_path / "go").touch()
+    assert "the job is requeued" in job.finish(0)
+    assert starts(tmp_path) == [0, 5, after_time_limit]
+    assert_right_model(tmp_path)
+    assert f"updates lost: {3 + 13 - after_time_limit}" in job.slurm_ft("report", str(job.run))

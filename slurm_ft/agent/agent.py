@@ -580,6 +580,7 @@ class Agent:
         if attempt < self._attempt.number:
             return
         await self._ranks.clear(grace, self._attempt.jit.write)
+        self._attempt.aggregator.flush(last=True)  # this node may be the only one that reports steps
         summary = await self._sweep(attempt + 1)  # first, or the check would take the GPUs for occupied
         if not await self._check_health():
             return

@@ -158,9 +158,11 @@ class Dispatcher:
             self.jit.on_report(peer, report)
         elif report["type"] == "checkpoint":
             self.checkpoints.on_report(peer, report, training.uses_torchft(replica))
+        elif report["type"] == "cleared":
+            training.sample(replica, last=True)
+            self.supervisor.record(Kind.AGENT_CLEARED, replica, **protocol.payload(report))
         else:
-            kind = Kind.AGENT_CLEARED if report["type"] == "cleared" else Kind(report["type"])
-            self.supervisor.record(kind, replica, **protocol.payload(report))
+            self.supervisor.record(Kind(report["type"]), replica, **protocol.payload(report))
 
     def _on_heartbeat(self, name: bytes, peer: Peer, message: protocol.Heartbeat) -> None:
         now = time.monotonic()

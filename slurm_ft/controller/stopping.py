@@ -79,7 +79,8 @@ class Stopper:
         if len(state.running) > 1:  # the others have yet to save
             self.stop(why, EXIT_TRY_AGAIN)
             return
-        self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=EXIT_TRY_AGAIN)
+        if not state.stop:
+            self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=EXIT_TRY_AGAIN)
         if save := self.supervisor.state.save:  # its ranks will neither save again nor exit
             self.supervisor.record(Kind.SAVE_ENDED, id=save.id, **saves.outcome(save, state.uses_torchft).data)
 

@@ -141,6 +141,8 @@ def _update(attempt: _Attempt, event: Event) -> None:
             attempt.stride = get_int(data, "stride")
         case Kind.RANK_DONE:
             attempt.exited = True
+        case Kind.STEP_EXITED if data.get("code") == 0:  # its agents have sent their last reports
+            attempt.exited = True
         case Kind.RANK_FAILED if "code" in data or data.get("hung"):  # a hung rank has long reported its last step
             attempt.exited = True
         case Kind.JIT_ENDED if data.get("complete") and (step := get_int(data, "step")) is not None:

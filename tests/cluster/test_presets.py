@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.cluster import test_training
+from tests.cluster import test_preemption, test_training
 from tests.cluster.test_limits import sessions, warn
 from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
 from tests.waiting import STARTUP
 
-submit = test_training.submit  # the fixture
+submit = test_training.submit  # the fixtures
+start = test_preemption.start
 pytestmark = pytest.mark.tier("long")
 LOAD = "--resume-args=--load {checkpoint}"
 TWO_NODES = ("--replicas=1", "--nodes-per-replica=2", "--ranks-per-node=1")
@@ -42,3 +44,20 @@ def test_program_continues_from_its_newest_checkpoint(
     assert starts(tmp_path) == [0, 5, after_time_limit]
     assert_right_model(tmp_path)
     assert f"updates lost: {3 + 13 - after_time_limit}" in job.slurm_ft("report", str(job.run))
+
+
+@pytest.mark.parametrize("proctrack", ["pgid", "linuxproc"])
+def test_preemption_makes_a_program_with_a_signal_handler_save_once(start, tmp_path: Path, proctrack: str) -> None:
+    """With linuxproc, Slurm's SIGTERM reaches the ranks before slurm-ft's does."""
+    pytest.importorskip("torch")
+    arguments = ("tracker", tmp_path / "out", "--train-iters=20", "--wait-at=7", "--exit-signal-handler")
+    job = start("--preset=megatron", "--", sys.executable, PROGRAM, *arguments, proctrack=proctrack)
+    job.wait_until(lambda: both_ranks_wait(tmp_path), STARTUP)
+    job.preempt()
+    ended = job.has_stopped()
+    assert ended.data["code"] == 75 and "preempted" in ended.data["why"]
+    assert sorted(path.name for path in (tmp_path / "out").glob("iter_*")) == ["iter_0000005", "iter_0000007"]
+    assert len(job.events(Kind.CHECKPOINT_STARTED)) == 2
+    job.resume()
+    assert starts(tmp_path) == [0, 7]
+    assert_right_model(tmp_path)

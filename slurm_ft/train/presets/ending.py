@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from typing import Any
 
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.presets.files import release
@@ -44,10 +45,14 @@ def end_in_other_rank(journal: Journal, start: Start, rank: int) -> None:
         has_moved_on = next(reversed(journal.starts.values())).id != start.id  # its wrapper has ignored a failure
         return bool(journal.starts[start.id].outcome) or has_moved_on
 
+    # The agent's SIGTERM may come before the outcome is read, and the program's handler would swallow it.
+    signals: list[int] = []
+    if callable(signal.getsignal(signal.SIGTERM)):
+        _handle_sigterm(lambda number, frame: signals.append(number))
     journal.note_exit(start, rank)
     wait_until(is_decided, timeout=float("inf"))
     if journal.starts[start.id].outcome == UNFINISHED:
-        _hold("")
+        _hold(is_terminated=lambda: bool(signals))
 
 
 def wait_until(condition: Callable[[], object], timeout: float) -> bool:
@@ -96,17 +101,23 @@ def _why_unfinished(watcher: Watcher) -> str:
     return ""
 
 
-def _hold(why: str) -> None:
-    """Waits for the agent's SIGTERM, after rank 0 has told it `why`."""
+def _handle_sigterm(handler: Any) -> None:
+    with contextlib.suppress(ValueError):  # another thread than the main one has called os._exit()
+        signal.signal(signal.SIGTERM, handler)
+
+
+def _hold(why: str = "", is_terminated: Callable[[], bool] = lambda: False) -> None:
+    """Waits for the agent's SIGTERM. Rank 0 tells it `why`."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):
             stream.flush()
     channel = progress.channel()
     if channel is None:
         return
+    _handle_sigterm(signal.SIG_DFL)
+    if is_terminated():
+        signal.raise_signal(signal.SIGTERM)
     if why:
         channel.send("unfinished", why=why)
         channel.flush()
-    # Without the handler, the agent does not send SIGTERM as a request for a checkpoint either.
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     wait_until(lambda: not channel.has_sent_all, timeout=float("inf"))

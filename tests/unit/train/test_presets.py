@@ -1,0 +1,355 @@
+"""Which of a program's own checkpoints count as complete, and what a restart makes of the files that a kill leaves."""
+
+import os
+import shutil
+import threading
+import zipfile
+
+import pytest
+
+from slurm_ft.core.preset import Preset, find_checkpoint
+from slurm_ft.settings.presets import bundled
+from slurm_ft.train.presets import activity, arguments, ending, files, resume
+from slurm_ft.train.presets.journal import COMPLETE, Journal, Start
+from slurm_ft.train.presets.watcher import Watcher
+from slurm_ft.train.runtime import progress, protection, refusal
+
+PRESETS = bundled()
+TRACKER = "latest_checkpointed_iteration.txt"
+
+
+class Refused(Exception):
+    pass
+
+
+class Program:
+    """Plays rank 0 of one attempt, and calls its watcher as the hooks would."""
+
+    def __init__(self, folder, preset, ranks=2, total=None):
+        self.folder = folder
+        self.preset = preset
+        self.journal = Journal(str(folder / "run"), "0")
+        self.journal.refresh()
+        self.resumed = resume.choose(preset, self.journal, "training")
+        start = Start("1", "train.py", ranks, training="training", resumes=self.resumed.id if self.resumed else "")
+        self.watcher = Watcher(preset, self.journal, start, total)
+        self.updates = 0
+        for path in self.journal.files(self.resumed) if self.resumed else ():
+            self.watcher.on_read(path)
+
+    def train(self, steps=1):
+        for _ in range(steps):
+            self.updates += 1
+            self.watcher.on_step(self.updates)
+        return self
+
+    def save(self, name, content="state", torn=False):
+        path = self.folder / name
+        if found := find_checkpoint(self.preset.checkpoints, str(path)):
+            self.watcher.before_write(*found, target=str(path))
+            files.unshare(str(path))
+        write(path, content, torn)
+        return self
+
+    def restart(self):
+        self.watcher.close()
+        return Program(self.folder, self.preset)
+
+
+def write(path, content="state", torn=False):
+    """Writes an archive, as torch.save() does. Each write has a later time, however coarse the clock is."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("data", content)
+    if torn:
+        os.truncate(path, path.stat().st_size - 10)
+    write.clock += 1
+    os.utime(path, (write.clock, write.clock))
+
+
+write.clock = 1_000_000
+
+
+def read(path):
+    with zipfile.ZipFile(path) as archive:
+        return archive.read("data").decode()
+
+
+@pytest.fixture(autouse=True)
+def outside_a_rank(monkeypatch):
+    def refuse(cause, hint):
+        raise Refused(cause)
+
+    monkeypatch.setattr(refusal, "refuse", refuse)
+    monkeypatch.setattr(progress, "latest", {})
+    monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+
+
+# One file
+
+
+def test_torn_file_is_replaced_by_the_last_good_one(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("out/ckpt.pt", "5").train(5)
+    program = program.save("out/ckpt.pt", "10", torn=True).restart()
+    assert (program.resumed.step, read(tmp_path / "out/ckpt.pt")) == (5, "5")
+    program = program.train(5).save("out/ckpt.pt", "10", torn=True).restart()
+    assert (program.resumed.step, read(tmp_path / "out/ckpt.pt")) == (5, "5")
+
+
+def test_whole_file_counts_although_no_step_has_followed(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "5").train(5).save("ckpt.pt", "10")
+    assert (program.restart().resumed.step, read(tmp_path / "ckpt.pt")) == (10, "10")
+
+
+def test_end_marker_inside_a_tensor_does_not_complete_a_torn_file(tmp_path):
+    tensor = "PK\x05\x06" + "\x01" * 16 + "\x00" * 200
+    assert Program(tmp_path, PRESETS["nanogpt"]).train().save("ckpt.pt", tensor).restart().resumed
+    os.truncate(tmp_path / "ckpt.pt", 100)
+    assert files.is_truncated(tmp_path / "ckpt.pt")
+
+
+def test_file_of_another_run_is_not_taken_for_a_write_that_never_started(tmp_path):
+    write(tmp_path / "ckpt.pt", "foreign")
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5)
+    program.watcher.before_write(str(tmp_path / "ckpt.pt"), {}, str(tmp_path / "ckpt.pt"))
+    assert program.restart().resumed is None
+
+
+@pytest.mark.parametrize("linkable", ["beside", "nowhere"])
+def test_last_good_file_survives_without_links_into_the_run_folder(tmp_path, monkeypatch, linkable):
+    def link(source, target):
+        if linkable == "nowhere" or "/run/" in target:
+            raise OSError("cross-device link")
+        os.link(source, target)
+
+    monkeypatch.setattr(files, "_link", link)
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "5").train(5)
+    program.save("ckpt.pt", "10", torn=True).restart()
+    assert read(tmp_path / "ckpt.pt") == "5"
+
+
+def test_file_whose_data_a_node_crash_has_lost_is_passed_over(tmp_path, monkeypatch):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "good").train(5)
+    program.watcher.close()
+    monkeypatch.setattr(files.CheckpointFiles, "sync", lambda self: None)
+    program.save("ckpt.pt", "unflushed").train().watcher.close()
+    assert program.watcher.newest.state == COMPLETE
+    path = tmp_path / "ckpt.pt"
+    before = path.stat()
+    path.write_bytes(path.read_bytes().replace(b"unflushed", bytes(9)))
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert (program.restart().resumed.step, read(path)) == (5, "good")
+
+
+def test_run_whose_only_checkpoint_another_process_has_overwritten_does_not_start_over(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt").train()
+    write(tmp_path / "ckpt.pt", "other")
+    with pytest.raises(resume.NothingLeft, match="has been changed or deleted"):
+        program.restart()
+
+
+# Directories
+
+
+def test_tracker_decides_and_is_repaired(tmp_path):
+    program = Program(tmp_path, PRESETS["megatron"]).train(5).save("iter_0000005/common.pt").train(3)
+    assert program.watcher.newest is None  # the write goes on in the background
+    (tmp_path / TRACKER).write_text("5")
+    assert program.train(2).watcher.newest.step == 5
+    program.save("iter_0000010/common.pt").train(2)
+    (tmp_path / TRACKER).write_text("")
+    assert program.restart().resumed.step == 5
+    assert (tmp_path / TRACKER).read_text() == "5"
+    assert [path.name for path in tmp_path.glob("iter_*")] == ["iter_0000005"]
+
+
+def test_torn_first_tracker_is_removed(tmp_path):
+    program = Program(tmp_path, PRESETS["megatron"]).train(5).save("iter_0000005/common.pt")
+    (tmp_path / TRACKER).write_text("")
+    assert program.restart().resumed is None
+    assert not (tmp_path / TRACKER).exists()
+
+
+def test_tracker_and_checkpoints_of_another_run_count_for_nothing(tmp_path):
+    write(tmp_path / "iter_0000900/common.pt")
+    (tmp_path / TRACKER).write_text("5")
+    program = Program(tmp_path, PRESETS["megatron"]).train(5).save("iter_0000005/common.pt").train(2)
+    assert program.restart().resumed is None
+    assert (tmp_path / "iter_0000900/common.pt").exists()
+
+
+def test_link_is_a_tracker_too(tmp_path):
+    program = Program(tmp_path, PRESETS["lerobot"]).train(5).save("checkpoints/000005/state.pt").train()
+    assert program.watcher.newest is None
+    (tmp_path / "checkpoints/last").symlink_to("000005")
+    assert program.restart().resumed.step == 5
+
+
+@pytest.mark.parametrize(("second_rank", "step"), [("whole", 10), ("torn", 5), ("missing", 5)])
+def test_files_of_all_ranks_are_needed(tmp_path, second_rank, step):
+    program = Program(tmp_path, PRESETS["nanochat"])
+    for number, state in (("000005", "whole"), ("000010", second_rank)):
+        program.train(5).save(f"model_{number}.pt").save(f"optim_{number}_rank0.pt")
+        (tmp_path / f"meta_{number}.json").write_text("{}")
+        if state != "missing":
+            write(tmp_path / f"optim_{number}_rank1.pt", torn=state == "torn")
+    assert program.restart().resumed.step == step
+    assert (tmp_path / "model_000010.pt").exists() == (step == 10)
+
+
+@pytest.mark.parametrize(("later_steps", "step"), [(0, 5), (1, 10)])
+def test_directory_without_a_marker_needs_a_later_step(tmp_path, later_steps, step):
+    program = Program(tmp_path, Preset(checkpoints=("step_{step}",))).train(5).save("step_5/a.pt").train(5)
+    assert program.save("step_10/a.pt").train(later_steps).restart().resumed.step == step
+
+
+def test_later_steps_prove_nothing_while_a_thread_writes(tmp_path):
+    program = Program(tmp_path, Preset(checkpoints=("step_{step}",))).train(5)
+    between_files = threading.Barrier(2)
+
+    def save():
+        program.save("step_5/model.pt")
+        between_files.wait()
+        between_files.wait()
+        program.save("step_5/optimizer.pt")
+
+    writer = threading.Thread(target=save)
+    writer.start()
+    between_files.wait()
+    early = program.train(3).watcher.newest
+    between_files.wait()
+    writer.join()
+    assert early is None
+    assert len(program.journal.files(program.train().watcher.newest)) == 2
+
+
+def test_distributed_checkpoint_needs_metadata_that_is_newer_than_its_shards(tmp_path):
+    write(tmp_path / "last/.metadata")
+    program = Program(tmp_path, Preset(checkpoints=("last",))).train(5).save("last/__0_0.distcp").train(2)
+    assert program.watcher.newest is None
+    write(tmp_path / "last/.metadata")
+    assert program.train().watcher.newest.step == 5
+
+
+def test_overwritten_directory_is_restored_as_a_whole(tmp_path):
+    program = Program(tmp_path, Preset(checkpoints=("last",), files=("rng_{rank}.pt",))).train(5)
+    program.save("last/model.pt", "5").save("last/rng_0.pt", "5").save("last/rng_1.pt", "5").train(5)
+    program.save("last/model.pt", "10").save("last/rng_0.pt", "10").train()  # rank 1 is late
+    assert program.restart().resumed.step == 5
+    assert {read(path) for path in tmp_path.glob("last/*.pt")} == {"5"}
+
+
+def test_checkpoint_that_the_program_deletes_before_it_writes_the_next_comes_back(tmp_path):
+    program = Program(tmp_path, PRESETS["openrlhf"]).train(5).save("global_step5/model.pt", "5")
+    (tmp_path / "latest").write_text("global_step5")
+    program.train(5)
+    shutil.rmtree(tmp_path / "global_step5")
+    assert program.save("global_step10/model.pt").restart().resumed.step == 5
+    assert read(tmp_path / "global_step5/model.pt") == "5"
+
+
+def test_only_the_newest_checkpoint_stays_linked(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"])
+    for _ in range(3):
+        program.train(5).save("ckpt.pt")
+    program.train().watcher.close()
+    [kept] = tmp_path.glob("run/preset/0/kept/*/*")
+    assert kept.samefile(tmp_path / "ckpt.pt")
+
+
+def test_program_that_counts_from_zero_is_refused_before_it_writes(tmp_path):
+    program = Program(tmp_path, PRESETS["litgpt"]).train(5).save("step-5/lit_model.pth", "trained").restart()
+    with pytest.raises(Refused, match="has started over"):
+        program.train(5).save("step-5/lit_model.pth", "fresh")
+    assert read(tmp_path / "step-5/lit_model.pth") == "trained"
+
+
+def test_pattern_that_matches_nothing_withdraws_the_protection(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5)
+    program.watcher.on_stray_save("model.pt")
+    program.train()
+    assert protection._reporter._common["resumes"] is False
+    assert "model.pt, which does not match ckpt.pt" in protection._reporter._common["reason"]
+
+
+@pytest.mark.parametrize(
+    ("total", "was_asked", "saves", "continues"),
+    [
+        (20, False, True, True),
+        (20, True, False, False),
+        (10, True, True, False),
+        (None, True, True, True),
+        (None, False, True, False),
+    ],
+)
+def test_exit_is_early_only_if_work_is_left_and_the_checkpoint_has_advanced(
+    tmp_path, total, was_asked, saves, continues
+):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt").restart().train(5)
+    program.watcher.total = total
+    program.watcher.was_asked = was_asked
+    if saves:
+        program.save("ckpt.pt").watcher.settle(moved_on=False)
+    assert bool(ending._why_unfinished(program.watcher)) == continues
+
+
+# Arguments
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "given", "expected"),
+    [
+        ("megatron", "/c/iter_0000100", "--load /base --finetune --lr 1 --ckpt-step=5", "--lr 1 --load /c"),
+        ("nanogpt", "/o/ckpt.pt", "cfg.py --init_from=gpt2", "cfg.py --init_from=resume --out_dir=/o"),
+        ("nanochat", "/d/model_000100.pt", "--resume-from-step -1 --depth 4", "--depth 4 --resume-from-step 100"),
+        ("timm", "/2026/last.pth.tar", "--no-resume-opt data --resume old", "data --resume /2026/last.pth.tar"),
+        ("timm", "/o/last.pth.tar", "--resume --amp -- --resume x", "--amp --resume /o/last.pth.tar -- --resume x"),
+        ("open-clip", "/logs/2026_b/checkpoints/epoch_3.pt", "--lr 1", "--lr 1 --resume latest --name 2026_b"),
+        ("olmo-core", "/s/step100", "run --save-folder /s", "run --save-folder /s"),
+        (
+            "verl-sft",
+            "/c/global_step_7",
+            "+trainer.resume_mode=disable data.x=1",
+            "data.x=1 trainer.resume_mode=resume_path trainer.resume_from_path=/c/global_step_7",
+        ),
+    ],
+)
+def test_resume_arguments_replace_the_conflicting_ones(name, path, given, expected):
+    preset = PRESETS[name]
+    added = arguments.resume_args(preset, *find_checkpoint(preset.checkpoints, path))
+    assert arguments.merge(preset, given.split(), added) == expected.split()
+
+
+def test_path_with_spaces_and_braces_stays_one_argument():
+    assert arguments.resume_args(PRESETS["timm"], "/a b/{step}/x", {}) == ["--resume", "/a b/{step}/x"]
+
+
+@pytest.mark.parametrize(
+    ("given", "total"),
+    [("--train-iters 50", 50), ("--train-samples=640 --global-batch-size 64", 10), ("--train-samples 640", None)],
+)
+def test_total_steps_come_from_the_arguments(given, total):
+    assert arguments.total_steps(PRESETS["megatron"], given.split()) == total
+
+
+# Hangs
+
+
+def test_long_evaluation_suspends_the_hang_timeout_until_the_thread_stands_still():
+    phases = []
+    watch = activity.Activity(lambda: "eval", phases.append)
+    watch.on_step(0.0)
+    watch.on_step(30.0)
+    assert not watch.is_paused(65.0)
+    for now in range(130, 10_000, 10):
+        watch.sample(now // 60, now)
+    assert phases == ["eval"]
+    for now in range(10_000, 10_200, 10):
+        watch.sample("all_reduce", now)
+    assert phases == ["eval", "train"]
+
+
+def test_position_of_a_blocked_thread_stays_and_that_of_a_working_one_moves():
+    first = activity.position_of(threading.get_ident())
+    assert activity.position_of(threading.get_ident()) != first
+    assert len({tuple(activity.position_of(threading.get_ident())) for _ in range(3)}) == 1

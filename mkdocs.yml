@@ -47,6 +47,7 @@ nav:
   - Your program:
       - trainer.md
       - own-loop.md
+      - presets.md
       - replicas.md
       - titan.md
   - Running:

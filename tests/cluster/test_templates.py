@@ -25,6 +25,7 @@ OPTIONS = {
     "chain": (*GPU, "--sbatch-arg=--array=1-2%1"),
     "debug_one_node": (),
     "infiniband_mi300x": GPU,
+    "megatron_mi300x": (*GPU, "--spares", "0"),
     "nvidia_h100": GPU,
     "slingshot_mi250x": (*GPU, "--cpus-per-node", "1"),
     "torchtitan_diloco": (*GPU, "--spares", "0"),
@@ -32,6 +33,7 @@ OPTIONS = {
     "train_ddp": GPU,
     "train_fsdp": (*GPU, "--nodes-per-replica", "1"),
 }
+LONG = ("megatron_mi300x", "torchtitan_hsdp")
 
 
 def test_every_template_is_submitted_here() -> None:
@@ -44,6 +46,7 @@ class Folder:
     def __init__(self, cluster: DevCluster, place: Path) -> None:
         self.place = place
         shutil.copy(Path(__file__).with_name("programs") / "steps.py", place / "train.py")
+        (place / "pretrain_gpt.py").write_text("import sys\nassert '--exit-signal-handler' in sys.argv")
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1"}
 
@@ -63,7 +66,7 @@ def folder(devcluster: DevCluster, tmp_path: Path) -> Folder:
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.tier("long")) if name == "torchtitan_hsdp" else name for name in OPTIONS],
+    [pytest.param(name, marks=pytest.mark.tier("long")) if name in LONG else name for name in OPTIONS],
 )
 def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     folder.call(SLURM_FT, "templates", "copy", name)

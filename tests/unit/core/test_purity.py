@@ -9,7 +9,7 @@ from slurm_ft import core
 
 PURE_MODULES = (
     "__future__", "collections", "dataclasses", "datetime", "difflib", "enum", "functools", "heapq", "itertools",
-    "json", "math", "re", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
+    "json", "math", "re", "shlex", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
     "slurm_ft.util.units",
 )  # fmt: skip
 FILES = sorted(Path(core.__file__).parent.rglob("*.py"))

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft import env
-from slurm_ft.core.spec import BAD_NODES, HostSpec
 from slurm_ft.core.preset import Preset
+from slurm_ft.core.spec import BAD_NODES, HostSpec
 from slurm_ft.core.timeout_settings import parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.presets import parse_presets

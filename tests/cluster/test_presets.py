@@ -57,7 +57,7 @@ def test_preemption_makes_a_program_with_a_signal_handler_save_once(start, tmp_p
     ended = job.has_stopped()
     assert ended.data["code"] == 75 and "preempted" in ended.data["why"]
     assert sorted(path.name for path in (tmp_path / "out").glob("iter_*")) == ["iter_0000005", "iter_0000007"]
-    assert len(job.events(Kind.CHECKPOINT_STARTED)) == 2
+    assert {event.data["step"] for event in job.events(Kind.CHECKPOINT_ENDED)} == {5, 7}
     job.resume()
     assert starts(tmp_path) == [0, 7]
     assert_right_model(tmp_path)

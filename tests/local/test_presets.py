@@ -53,12 +53,14 @@ def test_directory_that_all_ranks_overwrite_is_never_resumed_with_mixed_steps(ru
     assert saved_steps(run) == [5, 10, 15, 20]
 
 
-def test_megatron_conventions_behind_a_wrapper_that_forwards_no_arguments(run: Run) -> None:
-    """The first job has a torn tracker, and exits early with code 0. The second one finishes."""
+@pytest.mark.parametrize("is_wrapped", [False, pytest.param(True, marks=LONG)])
+def test_megatron_conventions(run: Run, is_wrapped: bool) -> None:
+    """The first job has a torn tracker, and exits early with code 0. The wrapper forwards no arguments."""
     order_kills(run.folder, "tracker-10-0")
     training = program(run, "tracker", "--train-iters", "20", "--exit-interval", "12", "--load", "none", "--finetune")
     exported = run.folder / "exported"
-    command = ("bash", "-c", f"{PYTHON} -c pass; {shlex.join(training)} && touch {shlex.quote(str(exported))}")
+    script = f"{PYTHON} -c pass; {shlex.join(training)} && touch {shlex.quote(str(exported))}"
+    command = ("bash", "-c", script) if is_wrapped else training
     run.start(*TWO_RANKS, "--preset=megatron", command=command)
     code, output = run.ended()
     assert code == 75 and "exited at step 12 of 20" in output
@@ -67,7 +69,7 @@ def test_megatron_conventions_behind_a_wrapper_that_forwards_no_arguments(run: R
     assert run.ended()[0] == 0
     assert starts(run.folder) == [0, 5, 12]
     assert_right_model(run.folder)
-    assert exported.exists()
+    assert exported.exists() == is_wrapped
 
 
 @LONG

@@ -166,8 +166,9 @@ class SlurmFTRun(Run):
 
     def end(self) -> None:
         if self.cluster is not None and not self.over:  # terminating `submit` does not end its job
+            # With SIGKILL, because the run would first save its state after SIGTERM.
             environ = self.cluster.environ
-            subprocess.run(["scancel", "--full", f"--user={os.getuid()}"], env=environ, check=False)
+            subprocess.run(["scancel", "--signal=KILL", f"--user={os.getuid()}"], env=environ, check=False)
             deadline = time.monotonic() + 30
             while subprocess.run(["squeue", "-h"], env=environ, capture_output=True).stdout.strip():
                 if time.monotonic() > deadline:

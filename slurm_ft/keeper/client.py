@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -36,13 +37,14 @@ class KeeperEntry(NamedTuple):
 
 
 class KeeperClient:
-    """A connection to a keeper. Not thread-safe.
+    """A connection to a keeper. Threads that share it take turns.
 
     Methods raise KeeperRefused if the keeper rejects a request, and OSError if the connection fails.
     """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
+        self._turn = threading.Lock()
 
     @classmethod
     def connect(cls, path: str | Path, timeout: float = 2.0, reply_timeout: float = REPLY_TIMEOUT) -> Self:
@@ -131,11 +133,12 @@ class KeeperClient:
         self._request({"op": "drop", "name": name})
 
     def _request(self, request: Packet, descriptors: list[int] | tuple[int, ...] = ()) -> tuple[Packet, list[int]]:
-        send(self._socket, {"v": VERSION, **request}, descriptors)
-        try:
-            received = receive(self._socket)
-        except ValueError as error:
-            raise OSError(f"the keeper's reply is malformed: {error}") from None
+        with self._turn:  # a reply does not say which request it answers
+            send(self._socket, {"v": VERSION, **request}, descriptors)
+            try:
+                received = receive(self._socket)
+            except ValueError as error:
+                raise OSError(f"the keeper's reply is malformed: {error}") from None
         if received is None:
             raise ConnectionError("the keeper closed the connection")
         reply, attached = received

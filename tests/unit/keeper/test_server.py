@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -140,6 +141,18 @@ def test_allocated_memory_is_populated_and_sealed(client: KeeperClient) -> None:
             os.ftruncate(descriptor, MIB)
     finally:
         os.close(descriptor)
+
+
+def test_threads_that_share_a_client_get_their_own_replies(client: KeeperClient) -> None:
+    """A snapshot's thread asks for its copy while the training thread allocates live state."""
+
+    def allocated_size(size: int) -> int:
+        with open(client.allocate(size), "rb") as memory:
+            return os.fstat(memory.fileno()).st_size
+
+    sizes = list(range(1, 201))
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(allocated_size, sizes)) == sizes
 
 
 def test_non_memory_descriptors_are_rejected(client: KeeperClient) -> None:

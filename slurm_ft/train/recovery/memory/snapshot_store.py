@@ -149,7 +149,7 @@ class SnapshotStore(StateStore):
             old.memory.close()
 
     def _copy_to_neighbor(self) -> None:
-        """Runs in the snapshot's thread. The training thread uses the client only after it has waited for that."""
+        """Runs in the snapshot's thread."""
         if self.asks_for_copies:
             error = self.client.copy(self.name)
             self._copy_errors = [*self._copy_errors[-MAX_FAILED_COPIES:], error] if error else []

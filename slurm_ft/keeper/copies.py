@@ -269,8 +269,15 @@ class Replicator:
             if previous != host and is_in_use:
                 self._drop_remote(name, previous)
 
+    def drop_copy(self, name: str) -> None:
+        """Follows the drop of a local entry. Its copy would otherwise fill the neighbor, and answer the next claim."""
+        self._copied.pop(name, None)
+        origin, holder = self._registry.locate_copy(name)
+        if origin == self._host:
+            self._drop_remote(name, holder)
+
     def _drop_remote(self, name: str, host: str) -> None:
-        """Asks the previous holder of a copy to release it."""
+        """Asks the holder of a copy to release it."""
         peer = self._registry.find(host)
         if peer is not None:
             with contextlib.suppress(*FAILURES), self._connected(peer) as connection:

@@ -114,6 +114,8 @@ def handle_request(
         return {"ok": True, "is_wanted": replicator is not None, "error": error}, [], None
     if operation == "drop":
         store.drop(name, pid)
+        if replicator is not None:
+            replicator.drop_copy(name)
         return {"ok": True}, [], None
     raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
 

@@ -33,6 +33,8 @@ from slurm_ft.keeper.memory_format import (
     SnapshotInfo,
 )
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, host_groups, rank_neighbors, switch_of
+from slurm_ft.keeper.protocol import VERSION
+from slurm_ft.keeper.server import handle_request
 from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -130,6 +132,15 @@ def test_a_waiting_rank_learns_whether_its_newest_snapshot_was_copied(hosts: dic
     host.write_snapshot(10, 1)
     assert "refused" in host.copies.copy_now(NAME)
     host.die()
+
+
+def test_dropped_state_leaves_no_copy(hosts: dict[str, Host]) -> None:
+    host = hosts["h0"]
+    host.write_snapshot(8, 1)
+    assert host.copies.copy_now(NAME) == ""
+    handle_request(host.store, {"v": VERSION, "op": "drop", "name": NAME}, [], os.getpid(), host.copies)
+    assert not hosts["h2"].store.names()
+    assert host.copies.fetch_if_newer(NAME, os.getpid(), include_previous=True) == ""
 
 
 def test_copy_keeps_the_snapshot_that_training_has_resumed_from(hosts: dict[str, Host]) -> None:

@@ -1,5 +1,6 @@
 """How survivors divide a replicated state, with simulated keepers."""
 
+import errno
 import random
 from types import SimpleNamespace
 
@@ -11,7 +12,7 @@ from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.train.recovery.jit import hand_over
 from slurm_ft.train.recovery.jit.hand_over import HandOver, Ring
-from slurm_ft.train.recovery.jit.targets import KeeperLost
+from slurm_ft.train.recovery.jit.targets import KeeperLost, StorageTarget
 
 pytestmark = pytest.mark.tier("quick")
 NODES = 16
@@ -87,3 +88,16 @@ def test_state_streams_to_storage_if_the_keeper_cannot_hold_it(tmp_path, monkeyp
     for rank in (0, 1):
         replica.save(rank)
     assert jit_files.is_stored([tmp_path], replica.manifest)
+
+
+def test_rank_without_room_leaves_a_checkpoint_that_others_have_completed(tmp_path, monkeypatch):
+    manifest = Manifest("step-1", 1, 0, ranks=1, places=(str(tmp_path),))
+    (piece,) = manifest.pieces()
+
+    def full(place, piece):
+        (place / piece).write_bytes(b"from another rank")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(jit_files, "writing", full)
+    StorageTarget(manifest, lambda: None, patience=0.0).put(piece, memoryview(b"x"))
+    assert jit_files.is_stored([tmp_path], manifest)

@@ -93,7 +93,7 @@ class StorageTarget:
 
     def put(self, piece: str, data: memoryview) -> None:
         self._places = self._places or by_room(self._manifest)
-        while errors := self._try_places(piece, data):
+        while (errors := self._try_places(piece, data)) and not self.has(piece):  # another rank may have had room
             self._wait_or_raise(errors)
 
     def _try_places(self, piece: str, data: memoryview) -> list[OSError]:

@@ -12,8 +12,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from slurm_ft.keeper.network import FAILURES, Message, Operation
@@ -39,6 +41,8 @@ class PieceService:
     def __init__(self, store: PieceStore, keepers: RemoteKeepers) -> None:
         self._store = store
         self._keepers = keepers
+        self._lock = threading.Lock()
+        self._detached_bytes = 0  # of all running writes; changed only under the lock
 
     @property
     def operations(self) -> dict[str, Operation]:
@@ -88,33 +92,40 @@ class PieceService:
         pieces = self._store.get(manifest.training, names)
         report_progress = _progress_reporter(connection)
         try:
-            if request["detach"]:
-                pieces = _detached(pieces, report_progress)
-            for name, piece in zip(names, pieces, strict=True):
-                _write_piece(Path(request["place"]), name, piece, report_progress)
+            with self._spare_memory(pieces if request["detach"] else []) as may_copy:
+                if may_copy:  # training overwrites a snapshot two steps after it has resumed
+                    pieces = [_copy(piece, report_progress) for piece in pieces]
+                for name, piece in zip(names, pieces, strict=True):
+                    _write_piece(Path(request["place"]), name, piece, report_progress)
         except SnapshotOverwritten:
             raise KeeperRefused(OVERWRITTEN) from None
         except OSError as error:
             raise KeeperRefused(error.strerror or str(error)) from None
         connection.send_message({"ok": True, "done": True})
 
+    @contextlib.contextmanager
+    def _spare_memory(self, pieces: Sequence[Piece | SnapshotPiece]) -> Iterator[bool]:
+        """Yields whether there is plenty of memory to copy the snapshots, besides those of the node's other writes."""
+        size = sum(piece.size for piece in pieces if isinstance(piece, SnapshotPiece))
+        with self._lock:
+            if SPARE_MEMORY_FACTOR * (self._detached_bytes + size) > available_memory():
+                size = 0
+            self._detached_bytes += size
+        try:
+            yield size > 0
+        finally:
+            with self._lock:
+                self._detached_bytes -= size
+
     def _forget(self, connection: Connection, request: Message) -> None:
         self._store.forget(request["training"], request["folders"])
         connection.send_message({"ok": True})
 
 
-def _detached(
-    pieces: Sequence[Piece | SnapshotPiece], report_progress: Callable[[], None]
-) -> list[Piece | SnapshotPiece]:
-    """Copies snapshots if memory is plentiful. Training overwrites them two steps after it has resumed."""
-    size = sum(piece.size for piece in pieces if isinstance(piece, SnapshotPiece))
-    if not size or SPARE_MEMORY_FACTOR * size > available_memory():
-        return list(pieces)
-    copies: list[Piece | SnapshotPiece] = []
-    for piece in pieces:
-        copies.append(Piece.of(piece.chunks()))
-        report_progress()
-    return copies
+def _copy(piece: Piece | SnapshotPiece, report_progress: Callable[[], None]) -> Piece:
+    copy = Piece.of(piece.chunks())
+    report_progress()
+    return copy
 
 
 def _write_piece(place: Path, name: str, piece: Piece | SnapshotPiece, report_progress: Callable[[], None]) -> None:

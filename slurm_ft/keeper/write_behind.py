@@ -97,6 +97,7 @@ def _store_in(
     """Gives the pieces of a keeper that fails to their other holders. If that fails too, frees the space again."""
     holders = holdings.holders[manifest.training]
     failed: dict[str, BaseException] = {}
+    unstored = set(_missing(manifest))
     try:
         jit_files.write_manifest(place, manifest)
         while missing := _missing(manifest):
@@ -113,7 +114,7 @@ def _store_in(
                 return
             failed |= errors
     except FAILURES:
-        _remove_held(place, manifest, holders)
+        _remove_own(place, manifest, unstored & holders.keys())
         raise
 
 
@@ -122,12 +123,11 @@ def _missing(manifest: Manifest) -> list[str]:
     return [piece for piece in manifest.pieces() if piece not in stored]
 
 
-def _remove_held(place: Path, manifest: Manifest, holders: Holders) -> None:
-    """Ranks that lacked memory have written their pieces directly, and those have no other copy."""
-    pieces = manifest.pieces()
-    if all(piece in holders for piece in pieces):
+def _remove_own(place: Path, manifest: Manifest, pieces: set[str]) -> None:
+    """Removes the `pieces` of a failed write. Others may have no second copy, or belong to an older checkpoint too."""
+    if all(piece in pieces for piece in manifest.pieces() if piece.startswith(f"{manifest.name}/")):
         jit_files.delete(place / manifest.name)
-    for piece in filter(holders.__contains__, pieces):
+    for piece in pieces:
         with contextlib.suppress(OSError):
             (place / piece).unlink()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 import time
 from collections.abc import Collection, Mapping
@@ -58,7 +59,9 @@ def survey(keepers: RemoteKeepers, situation: Situation) -> Survey:
         is_needed = not (is_stored and newest.replica in situation.training)
         released = [m for m in at_rest if m.recency < newest.recency or (m == newest and not is_needed)]
         folders = {folder for m in released if not m.is_sharded for folder in m.folders}
-        keepers.forget(found.holdings, training, folders - set(newest.folders if is_needed else ()))
+        # The stages of a step can share the ranks' small state, also with one that is still being handed over.
+        shared = {folder for m in at_rest if m not in released for folder in m.folders}
+        keepers.forget(found.holdings, training, folders - shared)
         if is_needed and not _is_superseded(newest, situation):
             (found.stored if is_stored else found.unstored).append(newest)
     return found
@@ -71,15 +74,20 @@ def _is_complete(manifest: Manifest, holdings: Holdings) -> bool:
 
 
 def _is_superseded(manifest: Manifest, situation: Situation) -> bool:
-    """Returns whether storage has a snapshot's step in another form. Ranks release a replicated state themselves."""
+    """Returns whether an ordinary checkpoint is as new as a snapshot. Ranks release a replicated state themselves."""
     if not manifest.is_sharded:
         return False
+    if situation.saved_at_stop.get(manifest.replica, -1) >= manifest.step:
+        return True
     try:
         notes = json.loads(Path(manifest.training, jit_files.TRAINING_NOTES).read_bytes())
     except (FileNotFoundError, ValueError):
         notes = {}
-    ordinary = [step for step, path in notes.get("checkpoints", ()) if path not in notes.get("rejected", ())]
-    return manifest.step in (*ordinary, situation.saved_at_stop.get(manifest.replica))
+    # A restart takes the one that was written last. After a rollback, that is not the one with the highest step.
+    for step, path in reversed(notes.get("checkpoints", ())):
+        if path not in notes.get("rejected", ()) and ("://" in path or os.path.exists(path)):
+            return bool(step >= manifest.step)
+    return False
 
 
 class _Cancelled(Exception):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
+import time
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, survey
@@ -27,6 +29,8 @@ TRIGGERS = frozenset({Kind.JIT_ENDED, Kind.AGENT_CLEARED, Kind.STEP_EXITED, Kind
 HAS_RANKS = RANKS_RUN | {State.BROKEN, State.CLEARING, State.ENDING}
 SURVEY_PAUSE = 0.2
 """Seconds between two surveys, because each node of a replica causes a trigger."""
+RETRY_INTERVAL = 60.0
+"""Seconds after which a failed write is tried again. The job may end without notice."""
 
 
 def describe(manifest: Manifest) -> str:
@@ -42,6 +46,8 @@ class WriteBehind:
         self._wanted = asyncio.Event()
         self._awaited: set[int] = set()  # replicas whose state is in storage, and also in memory until they resume
         self._saved_at_stop: dict[int, int] = {}
+        self._warned: set[str] = set()  # names of states
+        self._retry_at = math.inf
         self.writes: dict[str, Write] = {}
         """The latest write of each training."""
         self.is_last_chance = False
@@ -82,6 +88,10 @@ class WriteBehind:
             if not (write.is_running or write.is_reported):
                 write.is_reported = True
                 self._report(write)
+        if time.monotonic() >= self._retry_at:
+            self._retry_at = math.inf
+            self.writes = {key: write for key, write in self.writes.items() if self.is_last_chance or not write.error}
+            self.request()
 
     def _report(self, write: Write) -> None:
         state = describe(write.manifest)
@@ -89,7 +99,11 @@ class WriteBehind:
             self._supervisor.note(f"the keepers have written {state} to {write.place}")
             self.request()
         elif write.error and not self.is_last_chance:
-            self._supervisor.note(f"warning: {state} is only in memory, because it cannot be written: {write.error}")
+            self._retry_at = time.monotonic() + RETRY_INTERVAL
+            if write.manifest.name not in self._warned:
+                self._warned.add(write.manifest.name)
+                problem = f"{state} is only in memory, because it cannot be written: {write.error}"
+                self._supervisor.note(f"warning: {problem}")
 
     def _training_replicas(self) -> set[int]:
         """Returns the replicas whose ranks could hand over a newer state."""

@@ -4,11 +4,13 @@ import asyncio
 import errno
 import json
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
 
 from slurm_ft.controller.checkpoints import held_states, last_write
+from slurm_ft.controller.checkpoints import write_behind as background_writes
 from slurm_ft.controller.checkpoints.held_states import Situation
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
@@ -188,6 +190,78 @@ def test_snapshot_that_training_overwrites_is_stored_whole_or_not_at_all(cluster
         with pytest.raises(SnapshotOverwritten):
             cluster.store(manifest)
         assert not jit_files.stored_pieces(cluster.places, manifest)
+
+
+def test_stages_of_a_step_keep_the_small_state_that_they_share(cluster, full):
+    stored = cluster.hand_over(5, "h0")
+    cluster.store(stored)
+    later = stored._replace(name="step-5.1", stage=1)
+    store = cluster.stores["h0"]
+    store.put(later, later.record, Piece.of(iter([b"first"])))
+    cluster.survey(training={0})
+    for name in later.common_pieces():
+        store.put(later, name, Piece.of(iter([b"rest"])))
+    assert cluster.remote.survey(NAMES).is_complete(later)
+    full.update(cluster.places)
+    with pytest.raises(write_behind.NotStored):
+        cluster.store(later)
+    assert jit_files.is_stored(cluster.places, stored)
+    assert jit_files.read_manifests(cluster.places).keys() == {stored.name}
+
+
+@pytest.mark.parametrize(
+    ("checkpoints", "is_written"),
+    [([(9, ".")], False), ([(7, ".")], False), ([(6, ".")], True), ([(9, "gone")], True), ([(9, "."), (6, ".")], True)],
+)
+def test_snapshot_is_written_only_if_a_restart_would_use_it(cluster, checkpoints, is_written):
+    manifest = cluster.snapshot(7, 0)
+    cluster.snapshot(7, 1)
+    folder = cluster.places[0]
+    folder.mkdir()
+    notes = {"checkpoints": [(step, str(folder / path)) for step, path in checkpoints]}
+    (folder / jit_files.TRAINING_NOTES).write_text(json.dumps(notes))
+    assert cluster.survey().unstored == [manifest] * is_written
+    assert cluster.survey(saved={0: 8}).unstored == []
+
+
+def test_parallel_writes_share_the_spare_memory_of_their_node(cluster, monkeypatch):
+    manifest = cluster.manifest(7)
+    for rank in (0, 1):
+        cluster.hosts["h0"].write_snapshot(7, 7, f"0-{rank}.snapshot", manifest=manifest._asdict(), rank=rank)
+    (shard,) = cluster.stores["h0"].get(manifest.training, [manifest.of_rank(0)])
+    monkeypatch.setattr(piece_service, "available_memory", lambda: piece_service.SPARE_MEMORY_FACTOR * shard.size)
+    both_write = threading.Barrier(2, timeout=60)
+    are_copies = []
+
+    def write(place, name, piece, report_progress):
+        are_copies.append(isinstance(piece, Piece))
+        both_write.wait()
+
+    monkeypatch.setattr(piece_service, "_write_piece", write)
+    cluster.store(manifest)
+    assert sorted(are_copies) == [False, True]
+
+
+def test_failed_background_write_is_tried_again_and_reported_once(cluster, full, monkeypatch):
+    monkeypatch.setattr(background_writes, "RETRY_INTERVAL", 0.0)
+    manifest = cluster.hand_over(5, "h0")
+    full.update(cluster.places)
+    notes = []
+    supervisor = SimpleNamespace(state=SimpleNamespace(replicas=[]), note=notes.append)
+    keepers = SimpleNamespace(copies=1, usable_hosts=lambda state: NAMES)
+
+    async def main():
+        background = WriteBehind(cluster.paths, Policy(), supervisor, None, keepers)
+        for has_room in (False, False, True):
+            if has_room:
+                full.clear()
+            await background.start_writes()
+            wait_until(lambda: not background.writes[manifest.training].is_running)
+            background.check()
+
+    asyncio.run(main())
+    assert jit_files.is_stored(cluster.places, manifest)
+    assert ["only in memory" in note for note in notes] == [True, False]
 
 
 def end_run(cluster, outage_timeout, on_note):

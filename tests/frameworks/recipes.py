@@ -31,6 +31,18 @@ def repeated_updates(folder):
     return sorted(step for step in attempts if len(attempts[step]) > 1)
 
 
+def added_waits(folder, step):
+    """Returns how many more times than without slurm-ft rank 0 waits for the GPU between two updates."""
+
+    def waits(variant):
+        rows = [row for row in records(folder / variant, "update") if row["rank"] == 0]
+        before, after = ([row for row in rows if row["step"] == each][-1] for each in (step - 1, step))
+        assert before["attempt"] == after["attempt"]
+        return after["waits"] - before["waits"]
+
+    return waits("protected") - waits("plain")
+
+
 def assert_identical(folder, faults):
     """Checks that every fault happened, and that each rank ended exactly as without faults and without slurm-ft."""
     assert len(list(folder.glob("protected/fault-*"))) == len(faults.split()), folder.name

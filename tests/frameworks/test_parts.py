@@ -1,5 +1,6 @@
 """The parts of just-in-time checkpoints, in one process."""
 
+import contextlib
 import errno
 import json
 import pickle
@@ -16,9 +17,9 @@ from torch.utils.data import DataLoader  # noqa: E402
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
-from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402  # noqa: E402
+from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
-from slurm_ft.train.recovery.jit import shares, trigger  # noqa: E402
+from slurm_ft.train.recovery.jit import shares, store, trigger  # noqa: E402
 from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
 from slurm_ft.train.recovery.loop_recovery import LoopRecovery  # noqa: E402
 from slurm_ft.train.recovery.memory import snapshots  # noqa: E402
@@ -139,6 +140,21 @@ def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):
     assert loop.candidates() == [] and list(tmp_path.glob("set-aside/step-1*"))
 
 
+@pytest.mark.parametrize(("blocked", "written"), [((), 2), ((2,), 1), ((1, 2), 0), ((0, 1, 2), None)])
+def test_stage_that_the_device_has_not_finished_is_not_written(trainings, monkeypatch, blocked, written):
+    """A commit does not wait for the device, where a hook's collective with a dead rank may precede it."""
+    monkeypatch.setattr(store, "UPDATE_TIMEOUT", 0)
+    monkeypatch.setattr(store, "HOOK_TIMEOUT", 0)
+    jit = trainings[0].store
+    jit.begin()
+    for stage in range(3):
+        jit.commit(2, stage)
+        jit.last_commit().captured.has_arrived = lambda stage=stage: stage not in blocked
+    with pytest.raises(InvalidState, match="interrupted") if written is None else contextlib.nullcontext():
+        trainings[0].write()
+    assert [each.stage for each in jit.catalog.candidates()] == ([] if written is None else [written])
+
+
 def interrupt_update(training):
     with pytest.raises(ZeroDivisionError), training.store.update(2):
         raise ZeroDivisionError
@@ -214,6 +230,26 @@ def test_own_state_that_an_update_changes_is_not_copied_to_other_ranks():
     assert rank_state.advance(ranks[1], ranks[0], ranks[0] | {"groups": b"y"}, True) == ranks[1] | {"groups": b"y"}
     with pytest.raises(InvalidState, match="cursor"):
         rank_state.advance(ranks[1], ranks[0], ranks[0] | {"extra.cursor": b"1"}, True)
+
+
+def test_loss_scale_is_restored_from_tensors():
+    def scaler_after(steps):
+        scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
+        optimizer = torch.optim.SGD([weight := torch.ones(1, requires_grad=True)])
+        for _ in range(steps):
+            scaler.scale(weight.sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        optimizer.scaler = scaler
+        return scaler, find_sources([], [optimizer], {}).extra["scaler.0"]
+
+    trained, saved = scaler_after(3)
+    assert torch.is_tensor(saved.state_dict()["scale"])
+    for state in (saved.state_dict(), trained.state_dict()):  # earlier releases have stored the latter
+        restarted, part = scaler_after(0)
+        part.load_state_dict(state)
+        assert repr(restarted.state_dict()) == repr(trained.state_dict())
+        assert (restarted.get_scale(), restarted.state_dict()["_growth_tracker"]) == (8.0, 1)
 
 
 class Noisy(torch.utils.data.Dataset):

@@ -8,6 +8,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from tests.frameworks.recipes import (
     OPTIONS,
+    added_waits,
     assert_identical,
     assert_no_loss,
     command,
@@ -85,6 +86,14 @@ def test_failures_lose_no_update(run, program):
     assert "nothing" in stated_costs(run)
 
 
+@pytest.mark.tier("long")
+def test_ranks_that_die_together_lose_no_update_while_each_has_a_partner(run):
+    """Of five ranks, rank 0 has the partners 1 and 3."""
+    faults = "0:2:forward 1:2:forward 2:5:update 4:9:backward"
+    train(run, "keep", {"five": {"wrapper": "ddp", "faults": faults}}, ranks=5)
+    assert_no_loss(run.folder / "five", faults)
+
+
 @pytest.mark.parametrize(
     ("program", "personality", "options"),
     [
@@ -96,6 +105,8 @@ def test_kill_on_the_emulated_gpu(run, program, personality, options):
     run.environment |= emulated_gpu(personality)
     output = train(run, program, {"gpu": {"max_steps": 5, "faults": "0:3:backward", **options}}, ranks=2)
     assert_no_loss(run.folder / "gpu", "0:3:backward")
+    if program == "trainer":  # one for the small state, and one for the exchange
+        assert added_waits(run.folder / "gpu", 5) == 2
     assert VIOLATION not in output
 
 
@@ -104,7 +115,7 @@ def test_kill_on_the_emulated_gpu(run, program, personality, options):
     [
         ("keep", {wrapper: {"wrapper": wrapper, "every": 2} for wrapper in ("fsdp", "zero")}),
         ("lightning", {"fsdp": {"kind": "Sharded"}}),
-        ("trainer", {"fsdp": {"fsdp": True, "fsdp_config": {"version": 2}, "max_steps": 5, "save_strategy": "no"}}),
+        ("trainer", {"fsdp": {"fsdp": True, "fsdp_config": {"version": 2}, "max_steps": 6, "save_strategy": "no"}}),
         ("keep", {f"deepspeed{n}": {"wrapper": "deepspeed", "stage": n, "every": 2} for n in (1, 2, 3)}),
     ],
     ids=["keep", "lightning", "trainer", "deepspeed"],
@@ -118,6 +129,8 @@ def test_sharded_state_resumes_from_a_snapshot(run, program, recipes):
     for name in recipes:
         assert_identical(run.folder / name, "1:4:forward")
         assert 1 not in repeated_updates(run.folder / name)
+    if program == "trainer":
+        assert added_waits(run.folder / "fsdp", 6) <= 2
     assert "since_snapshot" in stated_costs(run) and "nothing" not in stated_costs(run)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 DYNAMO_MODULE = "torch._dynamo"
@@ -27,6 +29,30 @@ def dtensor_spec(dtensor: Any) -> Any:
 
 def is_persistent_buffer(module: Any, name: str) -> bool:
     return name not in module._non_persistent_buffers_set
+
+
+class ScalerState:
+    """A GradScaler's state with the scale and the counter as tensors. Its own `state_dict` waits for the GPU twice."""
+
+    def __init__(self, scaler: Any) -> None:
+        self._scaler = scaler
+
+    def state_dict(self) -> dict[str, Any]:
+        scaler = self._scaler
+        scale = getattr(scaler, "_scale", None)
+        counter = getattr(scaler, "_growth_tracker", None)
+        if scale is not None and counter is not None:
+            stand_in = SimpleNamespace(**vars(scaler) | {"get_scale": lambda: scale})
+            stand_in._get_growth_tracker = lambda: counter
+            with contextlib.suppress(AttributeError, TypeError):  # a subclass or another version needs more of it
+                return dict(type(scaler).state_dict(stand_in))
+        return dict(scaler.state_dict())
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        numbers = {
+            name: state[name].item() for name in ("scale", "_growth_tracker") if hasattr(state.get(name), "item")
+        }
+        self._scaler.load_state_dict(state | numbers)
 
 
 def is_flat_parameter(parameter: Any) -> bool:

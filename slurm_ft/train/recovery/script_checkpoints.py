@@ -1,12 +1,13 @@
 """Gives the checkpoints that a `keep` loop writes by itself a record (disk.py), and applies it when the loop resumes.
 
 Only the script knows where its checkpoints are, so a record is named after its step. Usually rank 0 saves alone, and no
-collective is possible. Under DDP it needs none, because it has the state of all ranks from the last exchange.
+collective is possible. Under DDP it needs none, because it can ask for the ranks' payloads of the last exchange.
 """
 
 from __future__ import annotations
 
 import contextlib
+import pickle
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -36,6 +37,7 @@ class ScriptCheckpoints:
         self._is_writer = training.is_writer
         self._sources = sources
         self._jit = jit
+        self._requests = jit.serve_payloads()
         self._step_state = StepState(sources, jit)
         self._saved_step: int | None = None
         self._first_save: rank_state.Items = {}  # the state at the first save of that step
@@ -47,6 +49,7 @@ class ScriptCheckpoints:
             _listeners.append(self._before_save)
 
     def close(self) -> None:
+        self._requests.close()
         with contextlib.suppress(ValueError):
             _listeners.remove(self._before_save)
 
@@ -69,8 +72,12 @@ class ScriptCheckpoints:
         own = self._step_state.pack(commit.step) if may_be_checkpoint else None
         if own is None:  # also when the script has swapped in averaged weights
             return
-        ranks = self._jit.committed_ranks()
-        record = Record(commit.step, len(ranks), self._fingerprint(), self._all_ranks(commit, own, ranks), {})
+        payloads = self._requests.of_all_ranks(commit.exchange)
+        if payloads is None:
+            cost = "will not restore the RNG states and the data position"
+            warn("small_state", f"a rank does not answer, so a resume from the checkpoint of step {commit.step} {cost}")
+        ranks = self._all_ranks(commit, own, [pickle.loads(payload) for payload in payloads]) if payloads else None
+        record = Record(commit.step, collectives.replica().size, self._fingerprint(), ranks, {})
         self._checkpoints.add(commit.step, _name(commit.step), record)
 
     def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:

@@ -10,7 +10,6 @@ import abc
 import contextlib
 import itertools
 import pickle
-import struct
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from types import ModuleType
@@ -21,9 +20,6 @@ import torch.distributed as dist
 
 T = TypeVar("T")
 R = TypeVar("R")
-HEADER = struct.Struct("<qq")
-"""The number of the exchange and the length of the payload."""
-RETAINED_EXCHANGES = 4
 
 
 class ReplicaGroup(abc.ABC):
@@ -206,43 +202,3 @@ def through(group: ReplicaGroup | None) -> Iterator[None]:
 def device_for(model_device: torch.device) -> torch.device:
     """Returns the device on which the default group communicates."""
     return model_device if dist.is_initialized() and dist.get_backend() != "gloo" else torch.device("cpu")
-
-
-class ByteExchange:
-    """Gathers bytes from all ranks, usually in one collective."""
-
-    def __init__(self, device: torch.device) -> None:
-        self._device = device
-        self._capacity = 0
-        self._count = 0
-        self._retained: dict[int, dict[int, bytes]] = {}  # replaced and never changed, because other threads read it
-
-    def retained(self) -> dict[int, dict[int, bytes]]:
-        """Returns the payloads that this rank holds, by exchange and rank. Any thread may call it, at any time."""
-        return self._retained
-
-    def _retain(self, payloads: dict[int, bytes]) -> None:
-        recent = {number: held for number, held in self._retained.items() if number > self._count - RETAINED_EXCHANGES}
-        self._retained = recent | {self._count: payloads}
-
-    def __call__(self, payload: bytes) -> int:
-        """Returns the number of the exchange. Waits for the device, so all earlier collectives have finished."""
-        self._count += 1
-        self._retain({replica().rank: payload})
-        while True:
-            data = HEADER.pack(self._count, len(payload)) + payload[: self._capacity].ljust(self._capacity)
-            row = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(self._device)
-            rows = row.new_zeros(replica().size, len(data))
-            if len(rows) > 1:
-                dist.all_gather(list(rows), row)
-            else:
-                rows[0] = row
-            received = [row.tobytes() for row in rows.cpu().numpy()]
-            headers = [HEADER.unpack_from(row) for row in received]
-            if any(count != self._count for count, _ in headers):  # an aborted NCCL collective returns no error
-                raise RuntimeError("a collective was aborted, or the ranks are not at the same training step")
-            longest = max(length for _, length in headers)
-            if longest <= self._capacity:
-                self._retain({rank: row[HEADER.size :][: headers[rank][1]] for rank, row in enumerate(received)})
-                return self._count
-            self._capacity = (longest // 4096 + 2) * 4096

@@ -9,6 +9,7 @@ import torch
 
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.ddp import synchronized_parameters
+from slurm_ft.train.patches.torch_internals import ScalerState
 from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.state.shards import Stateful, local, parameters_of
 from slurm_ft.train.state.tensor_bytes import is_plain
@@ -33,7 +34,7 @@ def find_sources(
         if _is_zero(optimizer):
             inner.append(getattr(optimizer, "optimizer", optimizer).optim)
         if hasattr(getattr(optimizer, "scaler", None), "state_dict"):  # Accelerate's GradScaler
-            parts[f"scaler.{index}"] = optimizer.scaler
+            parts[f"scaler.{index}"] = ScalerState(optimizer.scaler)
     known = {id(p) for module in modules for p in module.parameters()} | set(map(id, tensors().values()))
     others = [p for optimizer in inner for p in parameters_of(optimizer) if id(p) not in known]
     return TrainingState(

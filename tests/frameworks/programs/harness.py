@@ -24,6 +24,7 @@ STEPS_PER_EPOCH = 6
 MICRO_BATCHES = 2
 VOCABULARY = 32
 LENGTH = 8
+background_waits = []
 
 
 class Training:
@@ -59,9 +60,20 @@ def fault(place, step, parameter=None):
 
 
 def host_waits():
-    """Returns how often the host has waited for the emulated GPU."""
+    """Returns how often the training thread has waited for the emulated GPU."""
     library = sys.modules.get("emulated_gpu.library")
-    return library.lib.host_wait_count() if library else 0
+    return library.lib.host_wait_count() - len(background_waits) if library else 0
+
+
+def note_background_waits(kind):
+    original = kind.synchronize
+
+    def synchronize(self):
+        if threading.current_thread() is not threading.main_thread():
+            background_waits.append(kind)
+        original(self)
+
+    kind.synchronize = synchronize
 
 
 class SlowEvent(torch.cuda.Event):
@@ -146,6 +158,8 @@ def main(train):
     torch.save = save
     if torch.cuda.is_available():
         torch.cuda.Event = SlowEvent
+        note_background_waits(SlowEvent)
+        note_background_waits(torch.cuda.Stream)
     for name, recipe in json.loads(sys.argv[1]).items():
         faults = recipe.pop("faults").split()
         for variant in ("plain", "protected"):

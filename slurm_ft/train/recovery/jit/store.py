@@ -3,8 +3,8 @@
     begin()     before an update: exchanges each rank's own state, and marks the tensors as changing
     commit()    after it: marks them as consistent
 
-Only buffers are copied while training. A rank that has made an update holds the own state of all ranks from just before
-it, even of a rank that died during that update.
+Only buffers are copied while training. A rank that has made an update knows that the own state of each rank from just
+before it is with that rank's partners (runtime/exchange.py), even if the rank dies during the update.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit import shares, trigger
 from slurm_ft.train.recovery.jit.buffers import LargeBuffers
 from slurm_ft.train.recovery.jit.hand_over import COPIES, HandOver, Ring
+from slurm_ft.train.recovery.jit.requests import PayloadRequests
 from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
+from slurm_ft.train.runtime.exchange import ByteExchange
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState
@@ -92,7 +94,8 @@ class JitStore:
         self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
         self._rank = collectives.replica().rank
         self._device = sources.device()
-        self._exchange = collectives.ByteExchange(collectives.device_for(self._device))
+        hosts = catalog.training.hosts
+        self._exchange = ByteExchange(collectives.device_for(self._device), ranks_per_node=hosts.count(hosts[0]))
         self._digest = digest(sources.signatures())
         self._sampled = {id(m): tensor_bytes.spread(list(sources.parameters(m).values())) for m in sources.modules}
         self._changed = threading.Condition()
@@ -105,7 +108,7 @@ class JitStore:
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
         self._token = catalog.training.token
-        self._ring = Ring(catalog.training.hosts, self._rank)
+        self._ring = Ring(hosts, self._rank)
         self._has_checked_room = False
         keeper_request.request_lasting_keeper()
         self.on_off: list[Callable[[str], None]] = []
@@ -202,11 +205,9 @@ class JitStore:
         commit = self._commit
         return None if commit is None or (check_weights and commit.sample != self._sample()) else commit
 
-    def committed_ranks(self) -> list[rank_state.Items]:
-        """Returns the small state of all ranks at the end of the last `update`."""
-        assert self._commit is not None
-        payloads = self._exchange.retained()[self._commit.exchange]
-        return [pickle.loads(payloads[rank]) for rank in sorted(payloads)]
+    def serve_payloads(self) -> PayloadRequests:
+        """Lets rank 0 ask for the small state of all ranks, until the result is closed. All ranks call this."""
+        return PayloadRequests(self._exchange, self._token)
 
     @property
     def gradient_orders(self) -> list[list[int]]:

@@ -163,7 +163,29 @@ def make_kernel(operator):
     return kernel
 
 
+def batch_isend_irecv(operations, original=dist.batch_isend_irecv):
+    """The transfers of a batch progress together, on the communicator of the group's collectives."""
+    if not operations[0].tensor.is_cuda:
+        return original(operations)
+    group = operations[0].group
+    communicator = communicator_of(group)
+    communicator.check_launch()
+    backend = group._get_backend(torch.device("cuda"))
+
+    def run():
+        lib.wait_for_collectives()
+        transfers = {dist.isend: backend.send, dist.irecv: backend.recv}
+        works = [transfers[each.op]([host_view(each.tensor)], each.group_peer, 0) for each in operations]
+        for each, work in zip(operations, works, strict=True):
+            if not communicator.complete(work) and each.op is dist.irecv:
+                fill_with_garbage(host_view(each.tensor))
+
+    launch(run)
+    return [torch._C._distributed_c10d._create_work_from_future(completed_future([]))]
+
+
 def install(_):
+    dist.batch_isend_irecv = batch_isend_irecv
     dist.init_process_group = init_process_group
     dist.distributed_c10d._new_process_group_helper = new_group
     dist.get_backend_config = get_backend_config

@@ -6,6 +6,7 @@ A fault is RANK:STEP:WHERE:ACTION, and happens once. WHERE is `forward`, `update
 
 import hashlib
 import os
+import re
 import signal
 import sys
 import time
@@ -28,7 +29,8 @@ def log(name, value):
 
 def audit(event, arguments):
     is_read = event == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY
-    if is_read and "/step-" in str(arguments[0]) and not str(arguments[0]).endswith(".json"):
+    is_piece = is_read and re.search(r"/(step|exchange)-[^/]+/[\w-]+$", str(arguments[0]))
+    if is_piece:
         log("reads", arguments[0])
 
 

@@ -131,7 +131,7 @@ _OPTIONS = (
                  help="Pin ranks to CPUs: one CPU list per GPU, such as `0-7 8-15`."),
     click.option("--keeper", type=click.Choice(list(KEEPER_MODES)),
                  help="Keep training state in memory that survives a rank's crash: the live tensors, snapshots, or "
-                      "both.  [default: snapshots if the state is sharded, else off]"),
+                      "both.  [default: on demand for Trainer, Lightning and keep()]"),
     click.option("--copies", type=int, metavar="N",
                  help="Number of copies of each --keeper snapshot. 2 stores one in another node's memory.  "
                       "[default: 1 with --keeper, else 2]"),

@@ -289,6 +289,9 @@ class Simulation:
 
     # --- Steps, as the controller calls them ---------------------------------------------------------------------
 
+    def hold(self) -> str:
+        return ""
+
     def launch(self, replica: Replica, number: int) -> tuple[int, str]:
         agents = [Agent(replica.id, number, index, host) for index, host in enumerate(replica.hosts)]
         step = Step(replica.id, number, agents, pid=next(self._numbers) + 1)

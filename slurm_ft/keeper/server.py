@@ -5,7 +5,8 @@ one thread per connection. With `--copies 2` it also replicates snapshots to ano
 pieces of just-in-time checkpoints (pieces.py), and serves them over TCP. A lock allows one keeper per run and node; a
 second one exits with code 0.
 
-In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or if
+In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or
+after SIGTERM once the run has ended: Slurm passes no signal on to the job steps of a cancelled job. It also exits if
 no client is connected and the controller has not updated state.json for `--orphan-timeout` seconds. Its memory is then
 freed, unless another process still has it mapped.
 """
@@ -49,6 +50,7 @@ from slurm_ft.keeper.protocol import (
 )
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.keeper.store import MemoryStore, size_of
+from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
@@ -312,6 +314,16 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
         replicator.start()
 
 
+def _stop_after_run(paths: RunPaths) -> None:
+    while True:
+        with contextlib.suppress(OSError):
+            claim = lease.newest(paths.lease)
+            if claim is not None and claim.ended is not None:
+                os.kill(os.getpid(), signal.SIGHUP)
+                return
+        time.sleep(TICK)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
@@ -341,7 +353,8 @@ def main() -> int:
         for warning in job_signals.nonfatal_signals(os.environ):
             signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
         if "SLURM_JOB_ID" in os.environ:
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            watch = threading.Thread(target=_stop_after_run, args=(RunPaths(options.run_dir),), daemon=True)
+            signal.signal(signal.SIGTERM, lambda *_: None if watch.ident else watch.start())
         maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
         paths = RunPaths(options.run_dir)

@@ -61,15 +61,19 @@ def test_new_job_step_restores_from_the_keepers_job_step(submit, devcluster: Dev
     _nothing_is_left(job)
 
 
-def test_scancel_leaves_no_keeper(submit, devcluster: DevCluster, tmp_path: Path) -> None:
-    job = submit("--replicas", "2", "--keeper", "live", "--", "python", str(PROGRAMS / "kept_steps.py"), "/never")
-    _trains(job, 1, 1)
-    keeper, _ = _keeper(job, 1, 1)
-    (started,) = job.events(Kind.RUN_STARTED)
-    subprocess.run(["scancel", started.data["job_id"]], env=devcluster.environ, check=True, timeout=30)
-    job.output()
-    wait_until(lambda: not os.path.exists(f"/proc/{keeper}"), 40, "the keeper has ended")
-    _nothing_is_left(job)
+def test_scancel_leaves_no_keeper(short_folder: Path, slurm_root: str, tmp_path: Path) -> None:
+    """As with cgroups, the srun clients get no SIGTERM. The keepers must exit without waiting for SIGKILL."""
+    shape = {"hosts": 2, "kill_wait": 600, "proctrack": "pgid", "slurm_root": slurm_root}
+    with DevCluster(folder=short_folder, die_with=os.getpid(), **shape) as cluster:
+        program = ("python", str(PROGRAMS / "kept_steps.py"), "/never")
+        job = Job(cluster, tmp_path, "--replicas", "2", "--keeper", "live", "--", *program)
+        _trains(job, 1, 1)
+        keeper, _ = _keeper(job, 1, 1)
+        (started,) = job.events(Kind.RUN_STARTED)
+        subprocess.run(["scancel", started.data["job_id"]], env=cluster.environ, check=True, timeout=30)
+        job.output()
+        wait_until(lambda: not os.path.exists(f"/proc/{keeper}"), 40, "the keeper has ended")
+        _nothing_is_left(job)
 
 
 def _nothing_is_left(job: Job) -> None:

@@ -233,7 +233,7 @@ class Kept:
         Args:
             rivals: The other states, which the caller restores by itself.
             not_before: The lowest training step to accept.
-            offered: The catalog's candidates. A rank reads such a snapshot from storage if no keeper has its part.
+            offered: The catalog's candidates. If a rank's keeper lacks its part of one, it reads that elsewhere.
         """
         self.count = max([0, *(rival.step for rival in rivals)])
         offered = [each for each in offered if each.source == SNAPSHOT]
@@ -241,8 +241,8 @@ class Kept:
             return None
         wait_for_gpu()  # a pending copy to the host would overwrite what is restored
         in_memory = self._find_candidates()
-        stored = self._stored.candidates(offered) if self._stored else []
-        own = in_memory + [each for each in stored if each not in in_memory]
+        elsewhere = [each for each in offered if each not in in_memory]
+        own = in_memory + (self._stored.candidates(elsewhere) if self._stored else [])
         common = selection.in_all_ranks(own, self._environ, self._entry_name)
         chosen = self._resume.choose([*rivals, *common], not_before)
         is_from_memory = chosen in in_memory and chosen in common

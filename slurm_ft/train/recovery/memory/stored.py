@@ -1,7 +1,8 @@
 """Snapshots in storage (run_folder/jit_files.py): one file per rank, in the format of the keeper's buffers.
 
 The keepers write them after a failure and when the run stops. The ranks write one themselves when a training ends,
-because the next one takes over the keepers' memory.
+because the next one takes over the keepers' memory. Until the file exists, any keeper that holds a shard serves its
+bytes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from typing import Any
 
 import torch
 
+from slurm_ft import env
 from slurm_ft.keeper.memory_format import RECORD, RING_SIZE, STORED_NUMBER, WORD, Parts, stored_head
+from slurm_ft.keeper.network import FAILURES
+from slurm_ft.keeper.pieces import Piece
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.train.recovery.candidate import SNAPSHOT, Candidate
@@ -77,22 +81,40 @@ class StoredSnapshots:
 
     # Reading
 
+    def _piece(self, candidate: Candidate) -> str:
+        return Manifest(candidate.name, candidate.step, 0, 0).of_rank(self._rank)
+
     def _file(self, candidate: Candidate) -> Path | None:
-        piece = Manifest(candidate.name, candidate.step, 0, 0).of_rank(self._rank)
+        piece = self._piece(candidate)
         return next((place / piece for place in self._training.places if (place / piece).exists()), None)
 
     def candidates(self, offered: Sequence[Candidate]) -> list[Candidate]:
-        """Returns those of the catalog's snapshots for which this rank has a file."""
-        return [each for each in offered if each.source == SNAPSHOT and self._file(each) is not None]
+        """Returns those of the catalog's snapshots of which this rank can get its file."""
+        return [each for each in offered if each.source == SNAPSHOT and (self._file(each) or self._holders(each))]
 
-    def read(self, candidate: Candidate) -> Snapshot:
-        """Raises InvalidState if this rank's file is unusable."""
+    def _holders(self, candidate: Candidate) -> list[str]:
+        """Leaves out this node. The rank has claimed what that keeper has, and may have found it corrupt."""
+        locations = self._catalog.locate(candidate)
+        holders = locations.holders.get(self._piece(candidate), []) if locations else []
+        return [host for host in holders if host != os.environ.get(env.HOST)]
+
+    def _map(self, candidate: Candidate) -> KeptMemory:
+        keepers = self._catalog.keepers
+        for host in () if self._file(candidate) else self._holders(candidate):
+            assert keepers is not None
+            request = keepers.reading(host, str(self._training.folder), [self._piece(candidate)])
+            with contextlib.suppress(*FAILURES), request as (_, (chunks,)):
+                piece = Piece.of(chunks)
+                return KeptMemory.of_file(piece.descriptor)
         path = self._file(candidate)
         if path is None:
             raise InvalidState("one of its files is missing")
         with open_private(path) as file:
-            memory = KeptMemory.of_file(file.fileno())
-        snapshot = Snapshot(memory, STORED_NUMBER)
+            return KeptMemory.of_file(file.fileno())
+
+    def read(self, candidate: Candidate) -> Snapshot:
+        """Raises InvalidState if this rank's file is unusable."""
+        snapshot = Snapshot(self._map(candidate), STORED_NUMBER)
         if snapshot.record.get("digest") != self._digest:
             raise InvalidState("it belongs to another model or optimizer")
         snapshot.check()

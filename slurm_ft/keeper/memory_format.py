@@ -37,6 +37,8 @@ RING_SIZE = 2
 """Snapshots per buffer: the valid one, and the one being written."""
 STORED_NUMBER = RING_SIZE
 """The number of the snapshot in a file, which puts it into the first bank."""
+DIVERGED = "nan"
+"""The field of a record that marks a snapshot with NaN, which is neither restored nor stored."""
 
 
 def round_up(value: int, to: int) -> int:

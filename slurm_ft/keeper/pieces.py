@@ -12,7 +12,7 @@ import threading
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from slurm_ft.keeper.memory_format import SnapshotFile
+from slurm_ft.keeper.memory_format import DIVERGED, SnapshotFile
 from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.keeper.sending import CHUNK_BYTES, SnapshotOverwritten
 from slurm_ft.keeper.store import Entry, MemoryStore, size_of
@@ -162,7 +162,7 @@ class PieceStore:
             with contextlib.suppress(ValueError, OSError, KeyError, TypeError):  # live state, or a torchft replica's
                 for number, record in SnapshotFile(entry.descriptors[0]).records():
                     manifest = Manifest.from_json(record["manifest"])
-                    if (manifest.training, manifest.name) not in self._forgotten:
+                    if (manifest.training, manifest.name) not in self._forgotten and not record.get(DIVERGED):
                         yield manifest, manifest.of_rank(int(record["rank"])), SnapshotPiece(entry, number)
 
 

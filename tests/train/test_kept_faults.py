@@ -158,6 +158,19 @@ def test_torn_state_is_not_committed(keeper: Keeper) -> None:
     assert started("both", manager=Manager())[2].restore()[:2] == ("live", 4)
 
 
+@pytest.mark.parametrize(("damaged", "expected"), [(1, ("snapshot", 4)), (2, ("none", 0))])
+def test_diverged_snapshot_is_not_restored(keeper: Keeper, damaged: int, expected: tuple[str, int]) -> None:
+    model, optimizer, kept = started("snapshot")
+    kept.restore()
+    train(model, optimizer, kept, 2)
+    kept.begin()
+    for parameter in list(model.parameters())[:damaged]:
+        parameter.data.fill_(float("nan"))
+    train(model, optimizer, kept, 2)
+    kept.close(drop=False)
+    assert started("snapshot")[2].restore()[:2] == expected
+
+
 def test_torn_state_is_not_sent() -> None:
     transport: PeerTransport[Any] = PeerTransport(timedelta(seconds=5), host="127.0.0.1", key=b"k" * 32)
     transport.torn = True

@@ -18,7 +18,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.keeper import network, piece_service, pieces, write_behind
-from slurm_ft.keeper.memory_format import STORED_NUMBER, Parts
+from slurm_ft.keeper.memory_format import DIVERGED, STORED_NUMBER, Parts
 from slurm_ft.keeper.piece_service import PieceService
 from slurm_ft.keeper.pieces import Piece, PieceStore
 from slurm_ft.keeper.remote import RemoteKeepers
@@ -222,6 +222,15 @@ def test_snapshot_is_written_only_if_a_restart_would_use_it(cluster, checkpoints
     (folder / jit_files.TRAINING_NOTES).write_text(json.dumps(notes))
     assert cluster.survey().unstored == [manifest] * is_written
     assert cluster.survey(saved={0: 8}).unstored == []
+
+
+def test_diverged_snapshot_does_not_replace_a_good_one(cluster):
+    good = cluster.snapshot(7, 0)
+    cluster.snapshot(7, 1)
+    for rank in (0, 1):
+        label = {"manifest": cluster.manifest(8)._asdict(), "rank": rank, DIVERGED: True}
+        cluster.hosts[NAMES[rank]].write_snapshot(8, 8, f"0-{rank}.snapshot", **label)
+    assert cluster.survey().unstored == [good]
 
 
 def test_parallel_writes_share_the_spare_memory_of_their_node(cluster, monkeypatch):

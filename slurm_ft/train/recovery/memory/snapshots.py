@@ -24,7 +24,8 @@ from typing import Any
 
 import torch
 
-from slurm_ft.keeper.memory_format import COPIES, RING_SIZE
+from slurm_ft.keeper.memory_format import COPIES, DIVERGED, RING_SIZE
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
 from slurm_ft.train.state.codec import UnsupportedValue, encode
 from slurm_ft.train.state.errors import InvalidState
@@ -33,9 +34,11 @@ from slurm_ft.train.state.tensor_layout import MemoryLayout
 from slurm_ft.train.state.training_state import TrainingState
 
 CHECKSUM_BYTES = 64
-"""The room that a checksum needs in a record."""
+"""The room that a checksum and the mark of a diverged state need in a record."""
 KINDS = ("xxh3", "crc32")
 DEFAULT_KIND = "xxh3" if importlib.util.find_spec("xxhash") else "crc32"
+SAMPLED_TENSORS = 16
+SAMPLED_VALUES = 256
 
 
 class RunningChecksum:
@@ -165,11 +168,26 @@ class Snapshots:
             for entry, view in zip(entries, self._views[bank], strict=True):
                 copy(view, tensors[entry.name], non_blocking=ready is not None)
         self._copied.set()
-        data = json.dumps(json.loads(record) | {"checksum": checksum(self.memory.bank(bank))}, separators=(",", ":"))
+        fields = json.loads(record) | {"checksum": checksum(self.memory.bank(bank))}
+        if _has_diverged(self.memory.layout, self._views[bank]):
+            fields[DIVERGED] = True
+        data = json.dumps(fields, separators=(",", ":"))
         if not self.memory.fits(len(data)):
             raise InvalidState(f"a record of {len(data)} bytes does not fit in the snapshot")
         self.memory.write_record(number, data.encode())
         self.memory.word = number
+
+
+def _has_diverged(layout: MemoryLayout, views: list[torch.Tensor]) -> bool:
+    """Looks for NaN in a sample, because it spreads to all trained tensors. One alone may just be uninitialized."""
+    trained = [
+        view
+        for entry, view in zip(layout.entries, views, strict=True)
+        if entry.name.startswith(("model.", "optimizer.")) and view.is_floating_point() and view.dim() and view.numel()
+    ]
+    sampled = trained[:: max(1, len(trained) // SAMPLED_TENSORS)]
+    starts = (view.as_strided((min(SAMPLED_VALUES, view.numel()),), (1,)) for view in sampled)
+    return sum(bool(start.isnan().any()) for start in starts) > 1
 
 
 def copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> None:
@@ -249,6 +267,9 @@ def readable(memory: KeptMemory, newest_only: bool = False) -> list[Snapshot]:
     for number in (memory.word, memory.word - 1):
         try:
             snapshot = Snapshot(memory, number)
+            if snapshot.record.get(DIVERGED):
+                warn("snapshot_nan", f"dropped the snapshot of step {snapshot.record.get('step')}: it contains NaN")
+                continue
             snapshot.check()
         except InvalidState as error:
             logger.info("%s", error)

@@ -212,6 +212,7 @@ class Simulation:
                 SpareWatch=mock.Mock(),
                 ReturnWatch=mock.Mock(),
                 Keepers=mock.Mock(),
+                LastWrite=mock.Mock(),  # it would hold the end until a task has run
                 Injector=mock.Mock(),
             ),
             mock.patch.object(agents, "time", clock),

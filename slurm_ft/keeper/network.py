@@ -64,6 +64,7 @@ class Listener(socketserver.ThreadingTCPServer):
         self.socket = socket.create_server(bound, family=self.address_family, backlog=1024, dualstack_ipv6=dual)
         self.port: int = self.socket.getsockname()[1]
         self.operations: dict[str, Operation] = {}
+        self.on_request: Callable[[], None] = lambda: None
         self._key = key
         self._stall = stall
         self._log = log
@@ -85,6 +86,7 @@ class Listener(socketserver.ThreadingTCPServer):
         try:
             message = self._authenticate(connection)
             connection.deadline = math.inf
+            self.on_request()
             self._dispatch(connection, message)
         except (*FAILURES, SnapshotOverwritten) as error:
             self._log(f"a connection from another node failed: {error}")

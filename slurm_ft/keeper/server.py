@@ -7,8 +7,8 @@ second one exits with code 0.
 
 In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or
 after SIGTERM once the run has ended: Slurm passes no signal on to the job steps of a cancelled job. It also exits if
-no client is connected and the controller has not updated state.json for `--orphan-timeout` seconds. Its memory is then
-freed, unless another process still has it mapped.
+no client is connected, and the controller has neither updated state.json nor sent a request for `--orphan-timeout`
+seconds. Its memory is then freed, unless another process still has it mapped.
 """
 
 from __future__ import annotations
@@ -171,6 +171,7 @@ class KeeperServer:
         self._store = store
         self._state = state
         self._orphan_timeout = orphan_timeout
+        self._last_activity = time.monotonic()
         self._connections = 0  # changed only under the lock
         self._lock = threading.Lock()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
@@ -195,17 +196,21 @@ class KeeperServer:
             signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
             self._store.stopped.set()
 
+    def note_activity(self) -> None:
+        """On a full disk state.json does not change, just when this keeper may have the only copy of a state."""
+        self._last_activity = time.monotonic()
+
     def _run(self) -> str:
         last_mtime = self._state_mtime()
-        last_activity = time.monotonic()
-        next_check = last_activity
+        self.note_activity()
+        next_check = self._last_activity
         interval = min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
         while True:
             with contextlib.suppress(TimeoutError):
                 self._accept(self._socket.accept()[0])
             now = time.monotonic()
             if self._connections:
-                last_activity = now
+                self.note_activity()
                 continue
             if now < next_check:
                 continue
@@ -213,8 +218,8 @@ class KeeperServer:
             mtime = self._state_mtime()
             if mtime != last_mtime:
                 last_mtime = mtime
-                last_activity = now
-            if now - last_activity > self._orphan_timeout:
+                self.note_activity()
+            if now - self._last_activity > self._orphan_timeout:
                 return f"the run has had no controller for {self._orphan_timeout:g} s"
 
     def close(self) -> None:
@@ -306,8 +311,10 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
     pieces = PieceStore(store)
     keepers = RemoteKeepers(paths)
     replicator.listener.operations |= PieceService(pieces, keepers).operations
+    replicator.listener.on_request = server.note_activity
     replicator.listen()
-    if keepers.registry.find(host) is not None:
+    registered = keepers.registry.find(host)  # on a full disk, that may be an earlier keeper
+    if registered is not None and registered.port == replicator.listener.port:
         server.pieces = pieces
     if copies > 1:
         server.replicator = replicator

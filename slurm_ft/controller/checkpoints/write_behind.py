@@ -48,6 +48,8 @@ class WriteBehind:
         self._saved_at_stop: dict[int, int] = {}
         self._warned: set[str] = set()  # names of states
         self._retry_at = math.inf
+        self._max_silence = policy.orphan_timeout / 3  # on a full disk, only requests keep the keepers from exiting
+        self._requested_at = time.monotonic()
         self.writes: dict[str, Write] = {}
         """The latest write of each training."""
         self.is_last_chance = False
@@ -64,6 +66,7 @@ class WriteBehind:
 
     def request(self) -> None:
         """Has the keepers asked for what they hold."""
+        self._requested_at = time.monotonic()
         self._wanted.set()
 
     def observe(self, event: Event) -> None:
@@ -82,7 +85,8 @@ class WriteBehind:
 
     def check(self) -> None:
         """Reports the writes that have ended, and notices when memory can be released."""
-        if self._awaited and not self._awaited.isdisjoint(self._training_replicas()):
+        may_release = self._awaited and not self._awaited.isdisjoint(self._training_replicas())
+        if may_release or time.monotonic() - self._requested_at > self._max_silence:
             self.request()
         for write in self.writes.values():
             if not (write.is_running or write.is_reported):

@@ -15,9 +15,9 @@ from slurm_ft.controller.checkpoints.held_states import Situation
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.core.events import Kind
-from slurm_ft.core.spec import Policy
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
-from slurm_ft.keeper import network, piece_service, pieces, write_behind
+from slurm_ft.keeper import network, piece_service, pieces, server, write_behind
 from slurm_ft.keeper.memory_format import DIVERGED, STORED_NUMBER, Parts
 from slurm_ft.keeper.piece_service import PieceService
 from slurm_ft.keeper.pieces import Piece, PieceStore
@@ -271,6 +271,36 @@ def test_failed_background_write_is_tried_again_and_reported_once(cluster, full,
     asyncio.run(main())
     assert jit_files.is_stored(cluster.places, manifest)
     assert ["only in memory" in note for note in notes] == [True, False]
+
+
+def test_keeper_outlasts_a_full_disk_while_the_controller_asks_it(cluster, tmp_path_factory, monkeypatch):
+    """state.json does not change, and each round of the keeper's loop takes a simulated second."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(server, "time", clock)
+    monkeypatch.setattr(background_writes, "time", clock)
+    policy = Policy(orphan_timeout=6.0)
+    background = WriteBehind(cluster.paths, policy, None, None, None)
+    store = cluster.hosts["h0"].store
+    keeper = server.KeeperServer(tmp_path_factory.mktemp("k") / "s", store, cluster.paths.state, policy.orphan_timeout)
+    cluster.paths.spec.write_text(json.dumps(RunSpec("r", ReplicaSpec(("true",)), cluster="local").to_json()))
+    cluster.paths.endpoint.write_text("http://127.0.0.1:1")
+    monkeypatch.setattr(server, "address_towards", lambda endpoint: "127.0.0.1")
+    monkeypatch.setattr(server, "Replicator", lambda *_: cluster.hosts["h0"].copies)
+    monkeypatch.setattr(network.Listener, "start", lambda listener: None)  # it is running
+    server.join_network(keeper, cluster.paths, store, "h0", copies=1)
+
+    def accept():
+        clock.now += 1
+        if clock.now < 30:
+            background.check()
+        if background._wanted.is_set():
+            background._wanted.clear()
+            cluster.survey()
+        raise TimeoutError
+
+    keeper.close()
+    keeper._socket = SimpleNamespace(accept=accept)
+    assert "no controller" in keeper._run() and clock.now > 30
 
 
 def end_run(cluster, outage_timeout, on_note):

@@ -7,7 +7,8 @@ A checkpoint consists of *pieces*, which are named by their path in a training's
     step-S-shards-TOKEN/shard-R         a sharded state: each rank's snapshot (keeper/memory_format.py)
 
 A piece is written atomically and durably, so a checkpoint is complete exactly when all its pieces exist. Its manifest
-says which those are. In format 1, which earlier releases wrote, the manifest came last and stood for that by itself.
+says which those are. A writer that sees all pieces repeats it as `complete.json`, which is all that format 1 has. So an
+earlier release sets such a checkpoint aside, instead of deleting it as torn.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from slurm_ft.util.storage import retry
 
 FORMAT = 2
 MANIFEST = "manifest.json"
-RELEASED_MANIFEST = "complete.json"
+COMPLETE = "complete.json"
 RECORD = "record"
 TRAINING_NOTES = "training.json"
 """The file in a training's folder that describes it (train/recovery/journal.py)."""
@@ -140,7 +141,7 @@ def read_manifests(places: Iterable[Path]) -> dict[str, Manifest]:
     """Returns the checkpoints that have been begun in any of the places, by name."""
     manifests = {}
     for place in places:
-        for file in (*place.glob(f"step-*/{RELEASED_MANIFEST}"), *place.glob(f"step-*/{MANIFEST}")):
+        for file in (*place.glob(f"step-*/{COMPLETE}"), *place.glob(f"step-*/{MANIFEST}")):
             # Other errors propagate, because training would start over.
             with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
                 fields = json.loads(retry(file.read_bytes))
@@ -168,7 +169,7 @@ def folders_in(place: Path) -> list[Path]:
 
 def withdraw(folder: Path) -> None:
     """Makes a checkpoint's folder invisible at once, however slow its deletion is."""
-    for name in (MANIFEST, RELEASED_MANIFEST):
+    for name in (MANIFEST, COMPLETE):
         with contextlib.suppress(OSError):
             (folder / name).unlink()
 
@@ -178,8 +179,17 @@ def delete(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def delete_older(newest: Manifest) -> None:
-    """Follows the completion of `newest` in storage."""
+def finish_if_stored(manifest: Manifest) -> None:
+    with contextlib.suppress(OSError):
+        if is_stored(manifest.paths, manifest):
+            finish(manifest)
+
+
+def finish(newest: Manifest) -> None:
+    """Marks a checkpoint as complete in storage, and deletes older ones."""
+    for folder in (place / newest.name for place in newest.paths):
+        if (folder / MANIFEST).exists():
+            private.write(folder / COMPLETE, json.dumps(newest._asdict()))
     older = [manifest for manifest in read_manifests(newest.paths).values() if manifest.recency < newest.recency]
     for name in {name for manifest in older for name in manifest.folders} - set(newest.folders):
         for place in newest.paths:

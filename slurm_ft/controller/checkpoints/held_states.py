@@ -123,7 +123,7 @@ class Write:
         try:
             place = write_behind.store(keepers, holdings, self.manifest, self.is_last_chance, self._tick)
             if (place / self.manifest.name / jit_files.MANIFEST).exists():
-                jit_files.delete_older(self.manifest)
+                jit_files.finish(self.manifest)
                 self.place = place
             else:  # the ranks have withdrawn it meanwhile
                 jit_files.delete(place / self.manifest.name)

@@ -39,7 +39,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rng import GeneratorState
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import digest
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.training_state import TrainingState, sharded
 from slurm_ft.train.world import phase, seeds
 
 logger = logging.getLogger(__name__)
@@ -104,6 +104,8 @@ class Kept:
         self._jit = jit
         self._training = training
         self._digest = digest(sources.signatures())
+        initial = sources.initial_tensors()
+        self._shards = {name: initial[name] for name in sharded(initial) if name.startswith("model.")}
         self._stored = StoredSnapshots(Catalog(training), sources, self._digest) if training else None
         self._epochs = Epochs(sources.position)
         self._resume = Resume(training)
@@ -420,7 +422,7 @@ class Kept:
             return
         started = time.monotonic()
         try:
-            tensors = self._sources.tensors()
+            tensors = self._tensors()
             record = self._label(step, tensors, pending) | {"sources": self._sources.record()}
             if self._live is not None:
                 self._live.commit(tensors, record)
@@ -428,6 +430,11 @@ class Kept:
                 snapshots.commit(tensors, record, since=started)
         except FAILURES as error:
             self._disable(str(error))
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        """After a forward pass without a backward pass, FSDP's root module has gathered parameters in place of its
+        shards."""
+        return self._sources.tensors() | self._shards
 
     def _label(self, step: int, tensors: Mapping[str, torch.Tensor], pending: bool = False) -> dict[str, Any]:
         """Returns the fields of a record that say which state it is."""
@@ -449,7 +456,7 @@ class Kept:
         fields = state.record(step)
         if fields is None or self._stored is None:  # the script has changed the weights since
             return
-        tensors = self._sources.tensors()
+        tensors = self._tensors()
         record = self._label(step, tensors) | fields
         if self._snapshots is not None and self._snapshots.last_step != step:
             with contextlib.suppress(*FAILURES):

@@ -65,9 +65,11 @@ for step in range(restored.step + 1, int(steps) + 1):
     fail(step, "after")
     optimizer.zero_grad()
     report(step=step)
-tensors = [*model.parameters(), *(state["exp_avg_sq"] for state in optimizer.state.values())]
+with torch.no_grad():
+    model(torch.ones(4, 8))  # FSDP leaves the parameters gathered
+kept.close()
+tensors = [*model.state_dict().values(), *(state["exp_avg_sq"] for state in optimizer.state.values())]
 shards = (tensor.to_local() if wrapper == "fsdp" else tensor for tensor in tensors)
 log("result", hashlib.sha256(b"".join(shard.detach().numpy().tobytes() for shard in shards)).hexdigest())
-kept.close()
 dist.barrier()
 os._exit(0)  # gloo may abort when the interpreter exits

@@ -132,9 +132,8 @@ class StorageTarget:
 
     def finish(self) -> None:
         """Deletes older checkpoints if this one is complete in storage."""
-        with contextlib.suppress(OSError):
-            if self.is_used and jit_files.is_stored(self._manifest.paths, self._manifest):
-                jit_files.delete_older(self._manifest)
+        if self.is_used:
+            jit_files.finish_if_stored(self._manifest)
 
 
 def by_room(manifest: Manifest) -> list[Path]:

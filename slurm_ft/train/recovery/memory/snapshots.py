@@ -193,7 +193,8 @@ def _has_diverged(layout: MemoryLayout, views: list[torch.Tensor]) -> bool:
 def copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> None:
     """Copies a tensor. A copy within host memory releases the GIL."""
     on_host = source.device.type == target.device.type == "cpu"
-    if on_host and source.is_contiguous() and source.stride() == target.stride() and source.dtype == target.dtype:
+    is_alike = (source.shape, source.stride(), source.dtype) == (target.shape, target.stride(), target.dtype)
+    if on_host and is_alike and source.is_contiguous():
         ctypes.memmove(target.data_ptr(), source.data_ptr(), source.numel() * source.element_size())
     else:
         with torch.no_grad():

@@ -136,6 +136,7 @@ class StoredSnapshots:
                 with contextlib.suppress(OSError):
                     jit_files.write_manifest(place, manifest)
                     _write_file(place, piece, tensors, record)
+                    jit_files.finish_if_stored(manifest)
                     return True
                 jit_files.delete(place / manifest.name)
         return False
@@ -163,6 +164,7 @@ def _bank(layout: MemoryLayout, tensors: Mapping[str, torch.Tensor]) -> Iterator
     offset = 0
     for entry in layout.entries:
         yield memoryview(bytes(entry.offset - offset))
-        yield memoryview(as_bytes(tensors[entry.name]).cpu().numpy())
+        # `numpy` would keep FSDP from ever resizing the storage of a tensor that is already in host memory.
+        yield memoryview(as_bytes(tensors[entry.name]).to("cpu", copy=True).numpy())
         offset = entry.offset + entry.size
     yield memoryview(bytes(layout.bank_bytes - offset))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -14,10 +15,12 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
 from slurm_ft.node_records import record
+from slurm_ft.node_records.outlier import Sample, find_outlier
 from slurm_ft.node_records.summary import Summary
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
+from slurm_ft.observe.nodes import user_name
 from slurm_ft.observe.text import plural
 from slurm_ft.plan.simulate import Cause, Recovery
 from slurm_ft.run_folder.paths import RunPaths
@@ -73,12 +76,19 @@ def read_table(file: Path | None = None) -> Rates:
 
 
 def from_records(summary: Summary, source: str) -> Rates:
-    """Returns the rates in node records. Raises UsageError if they have no failure."""
-    counts = Counter[Cause]()
-    for cause, count in summary.total.causes.items():
-        if cause in RECORDED_CAUSES:
-            counts[RECORDED_CAUSES[cause]] += count
-    seconds = summary.node_seconds
+    """Returns the rates in node records, without those of an outlier. Raises UsageError if they have no failure."""
+    by_user = {user: Counter[Cause]() for user in summary.by_user}
+    for user, _, failure in summary.total.reports:
+        if failure.cause in RECORDED_CAUSES:
+            by_user[user][RECORDED_CAUSES[failure.cause]] += failure.times
+    samples = {user: Sample(by_user[user].total(), summary.by_user[user].total_seconds) for user in by_user}
+    outlier = find_outlier(samples, trusted=os.geteuid())
+    if outlier is not None:
+        del by_user[outlier]
+        source += f" (except those of {user_name(outlier)}, whose rate is far from the others')"
+
+    counts = sum(by_user.values(), Counter[Cause]())
+    seconds = sum(samples[user].seconds for user in by_user)
     hours = f"{seconds / 3600:,.0f} node hours"
     if not counts or not seconds:
         raise UsageError(

@@ -16,6 +16,8 @@ SCHEMA = 1
 DAY = 86_400
 """A record lies within one UTC day, so that time ranges and expiry also work for a job that runs for weeks."""
 
+MAX_TIME = 2**33
+"""The year 2242. Readers turn times into dates, which fails after the year 9999."""
 MAX_NODES = 16_384
 MAX_GPUS_PER_NODE = 128
 MAX_FAILURES = 1000
@@ -110,7 +112,7 @@ def parse(content: bytes) -> Record:
 def _record(value: Any) -> Record:
     if value["schema"] != SCHEMA or not ID.fullmatch(value["run"]) or not JOB_ID.fullmatch(value["job"]):
         raise ValueError("unknown schema, or invalid ID")
-    start = _integer(value["start"], 0, 2**40)
+    start = _integer(value["start"], 0, MAX_TIME)
     end = _integer(value["end"], start, (start // DAY + 1) * DAY)
 
     usage = {}

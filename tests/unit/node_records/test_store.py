@@ -101,8 +101,9 @@ def replace_by_fifo(path):
         lambda path: path.chmod(0o666),
         lambda path: path.write_text(path.read_text() + " " * store.MAX_BYTES),
         lambda path: path.write_text(record(start=YESTERDAY + 30 * DAY).to_text()),
+        lambda path: path.write_text(record(start=2**39).to_text()),
     ],
-    ids=["symlink", "fifo", "writable by others", "too large", "future"],
+    ids=["symlink", "fifo", "writable by others", "too large", "future", "beyond the calendar"],
 )
 def test_bad_file_is_counted_and_hides_no_other(tmp_path, spoil):
     plant(tmp_path, ME, GOOD)

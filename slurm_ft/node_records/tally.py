@@ -52,7 +52,7 @@ class Finding:
     """One failure at time `t`, which kept `idle_nodes` nodes from training until `until` (None: until now).
 
     `crash` is set while nothing but a rank's exit or a hang is known. `is_injected` findings are not recorded. One that
-    `is_repeat` adds only its downtime.
+    `is_repeat` adds only its downtime. `is_moved`: a spare node has replaced the node of this crash to recover from it.
     """
 
     t: float
@@ -63,6 +63,7 @@ class Finding:
     crash: PastFailure | None = None
     is_injected: bool = False
     is_repeat: bool = False
+    is_moved: bool = False
 
 
 @dataclass
@@ -75,7 +76,6 @@ class Job:
         used: The node, start and end of each earlier period of use.
         recovering: The latest failure of each replica that has not made progress since.
         unavailable: The finding of each lost or unhealthy node. Further attempts on it are no new failures.
-        replaced: Nodes that a spare has replaced after a failure.
         injected_at: When a fault was injected into each replica's current attempt.
         has_launched: An agent has started, so the srun options and the health check are known to work.
     """
@@ -92,7 +92,6 @@ class Job:
     findings: list[Finding] = field(default_factory=list)
     recovering: dict[int, Finding] = field(default_factory=dict)
     unavailable: dict[str, Finding] = field(default_factory=dict)
-    replaced: set[str] = field(default_factory=set)
     injected_at: dict[int, float] = field(default_factory=dict)
     has_launched: bool = False
 
@@ -135,7 +134,8 @@ class Job:
             self.has_launched = True
             self.unavailable.pop(str(event.data.get("host")), None)
         elif event.kind is Kind.HOST_REPLACED and not event.data.get("planned"):
-            self.replaced.add(str(event.data["bad"]))
+            if finding is not None and finding.crash is not None and finding.crash.host == event.data["bad"]:
+                finding.is_moved = True
         elif event.kind is Kind.RANKS_STARTED:
             self.injected_at.pop(after.id, None)
             if finding is not None and finding.until is None:  # final only if the program reports no progress
@@ -235,7 +235,7 @@ class Job:
         """Judges the crashes that have one signature."""
         node, *other_nodes = {finding.crash.host for finding in same if finding.crash}
         repeats_on_one_node = len(same) > 1 and not other_nodes
-        if repeats_on_one_node and node in self.replaced and self._is_cured(same[-1]):
+        if repeats_on_one_node and same[-1].is_moved and self._is_cured(same[-1]):
             for finding in same:
                 yield replace(finding, cause=Cause.REPEATED_CRASH, node=node, is_repeat=finding is not same[0])
         else:

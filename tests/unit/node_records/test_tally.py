@@ -71,6 +71,15 @@ def test_repeated_crash_blames_its_node_once_a_spare_has_passed_that_step():
     assert failures(history.events) == [("", "crash", 2), ("", "program", 1)]
 
 
+def test_cured_crashes_do_not_blame_a_node_that_is_replaced_later():
+    history = training().killed(100, 1, train_step=7, **BUG)
+    restart(history, 101, 2).progressed(105, 1, 2).killed(110, 1, 2, train_step=9, **BUG)
+    restart(history, 111, 3).progressed(115, 1, 3).at(120, Kind.PROGRESS, 1, attempt=3, step=20)
+    history.at(200, Kind.INJECTED, 1, kind="host", error="").at(210, Kind.AGENT_LOST, 1, step=1, index=0, host="node2")
+    history.at(212, Kind.STEP_EXITED, 1, step=1).at(213, Kind.HOST_REPLACED, 1, bad="node2", spare="spare")
+    assert failures(history.events) == [("", "crash", 2)]
+
+
 def test_injected_faults_are_left_out():
     assert failures(healed_run()) == []
     history = training().at(50, Kind.INJECTED, 1, kind="host", error="")

@@ -15,14 +15,16 @@ import secrets
 import socket
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from slurm_ft import native
-from slurm_ft.agent.network import reachable_address
+from slurm_ft.agent.network import is_local_only, reachable_address
 from slurm_ft.health.collectives import REPEATS, SIZE, measure_all_reduce
 from slurm_ft.health.network import fabric_address
 from slurm_ft.native import Communicator, Memory, NativeError
 from slurm_ft.node.gpu_visibility import duplicate_masks, shared_vni
+from slurm_ft.slurm.hostlist import expand
 from slurm_ft.wire.peer_stream import Connection, TransportError, client_handshake, server_handshake
 
 TCP_SECONDS = 1.0
@@ -90,8 +92,7 @@ class Task:
         return min(times)
 
     def _accept(self) -> Connection:
-        address = fabric_address(os.environ)
-        address = address or reachable_address(socket.gethostname(), [os.environ["SLURM_LAUNCH_NODE_IPADDR"]])
+        address = fabric_address(os.environ) or reachable_address(socket.gethostname(), other_nodes(os.environ))
         key = secrets.token_bytes(32)
         with socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET) as server:
             server.settimeout(self._timeout)
@@ -103,6 +104,16 @@ class Task:
     def _connection(self, stream: socket.socket) -> Connection:
         stream.settimeout(None)  # the connection sets its own timeouts
         return Connection(stream, time.monotonic() + self._timeout, self._timeout)
+
+
+def other_nodes(environ: Mapping[str, str]) -> list[str]:
+    """Returns the name of the pair's other node, and in case that does not resolve, the address of srun's node.
+
+    If srun runs on this node, its address may be a loopback address, which says nothing about the route to others.
+    """
+    others = [node for node in expand(environ["SLURM_STEP_NODELIST"]) if node != environ["SLURMD_NODENAME"]]
+    launcher = environ["SLURM_LAUNCH_NODE_IPADDR"]
+    return others if is_local_only(launcher) else [*others, launcher]
 
 
 def main() -> None:

@@ -72,6 +72,11 @@ def allocate(cluster, *options):
     return {"SLURM_JOB_ID": job, "SLURM_JOB_NODELIST": ",".join(cluster.hosts)}
 
 
+def test_pairs_pass_if_srun_has_a_loopback_address(short_folder, slurm_root):
+    with DevCluster(hosts=2, folder=short_folder, slurm_root=slurm_root) as cluster:
+        assert collectives(cluster, **allocate(cluster)) == []
+
+
 @pytest.mark.tier("long")
 def test_slow_and_cut_nodes_are_isolated(short_folder, slurm_root):
     if why := devcluster_network.unavailable_reason():

@@ -89,8 +89,10 @@ def _next_restart(now: float, r: Replica, policy: Policy, state: RunState) -> st
 
 def failure_lines(replica: int, failure: Failure) -> list[str]:
     """Formats a replica's first failure, with its node, log path and traceback."""
-    where = f" on {failure.host}" if failure.host else ""
-    lines = [text.clean(f"first failure of replica {replica}: {failure.what}{where}, attempt {failure.attempt}")]
+    names_its_node = failure.rank is None and failure.host in failure.what.split()
+    where = f" on {failure.host}" if failure.host and not names_its_node else ""
+    when = f", attempt {failure.attempt}" if failure.attempt else ""  # the failure of a node or a launch has none
+    lines = [text.clean(f"first failure of replica {replica}: {failure.what}{where}{when}")]
     if failure.log:
         lines.append(f"  log: {text.clean(failure.log)}")
     traceback = failure.traceback.rstrip().splitlines()

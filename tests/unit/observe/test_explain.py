@@ -4,7 +4,7 @@ import pytest
 
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.core.state import State
+from slurm_ft.core.state import Failure, State
 from slurm_ft.observe import explain
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
@@ -93,3 +93,9 @@ def test_pending_run_shows_its_slurm_state() -> None:
     ledger = Ledger()
     lines = explain.lines([], from_ledger(ledger, T0), None, "its job 12: waiting for nodes (Priority)")
     assert lines[0] == "the run has not started yet: its job 12: waiting for nodes (Priority)"
+
+
+def test_lost_node_is_named_once_and_has_no_attempt():
+    lost = Failure(t=0.0, what="no heartbeat from the agent on node2 for 10 s", host="node2")
+    expected = "first failure of replica 0: no heartbeat from the agent on node2 for 10 s"
+    assert explain.failure_lines(0, lost) == [expected]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -20,6 +21,8 @@ from slurm_ft.observe.text import plural
 from slurm_ft.settings import config
 from slurm_ft.slurm.hostlist import compress
 from slurm_ft.util.units import parse_duration
+
+MONTH = re.compile(r"[0-9]{4}-[0-9]{2}")
 
 
 class Reading(NamedTuple):
@@ -82,9 +85,10 @@ def read_records(since: str | None, until: str | None, runs_folder: str, own: bo
 
     directory = settings.node_records(os.environ)
     if own or not directory:
-        return Reading(
-            Summary(nodes.own_records(Path(runs_folder), start), start, end), f"your runs in {runs_folder}", {}
-        )
+        summary = Summary(nodes.own_records(Path(runs_folder), start), start, end)
+        if not own and not summary.runs:
+            common.warn("the setting node_records is not set, so only your runs were read: see `slurm-ft docs nodes`")
+        return Reading(summary, f"your runs in {runs_folder}", {})
     reader = Reader(Path(directory), start, end)
     summary = Summary(reader.read(), start, end)
     for user, count in sorted(reader.ignored.items()):
@@ -94,8 +98,9 @@ def read_records(since: str | None, until: str | None, runs_folder: str, own: bo
 
 def _parse_time(text: str, now: float) -> float:
     """Returns the Unix time of a local date or of a duration before now, between 1970 and now."""
+    is_month = MONTH.fullmatch(text) is not None  # as a duration, Slurm would read it as days and hours
     try:
-        t = datetime.fromisoformat(text).timestamp()
+        t = datetime.fromisoformat(f"{text}-01" if is_month else text).timestamp()
     except (ValueError, OverflowError):
         try:
             t = now - parse_duration(text, bare=None)

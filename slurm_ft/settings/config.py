@@ -37,13 +37,17 @@ SITE_FILE = "/etc/slurm-ft/config.toml"
 
 
 class Key(NamedTuple):
-    """A setting. `kind` is text, flag, count, duration or texts (a list). The first set one of `variables` wins."""
+    """A setting. `kind` is text, flag, count, duration or texts (a list). The first set one of `variables` wins.
+
+    A text that has `choices` must be one of them.
+    """
 
     name: str
     kind: str
     meaning: str
     variables: tuple[str, ...] = ()
     default: Any = None
+    choices: tuple[str, ...] = ()
 
 
 KEYS = (
@@ -75,7 +79,12 @@ KEYS = (
     Key("node_records", "text", "shared directory of node failures: see `slurm-ft docs nodes`", (env.NODE_RECORDS,)),
     Key("share_records", "flag", "false keeps your runs out of node_records", (env.SHARE_RECORDS,), True),
     Key(
-        "bad_nodes", "text", f"what to do with bad nodes: {', '.join(BAD_NODES)}", (env.BAD_NODES,), HostSpec.bad_nodes
+        "bad_nodes",
+        "text",
+        f"what to do with bad nodes: {', '.join(BAD_NODES)}",
+        (env.BAD_NODES,),
+        HostSpec.bad_nodes,
+        choices=BAD_NODES,
     ),
     Key("bad_nodes_for", "duration", "how long a failure counts against a node", (), int(HostSpec.bad_nodes_for)),
     Key("image", "text", "the container image that ranks run in: see `slurm-ft docs containers`", (env.IMAGE,)),
@@ -255,6 +264,8 @@ def _timeouts(table: Any, origin: str) -> dict[str, float]:
 
 
 def _validate(key: Key, value: Any, origin: str) -> Any:
+    if key.choices and value not in key.choices:
+        raise UsageError(f"{origin}: invalid value for {key.name}: {value!r}", f"use one of {', '.join(key.choices)}")
     match key.kind, value:
         case ("text", str()) | ("flag", bool()):
             return value
@@ -323,6 +334,8 @@ def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
         if variable is None:
             continue
         value: Any = environ[variable]
+        if key.choices and value not in key.choices:
+            raise UsageError(f"invalid ${variable} `{value}`", f"use one of {', '.join(key.choices)}")
         if key.kind == "duration":
             value = _duration(value, f"invalid ${variable}")
         if key.kind == "flag":

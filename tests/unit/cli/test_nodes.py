@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from datetime import datetime
 
 import pytest
 from click.testing import CliRunner
@@ -98,6 +99,23 @@ def test_without_a_site_directory_it_reads_the_users_slurm_runs(tmp_path):
 def test_invalid_time_range(since, until, error):
     with pytest.raises(UsageError, match=error):
         read_records(since, until, "runs")
+
+
+def test_month_is_not_read_as_days_and_hours():
+    summary = read_records("2020-03", "2020-04", "runs").summary
+    assert (summary.since, summary.until) == (datetime(2020, 3, 1).timestamp(), datetime(2020, 4, 1).timestamp())
+
+
+def test_empty_answer_says_if_the_site_directory_is_unknown():
+    assert "node_records is not set" in invoke("nodes", "--prometheus").stderr
+    assert not invoke("nodes", "--own").stderr
+
+
+def test_misspelled_bad_nodes_is_an_error_where_it_is_set():
+    with pytest.raises(UsageError, match="site: invalid value for bad_nodes"):
+        config.parse('bad_nodes = "exlude"', "site")
+    with pytest.raises(UsageError, match="BAD_NODES `drain`"):
+        config.combine([], {env.BAD_NODES: "drain"})
 
 
 def test_plan_refuses_records_without_a_failure():

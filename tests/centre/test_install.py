@@ -66,7 +66,9 @@ def test_sample_config_works_as_the_site_config(centre: Path, module_system: Mod
     site.write_text(f'qos = "centre"\n{sample.read_text()}')
     lines = "module load slurm-ft; slurm-ft config --show-origin"
     out = module_system.shell(lines, centre / "share" / "modulefiles", tmp_path)
+    without_module = run(str(centre / "bin" / "slurm-ft"), "config", "--show-origin", folder=tmp_path).stdout
     site.unlink()
+    assert 'qos = "centre"' in without_module
     assert f"# {site}\n" in next(line + "\n" for line in out.splitlines() if line.startswith('qos = "centre"'))
 
 

@@ -111,6 +111,7 @@ class ProtectionTracker:
             nodes=spec.replica.hosts,
             ranks=self._ranks(replica),
             spares=sum(host not in state.unhealthy for host in state.spares),
+            requested_spares=spec.spares,
             min_replicas=spec.policy.min_replicas,
             copies=self._copies,
             takes_requests=bool(defaults),

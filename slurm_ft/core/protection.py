@@ -59,6 +59,7 @@ class Setup:
         nodes: Nodes per replica.
         ranks: Ranks per replica.
         spares: The number of usable spare nodes.
+        requested_spares: The value of `--spares`.
         min_replicas: The value of `--min-replicas`.
         copies: On how many nodes a snapshot is.
         takes_requests: Whether the program writes a checkpoint when it is asked to.
@@ -71,6 +72,7 @@ class Setup:
     nodes: int = 1
     ranks: int = 1
     spares: int = 0
+    requested_spares: int = 0
     min_replicas: int = 1
     copies: int = 1
     takes_requests: bool = False
@@ -278,4 +280,5 @@ def _spare_advice(state: Description, setup: Setup) -> str:
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
     if setup.spares or trains_on:
         return ""
-    return "without a spare node, training waits for a failed node and ends if it stays down (add --spares 1)"
+    remedy = f"none of --spares {setup.requested_spares} is left" if setup.requested_spares else "add --spares 1"
+    return f"without a spare node, training waits for a failed node and ends if it stays down ({remedy})"

@@ -70,6 +70,13 @@ class KeeperClient:
                 connection.settimeout(reply_timeout)
                 return cls(connection)
 
+    def reconnect(self, timeout: float) -> None:
+        """Connects to the keeper that replaces a crashed one, waiting up to `timeout` seconds for it."""
+        with self._turn:
+            old = self._socket
+            self._socket = self.connect(old.getpeername(), timeout, old.gettimeout() or REPLY_TIMEOUT)._socket
+            old.close()
+
     def __enter__(self) -> Self:
         return self
 

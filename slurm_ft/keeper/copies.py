@@ -222,7 +222,11 @@ class Replicator:
         """Returns the neighbors that have not failed recently, in order of preference."""
         now = time.monotonic()
         if now >= self._candidates_expire:
+            known = dict(self._candidates)
             self._candidates = self._registry.neighbors(self._host)
+            for host, address in self._candidates:
+                if known.get(host, address) != address:  # a new keeper has replaced the one that failed
+                    self._retry_at.pop(host, None)
             self._candidates_expire = now + (RETRY_DELAY if self._candidates else STARTUP_DELAY)
         available = [neighbor for neighbor in self._candidates if self._retry_at.get(neighbor[0], 0.0) < now]
         if not available:  # a spare may have replaced the only neighbor

@@ -49,6 +49,7 @@ from slurm_ft.keeper.protocol import (
     send,
 )
 from slurm_ft.keeper.remote import RemoteKeepers
+from slurm_ft.keeper.respawn import respawn_when_killed
 from slurm_ft.keeper.store import MemoryStore, size_of
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_files import Manifest
@@ -347,6 +348,10 @@ def main() -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     ignore_stdio_errors()
     host = options.host or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
+    for warning in job_signals.nonfatal_signals(os.environ):
+        signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
+    if options.host is None:  # srun has started it
+        respawn_when_killed(host, STOP_SIGNALS)
     path = socket_path(options.run_dir, host)
     try:
         make_private_directory(path.parent)
@@ -357,8 +362,6 @@ def main() -> int:
         store = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
         for number in STOP_SIGNALS:
             signal.signal(number, _raise_stop)
-        for warning in job_signals.nonfatal_signals(os.environ):
-            signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
         if "SLURM_JOB_ID" in os.environ:
             watch = threading.Thread(target=_stop_after_run, args=(RunPaths(options.run_dir),), daemon=True)
             signal.signal(signal.SIGTERM, lambda *_: None if watch.ident else watch.start())

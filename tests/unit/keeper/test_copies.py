@@ -358,3 +358,15 @@ def test_ranks_of_a_multi_node_replica_leave_time_for_a_round_of_copies(hosts, m
     monkeypatch.setattr(copying, "POLL_INTERVAL", 100.0)
     host.copies.send_new()
     assert COPY_SECONDS.unpack(os.pread(host.file().descriptor, COPY_SECONDS.size, COPY_SECONDS_AT))[0] > 200
+
+
+def test_new_keeper_of_a_failed_neighbor_gets_the_next_copy(run: RunPaths, hosts: dict[str, Host]) -> None:
+    host = hosts["h0"]
+    for name in hosts.keys() - {"h0"}:
+        hosts[name].die()
+    host.write_snapshot(1, 1)
+    assert host.copies.copy_now(NAME)
+    hosts["h1"] = Host(run, "h1")
+    host.copies._candidates_expire = 0.0
+    assert host.copies.copy_now(NAME) == ""
+    assert hosts["h1"].contents(f"copy.{NAME}") == {1: 1}

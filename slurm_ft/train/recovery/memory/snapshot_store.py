@@ -24,6 +24,8 @@ from slurm_ft.train.state.training_state import BUFFER, TrainingState, on_gpu, s
 
 MAX_FAILED_COPIES = 3
 """Consecutive failures after which the snapshots count as being on one node. One means that a neighbor has died."""
+NEW_KEEPER_TIMEOUT = 10.0
+"""Seconds to wait for the replacement of a crashed keeper."""
 
 
 class SnapshotStore(StateStore):
@@ -151,8 +153,20 @@ class SnapshotStore(StateStore):
     def _copy_to_neighbor(self) -> None:
         """Runs in the snapshot's thread."""
         if self.asks_for_copies:
-            error = self.client.copy(self.name)
+            error = self._request_copy()
             self._copy_errors = [*self._copy_errors[-MAX_FAILED_COPIES:], error] if error else []
+
+    def _request_copy(self) -> str | None:
+        try:
+            return self.client.copy(self.name)
+        except ConnectionError:
+            snapshots = self.snapshots
+            if snapshots is None:  # the store is being closed
+                raise
+        # The keeper has crashed. This rank still has the memory, and gives it to the next one.
+        self.client.reconnect(NEW_KEEPER_TIMEOUT)
+        self.put([snapshots.memory.descriptor])
+        return self.client.copy(self.name)
 
     def close(self) -> None:
         """Waits for the running snapshot, and closes the descriptor."""

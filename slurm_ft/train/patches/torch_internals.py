@@ -69,11 +69,34 @@ def fsdp_param_groups(module: Any) -> list[Any]:
 
 def refresh_fsdp_shards(model: Any) -> None:
     """Updates FSDP's cached references to the model's shards, after their storage was replaced."""
+    for group in _all_fsdp_groups(model):
+        for parameter in group.fsdp_params:
+            parameter.reset_sharded_param()
+
+
+def _all_fsdp_groups(model: Any) -> list[Any]:
+    wrapped = (module for module in model.modules() if hasattr(module, "_get_fsdp_state"))
+    return [group for module in wrapped for group in fsdp_param_groups(module)]
+
+
+def trained_parameters(model: Any) -> dict[str, Any]:
+    """Returns `named_parameters`, with FSDP2's shards in place of the parameters that it has gathered.
+
+    They stay gathered after a forward pass without a backward pass, as in an evaluation.
+    """
+    shards = {}
+    for group in _all_fsdp_groups(model):
+        for parameter in () if group.is_sharded else group.fsdp_params:
+            place = parameter._module_info
+            shards[id(getattr(place.module, place.param_name))] = parameter.sharded_param
+    return {name: shards.get(id(parameter), parameter) for name, parameter in model.named_parameters()}
+
+
+def reshard(model: Any) -> None:
+    """Has FSDP2 gather all parameters again in the next forward pass. Call it in all ranks."""
     for module in model.modules():
         if hasattr(module, "_get_fsdp_state"):
-            for group in fsdp_param_groups(module):
-                for parameter in group.fsdp_params:
-                    parameter.reset_sharded_param()
+            module.reshard()
 
 
 def map_tensors(function: Callable[[Any], Any], tree: Any) -> Any:

@@ -39,7 +39,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rng import GeneratorState
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import digest
-from slurm_ft.train.state.training_state import TrainingState, sharded
+from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import phase, seeds
 
 logger = logging.getLogger(__name__)
@@ -104,8 +104,6 @@ class Kept:
         self._jit = jit
         self._training = training
         self._digest = digest(sources.signatures())
-        initial = sources.initial_tensors()
-        self._shards = {name: initial[name] for name in sharded(initial) if name.startswith("model.")}
         self._stored = StoredSnapshots(Catalog(training), sources, self._digest) if training else None
         self._epochs = Epochs(sources.position)
         self._resume = Resume(training)
@@ -282,6 +280,7 @@ class Kept:
     def _restore_from(self, candidate: Candidate, is_in_memory: bool, may_be_stored: bool) -> Candidate:
         """Returns the candidate with the source from which this rank has it. A collective if `may_be_stored`."""
         self._resume.begin(candidate)
+        self._sources.discard_gathered()
         self.count = candidate.step
         record: dict[str, Any] = {}
         error = ""
@@ -422,7 +421,7 @@ class Kept:
             return
         started = time.monotonic()
         try:
-            tensors = self._tensors()
+            tensors = self._sources.tensors()
             record = self._label(step, tensors, pending) | {"sources": self._sources.record()}
             if self._live is not None:
                 self._live.commit(tensors, record)
@@ -430,11 +429,6 @@ class Kept:
                 snapshots.commit(tensors, record, since=started)
         except FAILURES as error:
             self._disable(str(error))
-
-    def _tensors(self) -> dict[str, torch.Tensor]:
-        """After a forward pass without a backward pass, FSDP's root module has gathered parameters in place of its
-        shards."""
-        return self._sources.tensors() | self._shards
 
     def _label(self, step: int, tensors: Mapping[str, torch.Tensor], pending: bool = False) -> dict[str, Any]:
         """Returns the fields of a record that say which state it is."""
@@ -456,7 +450,7 @@ class Kept:
         fields = state.record(step)
         if fields is None or self._stored is None:  # the script has changed the weights since
             return
-        tensors = self._tensors()
+        tensors = self._sources.tensors()
         record = self._label(step, tensors) | fields
         if self._snapshots is not None and self._snapshots.last_step != step:
             with contextlib.suppress(*FAILURES):

@@ -9,7 +9,7 @@ import torch
 
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.ddp import synchronized_parameters
-from slurm_ft.train.patches.torch_internals import ScalerState
+from slurm_ft.train.patches.torch_internals import ScalerState, trained_parameters
 from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.state.shards import Stateful, local, parameters_of
 from slurm_ft.train.state.tensor_bytes import is_plain
@@ -35,7 +35,8 @@ def find_sources(
             inner.append(getattr(optimizer, "optimizer", optimizer).optim)
         if hasattr(getattr(optimizer, "scaler", None), "state_dict"):  # Accelerate's GradScaler
             parts[f"scaler.{index}"] = ScalerState(optimizer.scaler)
-    known = {id(p) for module in modules for p in module.parameters()} | set(map(id, tensors().values()))
+    known = {id(p) for module in modules for p in trained_parameters(module).values()}
+    known |= set(map(id, tensors().values()))
     others = [p for optimizer in inner for p in parameters_of(optimizer) if id(p) not in known]
     return TrainingState(
         modules, inner, lambda: {**tensors(), **{f"master.{n}": p for n, p in enumerate(others)}}, parts
@@ -52,7 +53,7 @@ def uses_deepspeed(sources: TrainingState) -> bool:
 
 
 def is_sharded(sources: TrainingState) -> bool:
-    parameters = (parameter for module in sources.modules for parameter in module.parameters())
+    parameters = (parameter for module in sources.modules for parameter in trained_parameters(module).values())
     return uses_deepspeed(sources) or any(map(_is_zero, sources.optimizers)) or any(map(weights.is_shard, parameters))
 
 

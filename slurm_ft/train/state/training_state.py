@@ -15,7 +15,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.deepspeed import partition
-from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards
+from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards, reshard, trained_parameters
 from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.codec import UnsupportedValue
@@ -67,7 +67,7 @@ class TrainingState:
         """Whether reading that state calls the script's code, which may not be safe while training continues."""
 
     def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
-        return {name: partition(p) for name, p in module.named_parameters() if id(p) not in self.frozen}
+        return {name: partition(p) for name, p in trained_parameters(module).items() if id(p) not in self.frozen}
 
     def device(self) -> torch.device:
         """Returns this rank's accelerator if the model uses one, and otherwise the CPU."""
@@ -148,6 +148,11 @@ class TrainingState:
             )
         optimizer.state[parameter][key] = value
 
+    def discard_gathered(self) -> None:
+        """Precedes a load into the shards, in all ranks. FSDP2 would keep using what it has gathered."""
+        for module in self.modules:
+            reshard(module)
+
     def storage_replaced(self) -> None:
         """Notifies FSDP that the storage of parameters was replaced."""
         for module in self.modules:
@@ -156,7 +161,7 @@ class TrainingState:
     @functools.cached_property
     def _flag_owners(self) -> tuple[list[torch.nn.Parameter], list[torch.nn.Module]]:
         """Listed once, because the flags are read at every step, and FSDP swaps a module's parameters meanwhile."""
-        parameters = [parameter for module in self.modules for parameter in module.parameters()]
+        parameters = [parameter for module in self.modules for parameter in trained_parameters(module).values()]
         return parameters, [inner for module in self.modules for inner in module.modules()]
 
     def _trainable(self) -> str:

@@ -12,7 +12,8 @@ the job's last event.
 categories add up to `possible`. Goodput does not measure speed: if every step is slow, so is the median step.
 
 Runs without torchft are measured by their progress reports. If there are none, successful and running attempts count as
-useful, and a failed attempt counts up to the checkpoint from which the next one resumed.
+useful, and a failed attempt counts up to the checkpoint from which the next one resumed. A snapshot's age is not
+known then, and counts as zero.
 """
 
 from __future__ import annotations
@@ -300,7 +301,8 @@ def _from_time(attempt: Attempt, session: SessionLedger, running: bool) -> Itera
     started = _first(attempt, "time")
     assert started is not None
     end = _end(attempt, session)
-    if attempt.succeeded or attempt.moved or running:
+    awaits_resume = attempt.jit_step is not None and not attempt.is_continued
+    if attempt.succeeded or attempt.moved or running or awaits_resume:
         yield Segment(started, end, 1.0)
         return
     saved_at = min(max(started, attempt.checkpointed_at or started), end)

@@ -49,6 +49,8 @@ class Attempt:
     """When the checkpoint that the next attempt resumed from was written. Work before this time was not lost."""
     jit_step: int | None = None
     """The training step of the just-in-time checkpoint that it wrote when it ended."""
+    is_continued: bool = False
+    """The next attempt has trained, so it is known where that has resumed."""
     votes: list[Vote] = field(default_factory=list)
     samples: list[tuple[float, int]] = field(default_factory=list)
 
@@ -205,6 +207,11 @@ class Ledger:
                     attempt.votes.append(vote)
         return votes
 
+    def _previous(self, attempt: Attempt) -> Attempt | None:
+        """Returns the replica's attempt before this one, which may belong to an earlier job."""
+        key = attempt.replica, attempt.number - 1
+        return next((session.attempts[key] for session in reversed(self.sessions) if key in session.attempts), None)
+
     def _record_replica(self, session: SessionLedger, before: RunState, event: Event) -> Sequence[Vote]:
         assert event.replica is not None
         data = event.data
@@ -214,14 +221,16 @@ class Ledger:
         attempt = self._attempt(session, event)
         if kind is Kind.PROGRESSED and attempt:
             attempt.record_progress(occurred_at(event))
-            previous = session.attempts.get((event.replica, attempt.number - 1))
-            if previous is not None and previous.checkpointed_at is None:
-                previous.checkpointed_at = get_number(data, "saved")
+            previous = self._previous(attempt)
+            if previous is not None:
+                previous.is_continued = True
+                if previous.checkpointed_at is None:
+                    previous.checkpointed_at = get_number(data, "saved")
         elif kind is Kind.JIT_ENDED and attempt and data.get("complete"):
             attempt.jit_step = get_int(data, "step")
-        elif kind is Kind.PHASE and attempt and data.get("source") == "jit":
-            previous = session.attempts.get((event.replica, attempt.number - 1))
-            if previous is not None and previous.jit_step == get_int(data, "source_step"):
+        elif kind is Kind.PHASE and attempt and data.get("source") in ("jit", "snapshot"):
+            previous = self._previous(attempt)
+            if previous and (data["source"] == "snapshot" or previous.jit_step == get_int(data, "source_step")):
                 previous.checkpointed_at = previous.end
         elif kind is Kind.PROGRESS and attempt:
             attempt.record_progress(occurred_at(event))

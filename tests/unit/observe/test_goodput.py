@@ -217,3 +217,12 @@ def test_commit_reported_after_the_failure_does_not_overlap_the_next_attempt() -
     h.at(6, Kind.RANKS_STARTED, 0, attempt=2, rung="in place").at(7, Kind.PROGRESSED, 0, attempt=2)
     measured = measure(Ledger(h.commit(12, 0, 3, attempt=2).sorted()))
     assert (measured.useful, measured.possible) == pytest.approx((11, 11))
+
+
+def test_time_basis_counts_attempts_whose_state_was_kept() -> None:
+    h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1.0, 0).killed(5.0, 0, age=0.0).cleared(5.1, 0)
+    h.ranks(5.2, 0, 2, "in place").at(5.5, Kind.PHASE, 0, attempt=2, phase="healed", source="snapshot", source_step=9)
+    h.progressed(6.0, 0, 2).at(9.0, Kind.JIT_ENDED, 0, attempt=2, complete=True, step=15)
+    h.at(9.0, Kind.RUN_ENDED, None, code=143, why="")
+    result = goodput(h.sorted())
+    assert (result.basis, result.useful, result.lost) == ("time", pytest.approx(4.0 + 3.0), 0.0)

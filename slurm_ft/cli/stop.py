@@ -48,7 +48,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     common.print_message(f"requested a stop of run {paths.root.name}")
     if no_wait:
         return
-    code = control.await_end(paths, liveness.AbandonedCheck(paths))
+    code = control.await_end(paths, liveness.AbandonedCheck(paths), on_held=common.print_message)
     if code is None and was_cancelled(paths, status):
         common.print_message(f"run {paths.root.name} was cancelled meanwhile")
         return

@@ -194,14 +194,23 @@ def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.s
         wait(POLL_SECONDS)
 
 
-def await_end(paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep) -> int | None:
-    """Waits for the run to end. Returns its exit code, or None if it died without recording one."""
+def await_end(
+    paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep, on_held: Callable[[str], object] = str
+) -> int | None:
+    """Waits for the run to end. Returns its exit code, or None if it died without recording one.
+
+    `on_held` gets the reason if the run cannot end, because it cannot write its training state.
+    """
     watch = RunWatch(paths)
+    is_held = False
     while True:
         last = gone()
         watch.poll()
         if watch.ended is not None or last:
             return watch.ended
+        if watch.ledger.training.held_state and not is_held:
+            is_held = True
+            on_held(watch.ledger.training.held_state)
         wait(POLL_SECONDS)
 
 

@@ -23,6 +23,7 @@ class Note(TypedDict):
     still: NotRequired[bool]
     bad_loss: NotRequired[bool]
     failed_votes: NotRequired[bool]
+    held: NotRequired[bool]
     warning: NotRequired[str]
     resume: NotRequired[bool]
     protection_verified: NotRequired[bool]
@@ -36,6 +37,7 @@ class Topic(Enum):
     BAD_LOSS = auto()
     VOTES_FAILING = auto()
     VOTES_RECOVERED = auto()
+    STATE_HELD = auto()
     RANK_WARNING = auto()
     RESUME = auto()
     PROTECTION_VERIFIED = auto()
@@ -64,6 +66,11 @@ def votes_recovered(text: str) -> Note:
     return {"text": text, "failed_votes": False}
 
 
+def state_held(text: str) -> Note:
+    """The run cannot end, because no place takes its training state. This lasts until it ends."""
+    return {"text": f"{WARNING_PREFIX}{text}", "held": True}
+
+
 def rank_warning(key: str, text: str) -> Note:
     """A warning that every rank and attempt repeats. It is recorded once for each `key`."""
     return {"text": f"{WARNING_PREFIX}{text}", "warning": key}
@@ -88,6 +95,8 @@ def topic(event: Event) -> Topic | None:
         return Topic.STALLED if data["still"] else Topic.STALL_ENDED
     if "failed_votes" in data:
         return Topic.VOTES_FAILING if data["failed_votes"] else Topic.VOTES_RECOVERED
+    if data.get("held"):
+        return Topic.STATE_HELD
     if "warning" in data:
         return Topic.RANK_WARNING
     if data.get("bad_loss"):

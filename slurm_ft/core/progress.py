@@ -110,6 +110,8 @@ class RunProgress:
     """Warnings about untested versions and failed patches, by package or patch."""
     failed_votes: str = ""
     """The message about commit votes that currently fail repeatedly, if any."""
+    held_state: str = ""
+    """The message about a training state that cannot be written, and so keeps the run from ending."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -154,6 +156,8 @@ class RunProgress:
                 self.failed_votes = notes.text_of(event)
             case notes.Topic.VOTES_RECOVERED:
                 self.failed_votes = ""
+            case notes.Topic.STATE_HELD:
+                self.held_state = notes.text_of(event).removeprefix(notes.WARNING_PREFIX)
             case notes.Topic.RANK_WARNING:
                 key, text = notes.warning_of(event)
                 self.warnings[key] = text
@@ -171,10 +175,10 @@ class RunProgress:
         return highest
 
     def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
-        """Returns one sentence for each current stall, and one if commit votes keep failing."""
+        """Returns one sentence for each current stall, for commit votes that keep failing, and for a held state."""
         if state.ended is not None:
             return ()
-        sentences = [self.failed_votes] if self.failed_votes else []
+        sentences = [text for text in (self.held_state, self.failed_votes) if text]
         for number, stall in self.stalls.items():
             replica = state.replica_of(stall)
             if number is None or (replica and replica.state not in FINAL):

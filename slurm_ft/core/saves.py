@@ -23,6 +23,8 @@ from slurm_ft.core.events import Event, Kind
 Responder = tuple[int, int]
 """(replica, node index) or (replica, rank)."""
 
+NOT_HANDLED = "no rank handles checkpoint requests"
+
 
 @dataclass(frozen=True)
 class Save:
@@ -146,7 +148,7 @@ def _unanswered(save: Save) -> Outcome:
         return Outcome(False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True)
     if save.ranks or save.hosts:
         return Outcome(False, "no rank responded before the timeout")
-    return Outcome(False, "no rank handles checkpoint requests")
+    return Outcome(False, NOT_HANDLED)
 
 
 def _step_and_path(save: Save, replica: int) -> tuple[int, str]:

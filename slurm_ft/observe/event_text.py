@@ -16,6 +16,7 @@ from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.kinds import FAULTS, Target
@@ -311,6 +312,8 @@ def _time_of_day(t: Any) -> str:
 
 
 def _save_ended(data: Data) -> str:
+    if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
+        return f"the program writes no checkpoint of its own: {NOT_HANDLED}"
     if not data.get("complete"):
         return f"no complete checkpoint was saved: {data.get('why', NO_REASON)}"
     where = f" to {data['path']}" if data.get("path") else ""

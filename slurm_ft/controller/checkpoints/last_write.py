@@ -15,6 +15,7 @@ from slurm_ft.controller.checkpoints.held_states import Survey, Write
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -103,10 +104,11 @@ class LastWrite:
         self._failing_since = time.monotonic()
         if self._may_hold():
             state = describe(failed[0].manifest) if failed else "the training state"
-            self._supervisor.note(
-                f"warning: {state} cannot be written: {self._error}. Make room there: the run holds it in memory and "
+            text = (
+                f"{state} cannot be written: {self._error}. Make room there: the run holds it in memory and "
                 f"tries again for {self._policy.outage_timeout:g} s (--outage-timeout). Cancel the run to give it up"
             )
+            self._supervisor.record(Kind.NOTE, **notes.state_held(text))
 
     def _may_hold(self) -> bool:
         state = self._supervisor.state

@@ -27,7 +27,7 @@ def job(*states):
 def test_the_job_state_decides_whether_it_was_cancelled(tmp_path, monkeypatch, response, code, message):
     paths = write_run(tmp_path / "run", History().sorted())
     monkeypatch.setattr(liveness, "is_alive", lambda *_: True)
-    monkeypatch.setattr(control, "await_end", lambda *_: None)
+    monkeypatch.setattr(control, "await_end", lambda *_, **__: None)
     monkeypatch.setattr(SlurmClient, "job", lambda *_: response)
     result = CliRunner().invoke(cli, ["stop", str(paths.root)])
     assert result.exit_code == code and message in result.output

@@ -13,9 +13,11 @@ import pytest
 
 from slurm_ft.control import commands as control
 from slurm_ft.control.commands import POLL_SECONDS, Cancellation, Deadline
+from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
 from slurm_ft.launch.base import Session
+from slurm_ft.observe import runs
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder import lease
@@ -154,6 +156,16 @@ def test_await_run_waits_for_the_run_folder(tmp_path: Path) -> None:
     assert control.await_run("titan-1", str(tmp_path), time.deadline(5)).root.name == "titan-1"
     with pytest.raises(RunFolderError):
         control.await_run("other", str(tmp_path), FakeClock().deadline(5))
+
+
+def test_stop_and_status_say_why_the_run_does_not_end(paths: RunPaths) -> None:
+    append(paths, Event(T0 + 8, Kind.NOTE, None, dict(notes.state_held("make room"))))
+    assert runs.read(paths, T0 + 8).status.stalls == ("make room",)
+    time = FakeClock(lambda: append(paths, Event(T0 + 9, Kind.RUN_ENDED, None, {"code": 143, "why": "asked"})))
+    said: list[str] = []
+    assert control.await_end(paths, lambda: False, time.wait, said.append) == 143
+    assert said == ["make room"]
+    assert runs.read(paths, T0 + 9).status.stalls == ()
 
 
 def test_stop_and_await_end(paths: RunPaths) -> None:

@@ -12,6 +12,7 @@ STORED = {
     Topic.BAD_LOSS: (notes.bad_loss("x"), {"text": "x", "bad_loss": True}),
     Topic.VOTES_FAILING: (notes.votes_failing("x", 5.0), {"text": "x", "failed_votes": True, "age": 5.0}),
     Topic.VOTES_RECOVERED: (notes.votes_recovered("x"), {"text": "x", "failed_votes": False}),
+    Topic.STATE_HELD: (notes.state_held("x"), {"text": "warning: x", "held": True}),
     Topic.RANK_WARNING: (notes.rank_warning("torch", "x"), {"text": "warning: x", "warning": "torch"}),
     Topic.RESUME: (notes.resume("x"), {"text": "x", "resume": True}),
     Topic.PROTECTION_VERIFIED: (notes.protection_verified("x"), {"text": "x", "protection_verified": True}),

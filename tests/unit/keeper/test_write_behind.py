@@ -308,7 +308,14 @@ def end_run(cluster, outage_timeout, on_note):
     events = []
     replica = SimpleNamespace(id=0, attempt=1, state=State.FAILED, jit=SimpleNamespace(round=0))
     state = SimpleNamespace(replicas=[replica], uses_torchft=False, stop="", stop_code=0, stop_reason=None)
-    supervisor = SimpleNamespace(state=state, note=on_note, record=lambda *who, **data: events.append((*who, data)))
+
+    def record(kind, *who, **data):
+        if kind is Kind.NOTE:
+            on_note(data["text"])
+        else:
+            events.append((kind, *who, data))
+
+    supervisor = SimpleNamespace(state=state, note=on_note, record=record)
     keepers = SimpleNamespace(are_running=True, copies=2, usable_hosts=lambda state: NAMES)
     stopper = SimpleNamespace(hurried=False, effects=SimpleNamespace(cancelled=False))
     deadline = SimpleNamespace(stopper=stopper, endangers_requeue=lambda: False)

@@ -29,7 +29,10 @@ QUERY_TIMEOUT = 10.0
 
 @dataclass
 class PreemptionCheck:
-    """`job_id` is '' if the run is not a Slurm job. One query answers all agents that have asked before it began."""
+    """`job_id` is '' if the run is not a Slurm job. One query answers all agents that have asked before it began.
+
+    If it finds a preemption, it also answers those that have asked since.
+    """
 
     job_id: str
     peers: Peers
@@ -69,6 +72,9 @@ class PreemptionCheck:
             preemption = await self._find_preemption()
             if preemption is not None and self.stopper.supervisor.state.ended is None:
                 self.stopper.preempted(preemption)
+            if preemption is not None:  # two slow queries in a row would outlast the agents' wait
+                self._answering |= self._asking
+                self._asking = set()
             for name in self._answering:
                 self.peers.send(name, {"type": "sigterm", "keep_ranks": self._may_keep_ranks(name, preemption)})
             self._answering = set()

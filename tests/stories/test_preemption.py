@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from slurm_ft.agent.sigterm import ANSWER_TIMEOUT
+from slurm_ft.controller.preemption import QUERY_TIMEOUT
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from tests.virtual.cluster import training
@@ -41,6 +42,15 @@ def test_sigterm_to_all_agents_counts_as_a_preemption_if_slurm_does_not_respond(
         cluster.until(lambda: cluster.events(Kind.RUN_ENDED))
         cluster.start_slurmctld()
         assert_preempted(cluster)
+
+
+def test_slow_answer_reaches_the_agents_that_asked_during_the_query():
+    with training(1, 2, hosts=2) as cluster:
+        agents = cluster.kernel.living("agent")
+        cluster.slurm.preempt(cluster.now + 120)
+        cluster.slurm.query_delay = 0.9 * QUERY_TIMEOUT
+        assert_preempted(cluster)
+        assert [agent.code for agent in agents] == [0] * 4  # none has given up waiting
 
 
 @pytest.mark.parametrize("slurm_responds", [True, False])

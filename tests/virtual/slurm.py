@@ -45,6 +45,7 @@ class Slurm:
         self.is_up = True
         self.state = "RUNNING"
         self.grace_ends: float | None = None  # a Unix time, once the job is preempted
+        self.query_delay = 0.0  # seconds until it says so
         self.steps: list[Step] = []
         self.detached: set[int] = set()  # srun clients whose watchdog was killed
         self.srun_fault: Callable[[Process], int | None] = lambda client: None
@@ -223,6 +224,7 @@ class Slurm:
         elif "--format=%L|%k" in arguments:
             client.write("UNLIMITED|(null)")
         elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:
+            sleep(self.query_delay)
             client.write(f"{self.state}|1|{self.grace_ends:.0f}|" if self.grace_ends else f"{self.state}|N/A|NONE|")
         elif f"--Format={rows.JOB_FORMAT}" in arguments:
             nodes = f"{len(self.hosts)}|{compress(self.hosts)}"

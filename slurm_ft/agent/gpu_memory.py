@@ -23,6 +23,8 @@ from slurm_ft.util.io_thread import IOThread
 POLL_INTERVAL = 0.1
 SETTLE_SECONDS = 2.0
 """Memory that may be there to stay counts as such once it has not shrunk for this long."""
+MAX_RESERVE = 4 << 30
+"""Up to this many bytes that outlast a whole wait count as the driver's own. A mistake that small does little harm."""
 
 
 class GpuMemory:
@@ -55,6 +57,7 @@ class GpuMemory:
         with contextlib.suppress(TimeoutError):
             await wait_for(self._poll(may_stay=self._others_hold_some or not follows_ranks), GPU_RELEASE_TIMEOUT)
             return ""
+        self._expect_to_stay({bus_id: size for bus_id, size in self._excess.items() if size <= MAX_RESERVE})
         held = ", ".join(f"{size / (1 << 30):.1f} GiB of GPU {bus_id}" for bus_id, size in self._excess.items())
         return f"after {GPU_RELEASE_TIMEOUT:g} s, the driver has not released {held or 'the memory of the GPUs'}"
 
@@ -65,10 +68,13 @@ class GpuMemory:
                 shrank_at = time.monotonic()
             self._excess = excess
             if may_stay and time.monotonic() - shrank_at > SETTLE_SECONDS:
-                for bus_id, size in excess.items():
-                    self._staying[bus_id] = self._staying.get(bus_id, 0) + size
+                self._expect_to_stay(excess)
                 return
             await asyncio.sleep(POLL_INTERVAL)
+
+    def _expect_to_stay(self, excess: dict[str, int]) -> None:
+        for bus_id, size in excess.items():
+            self._staying[bus_id] = self._staying.get(bus_id, 0) + size
 
     def _sample(self) -> dict[str, int]:
         """Returns the unowned bytes of each GPU on which they exceed what stays."""

@@ -94,8 +94,21 @@ def test_memory_that_stays_delays_only_the_first_wait(node, monkeypatch, keeper)
 def test_wait_is_bounded_and_names_the_gpu(node, monkeypatch):
     monkeypatch.setattr(gpu_memory, "GPU_RELEASE_TIMEOUT", 0.5)
     monkeypatch.setattr(gpu_memory, "POLL_INTERVAL", 0.05)
-    warning, _ = node.wait(GpuMemory([OWN], False, node.root), 100)
+    memory = GpuMemory([OWN], False, node.root)
+    warning, _ = node.wait(memory, 100)
     assert warning == f"after 0.5 s, the driver has not released 100.0 GiB of GPU {OWN}"
+    assert node.wait(memory, 100, 0) == ("", 2)  # that much is not there to stay
+
+
+def test_little_memory_that_outlasts_the_timeout_delays_no_later_restart(node, monkeypatch):
+    """An agent in a new job step has not seen the GPU idle, and takes a driver's large reserve for a rank's memory."""
+    memory = GpuMemory([OWN], False, node.root)
+    with monkeypatch.context() as patch:
+        patch.setattr(gpu_memory, "GPU_RELEASE_TIMEOUT", 0.3)
+        patch.setattr(gpu_memory, "POLL_INTERVAL", 0.05)
+        warning, _ = node.wait(memory, 1.5)
+    assert "1.5 GiB" in warning
+    assert node.wait(memory, 100, 1.5, 0) == ("", 2)
 
 
 @pytest.mark.parametrize(("bus_ids", "state"), [([OWN], State.CLEARING), ([], State.ENDING)])

@@ -7,6 +7,7 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from slurm_ft.train.recovery.jit import buffers, store
 from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.replicas.optimizer import sync_step
 from slurm_ft.train.runtime import nccl_errors, progress
+from slurm_ft.train.runtime.exchange import ByteExchange
 from slurm_ft.train.state.parallelism import find_sources
 from tests.waiting import wait_until
 
@@ -51,6 +53,29 @@ def two_ranks(body, backend="legacy", patched=True):
         ranks[1].join(TIMEOUT)
         ranks[0].kill()
         return ranks[1].exitcode
+
+
+def exchange_selects_its_gpu():
+    """A script need not call set_device, but torch requires it for a batch of NCCL transfers."""
+
+    def body(rank):
+        selected = []
+
+        def transfer(operations):
+            selected.append(torch.cuda.current_device())
+            return collectives.batch_isend_irecv(operations)
+
+        def exchange_once():
+            exchange = ByteExchange(torch.device("cuda", rank), ranks_per_node=2)
+            exchange(bytes([rank]))
+            return exchange.retained()
+
+        dist.batch_isend_irecv = transfer
+        with ThreadPoolExecutor() as pool:  # a new thread starts on GPU 0
+            assert pool.submit(exchange_once).result() == {1: {0: b"\0", 1: b"\1"}}
+        assert selected == [rank, rank]
+
+    assert two_ranks(body) == 0
 
 
 class Model(torch.nn.Linear):

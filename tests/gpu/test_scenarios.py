@@ -68,6 +68,7 @@ def run(server, tmp_path):
         ("rocm", "survivor_outlives_nccl", "legacy", "forward"),
         ("rocm", "survivor_outlives_nccl", "nccl2", "backward"),
         ("cuda", "uncopied_buffers_are_not_exposed_to_an_abort"),
+        ("cuda", "exchange_selects_its_gpu"),
         ("cuda", "early_write_lets_training_continue"),
         ("rocm", "late_quorum_keeps_the_launch_order", True),
     ],

@@ -13,6 +13,7 @@ NCCL collective returns no error, but leaves a wrong sum.
 
 from __future__ import annotations
 
+import contextlib
 import struct
 import zlib
 
@@ -115,8 +116,10 @@ class ByteExchange:
         rows.of[self._rank].to_device()
         sends = [dist.P2POp(dist.isend, rows.of[self._rank].on_device, rank, tag=TAG) for rank in self._partners]
         receives = [dist.P2POp(dist.irecv, rows.of[rank].on_device, rank, tag=TAG) for rank in self.senders]
-        for work in dist.batch_isend_irecv(receives + sends):  # unlike single sends, a batch needs no new communicator
-            work.wait()
+        # Unlike single sends, a batch needs no new communicator. It needs the current GPU, which a script may not set.
+        with torch.cuda.device(self._device) if self._device.type == "cuda" else contextlib.nullcontext():
+            for work in dist.batch_isend_irecv(receives + sends):
+                work.wait()
         for rank in self.senders:
             rows.of[rank].to_host()
         dist.all_reduce(rows.token.on_device.view(torch.int64))

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Llama 3 8B with an unmodified Megatron-LM on 16 nodes of eight MI300X GPUs, and one spare node.
-# Submit it from your Megatron-LM checkout. Further arguments go to pretrain_gpt.py. See docs/presets.md.
+# Submit it from your Megatron-LM checkout. Further arguments go to pretrain_gpt.py. See `slurm-ft docs presets`.
 #SBATCH --job-name=megatron_mi300x
 #SBATCH --nodes=17
 #SBATCH --gpus-per-node=8

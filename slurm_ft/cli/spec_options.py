@@ -100,7 +100,7 @@ _OPTIONS = (
                       "slurm_ft.train.  [default: none]"),
     click.option("--preset", default="", metavar="NAME",
                  help="Resume a program that keeps its own checkpoints, such as megatron or nanogpt: see "
-                      "docs/presets.md."),
+                      "`slurm-ft docs presets`."),
     click.option("--checkpoints", multiple=True, metavar="PATTERN",
                  help="The end of the path of the program's own checkpoints, such as `step_{step}`. Repeatable.  "
                       "[default: the preset's]"),

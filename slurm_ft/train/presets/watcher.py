@@ -145,7 +145,7 @@ class Watcher:
             return
         if not callable(signal.getsignal(signal.Signals[name])):
             cost = "a time limit or a preemption costs the steps since its last checkpoint"
-            warn("preset_signal", f"the program has no handler for {name}, so {cost} (see docs/presets.md)")
+            warn("preset_signal", f"the program has no handler for {name}, so {cost} (see `slurm-ft docs presets`)")
             return
         progress.COMMANDS["save"] = self._on_request
         channel.send("can_save", every="", keep=0)

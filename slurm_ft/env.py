@@ -121,7 +121,7 @@ VARIABLES = (
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),
     Variable(ATTACH, "agent", "the rank that a wrapper's Python processes may be; unset it to run one unmodified"),
     Variable(ZYGOTES, "agent", "where a wrapper's Python process finds its zygote; unset it to import in that process"),
-    Variable(ZYGOTE, "agent", "the socket on which such a zygote listens"),
+    Variable(ZYGOTE, "launcher", "the socket on which the zygote of a wrapper's Python process listens"),
     Variable(PORT_TAKEN, "agent", "the rendezvous port that a parent process uses, and which its ranks avoid"),
     Variable(LAYOUT_CHECK, "agent", "the reason for a layout that the ranks have yet to confirm, if any"),
     Variable(TASK, "agent", "connects a launcher such as torchrun to the agent; unset it to run one unmodified"),

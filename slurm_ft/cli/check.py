@@ -58,7 +58,8 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option(
     "--state",
     type=SIZE,
-    help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory.",
+    help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory. For a sharded "
+    "Trainer, Lightning or keep() run, add --copies 2.",
 )
 @memory_options
 @click.option("--nodes-per-replica", "nodes", type=click.IntRange(1), metavar="N",

@@ -271,7 +271,8 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
 
 def _checkpoint_advice(job: Cost) -> str:
     if job.loss is Loss.UNKNOWN:
-        return "slurm-ft knows of no checkpoints (use slurm_ft.train.on_save and last_save, with --save-every)"
+        remedy = "use slurm_ft.train.on_save and last_save, with --save-every, or see `slurm-ft docs presets`"
+        return f"slurm-ft knows of no checkpoints ({remedy})"
     return "no periodic checkpoints are written (pass --save-every)" if job.loss is Loss.EVERYTHING else ""
 
 

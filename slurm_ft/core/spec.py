@@ -371,8 +371,8 @@ class ReplicaSpec:
         adapters: Save and resume unmodified Trainer and Lightning scripts.
         jit_dir: An absolute path on a shared file system, in which the run gets a directory for its just-in-time
             checkpoints. Empty keeps them in the run folder.
-        on_demand_copies: If `keeper` is `off`, keepers still start when the program turns out to have sharded state.
-            This is their `copies`, as far as the run has nodes. 0 never starts them.
+        on_demand_copies: If `keeper` is `off`, keepers still start for Trainer, Lightning and `keep`. This is their
+            `copies`, as far as the run has nodes. 0 never starts them.
         pin_files: Give automatic restarts the program's script, modules and config files as the first attempt read
             them. Otherwise each restart picks up edits, like a resubmission.
         preset: The conventions of a program that keeps its own checkpoints. It turns the adapters off.

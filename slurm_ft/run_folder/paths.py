@@ -11,7 +11,7 @@ job_log.json, job_log.writer    how far the job log is written, and by which hea
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
-keepers/<host>.json         the address of each node's keeper (--copies)
+keepers/<host>.json         the address of each node's keeper
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
 copies/<name>.json          which node's keeper holds the copy of a named state
 stop                        create this file to make the run save a checkpoint and stop
@@ -20,7 +20,7 @@ chain.json                  the run's chained jobs, written by `submit --chain`
 submitted.json              the job that will start this run, written by `submit SCRIPT`
 again.json                  how the run continues after this job, written by the head
 saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
-jit/                        just-in-time checkpoints, written by the ranks (unless --jit-dir is given)
+jit/                        just-in-time checkpoints and stored snapshots (unless --jit-dir is given)
 holdings/<r>/               the lock files and shared memory that running ranks hold
 preserved/<r>/              the checkpoints of a program that started over (preserved.py)
 preset/<r>/                 the checkpoints that a program with a preset has written (train/presets/journal.py)

@@ -370,7 +370,7 @@ def sample() -> str:
         "[timeouts]",
         '# collective = "5m"',
         "",
-        "# A row for --preset NAME: see `slurm-ft docs presets`.",
+        "# A preset for --preset NAME: see `slurm-ft docs presets`.",
         "# [presets.NAME]",
         '# checkpoints = ["step_{step}"]',
         '# resume_args = "--resume {checkpoint}"',

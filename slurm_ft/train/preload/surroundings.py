@@ -30,9 +30,16 @@ class Surroundings:
     def remember(self) -> None:
         self._settings = _settings()
         self._path = set(sys.path)
-        self._names = set(sys.modules)
+        self._names: set[str] = set()
         self._globals.clear()
-        for name, module in list(sys.modules.items()):
+        self.remember_new_modules()
+
+    def remember_new_modules(self) -> None:
+        """Much faster than `remember`. What the imports have changed in other modules counts as the program's doing."""
+        new = sys.modules.keys() - self._names
+        self._names |= new
+        for name in sorted(new):
+            module: Any = sys.modules.get(name)
             package = name.partition(".")[0]
             is_watched = package in self._packages or package in sys.stdlib_module_names
             if is_watched and issubclass(type(module), ModuleType):

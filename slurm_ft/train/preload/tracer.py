@@ -7,6 +7,7 @@ import are preloaded. The tracer changes nothing, so a first attempt runs as it 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import random
 import re
@@ -38,10 +39,28 @@ TRACED = (PACKAGES | DEPENDENCIES) - {"torchft"}
 PER_ATTEMPT = re.compile(r"MASTER_(ADDR|PORT)|TORCHELASTIC_(RESTART_COUNT|ERROR_FILE)|SLURM_FT_ATTEMPT|\w*NODELIST")
 SECRET = re.compile(r"TOKEN$|KEY|SECRET|PASSW|CREDENTIAL")
 """These are not stored. A zygote has the agent's values, and refuses a process that has others."""
+CHECKS_PER_CALL = 8
+"""A check of all modules takes about 50 ms, and one call of the program can import hundreds, such as a list of
+transformers' models. The program does not run between them, so only the first ones are checked."""
 
 
 class Obstacle(Exception):
     """The program has done something that a zygote cannot repeat."""
+
+
+def _find_call() -> FrameType | None:
+    """Returns the frame of the traced package that the program has called, if this thread is in one."""
+    call = None
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package in TRACED:
+            is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR  # the program runs between its items
+            call = None if is_generator else frame
+        elif package != "slurm_ft" and package not in sys.stdlib_module_names:
+            break
+        frame = frame.f_back
+    return call
 
 
 class Tracer:
@@ -60,6 +79,8 @@ class Tracer:
         self._is_importing = False
         self._has_torch = False
         self._is_stored = False
+        self._call: FrameType | None = None  # the call into a package that has caused the last import
+        self._imports_in_call = 0
         # What the program has done since the last import. It counts only if another import follows.
         self._assignments: list[str] = []
         self._reads: set[str] = set()
@@ -83,8 +104,11 @@ class Tracer:
         modules = sys.modules.keys() - {name}
         path = set(sys.path)
         states = {"random": random.getstate()}
+        is_checked = self._count_import() <= CHECKS_PER_CALL
         with self._checking(name):
-            self._stop_at(self._obstacle or self._surroundings.find_change(name))
+            self._stop_at(self._obstacle)
+            if is_checked:
+                self._stop_at(self._surroundings.find_change(name))
             if name not in ("torch", "numpy.random"):  # their generators do not exist yet
                 states = generators.states()
         try:
@@ -99,6 +123,18 @@ class Tracer:
                 self._library_path += set(sys.path) - path
                 self._stop_at(self._find_side_effect(sys.modules.keys() - modules, states))
                 self._add(name)
+                if is_checked:
+                    self._surroundings.remember()
+                else:
+                    self._surroundings.remember_new_modules()
+
+    def _count_import(self) -> int:
+        """Returns how many imports the program's current call into a package has made, including this one."""
+        call = _find_call()
+        is_same_call = call is not None and call is self._call
+        self._call = call
+        self._imports_in_call = self._imports_in_call + 1 if is_same_call else 1
+        return self._imports_in_call
 
     @contextlib.contextmanager
     def _checking(self, module: str) -> Iterator[None]:
@@ -133,7 +169,6 @@ class Tracer:
         self._trace.conditions.update({name: digest(self._environ.get(name)) for name in self._reads})
         self._assignments.clear()
         self._has_torch = "torch" in sys.modules
-        self._surroundings.remember()
 
     def _on_read(self, name: str, caller: FrameType) -> None:
         if not self._is_tracing or caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
@@ -173,6 +208,7 @@ class Tracer:
             self._is_tracing = False
             self._hook.remove()
             self._stop_reads()
+            self._call = None
             del self._surroundings
 
     def _store(self) -> None:

@@ -22,6 +22,8 @@ LIBRARY = {
     "rich/style.py": "import random\nrandom.getrandbits(24)",
     "unknown.py": "import scipy",
     "unsloth.py": "",
+    "peft/__init__.py": "def load(): [__import__(f'peft.m{number}') for number in range(30)]",
+    **{f"peft/m{number}.py": "limit = 1" for number in range(30)},
 }
 DRIVER = """
 import logging, os, random, sys, types
@@ -89,6 +91,27 @@ def test_trace_ends_at_what_a_zygote_cannot_repeat(tmp_path, source, why):
     trace = trace_of(tmp_path, source)
     assert [step for step in trace.steps if step != "rich"] == ["pandas"]
     assert why in trace.end
+
+
+def test_call_that_imports_many_modules_is_checked_only_at_first(tmp_path):
+    source = """
+import peft
+from slurm_ft.train.preload import surroundings, tracer
+checks = []
+find_change = surroundings.Surroundings.find_change
+surroundings.Surroundings.find_change = lambda self, name: checks.append(name) or find_change(self, name)
+peft.load()
+assert len(checks) == tracer.CHECKS_PER_CALL
+import scipy
+assert checks[-1] == "scipy"
+"""
+    trace = trace_of(tmp_path, source)
+    assert trace.steps == ["pandas", "peft", *(f"peft.m{number}" for number in range(30)), "scipy"]
+
+
+def test_last_module_of_such_a_call_is_watched(tmp_path):
+    trace = trace_of(tmp_path, "import peft; peft.load(); peft.m29.limit = 2; import scipy")
+    assert "changes peft.m29.limit" in trace.end
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,8 @@ class LearnedZygotes:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
-        self._seen: set[str] = set()
+        self._seen: set[str] = set()  # files
+        self._addresses: set[str] = set()
         self._zygotes: list[ZygoteClient] = []
         self._task = asyncio.ensure_future(self._watch())
 
@@ -51,7 +52,7 @@ class LearnedZygotes:
     async def _watch(self) -> None:
         started = time.monotonic()
         with contextlib.closing(IOThread("traces")) as files:
-            while len(self._seen) < MAX_ZYGOTES:
+            while len(self._addresses) < MAX_ZYGOTES:
                 with contextlib.suppress(OSError):
                     for trace in await files.do(self._read_new):
                         self._start(trace)
@@ -62,13 +63,18 @@ class LearnedZygotes:
         folder = traces.zygotes_folder(self._environment[env.PINNED])
         found = []
         for name in sorted(os.listdir(folder)):
-            is_new = not name.startswith(".") and name not in self._seen and len(self._seen) < MAX_ZYGOTES
+            is_new = not name.startswith(".") and name not in self._seen
             if is_new and (trace := traces.read(os.path.join(folder, name))):
                 self._seen.add(name)
                 found.append(trace)
         return found
 
     def _start(self, trace: traces.Trace) -> None:
+        """The trainings of a sweep have a trace each, but share the zygote of their script."""
+        address = trace.address(self._environment)
+        if address in self._addresses or len(self._addresses) >= MAX_ZYGOTES:
+            return
+        self._addresses.add(address)
         if trace.end:
             log.info("restarts of %s will not preload %s", trace.command[-1], trace.end)
         environment = zygote_environment(self._environment, trace)

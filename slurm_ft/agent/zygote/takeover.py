@@ -181,7 +181,8 @@ class Takeover:
 
 
 def _say(text: str) -> None:
-    print(f"slurm-ft zygote of {sys.argv[-1]}: {text}", file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError):  # a full disk must not end the zygote, and with it its children
+        os.write(2, os.fsencode(f"slurm-ft zygote of {sys.argv[-1]}: {text}\n"))
 
 
 def _open_descriptors() -> list[int]:

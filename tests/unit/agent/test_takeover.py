@@ -1,15 +1,19 @@
 """A program that a zygote has taken over behaves like the process that stands in for it. Without torch."""
 
+import asyncio
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
 import uuid
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
+from slurm_ft.agent.zygote import learned
 from slurm_ft.agent.zygote.client import zygote_argv
 from slurm_ft.agent.zygote.learned import zygote_environment
 from slurm_ft.train.preload.traces import Trace
@@ -48,9 +52,10 @@ def start(tmp_path_factory):
         return subprocess.Popen([sys.executable, "-c", STAND_IN, address, code], **options)
 
     agent, far_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with far_end:
+    with far_end, open("/dev/full", "w") as log:  # the zygote must work without its log
         argv = zygote_argv(trace.command, far_end.fileno())
-        zygote = subprocess.Popen(argv, cwd=folder, env=zygote_environment(node, trace), pass_fds=[far_end.fileno()])
+        environment = zygote_environment(node, trace)
+        zygote = subprocess.Popen(argv, cwd=folder, env=environment, pass_fds=[far_end.fileno()], stderr=log)
     with zygote, agent:
         agent.send(b'["library"]')
         wait_until(lambda: address in Path("/proc/net/unix").read_text(), 60, "the zygote listens")
@@ -93,3 +98,19 @@ def test_program_handles_the_signals_of_its_stand_in(start):
         process.stdout.readline()
         process.terminate()
         assert process.wait() == 3
+
+
+def test_trainings_of_a_sweep_share_one_zygote(tmp_path, monkeypatch):
+    folder = tmp_path / "imports" / "zygotes"
+    folder.mkdir(parents=True)
+    for number, script in enumerate(["sweep.py"] * 4 + ["b.py", "c.py", "d.py", "e.py"]):
+        (folder / str(number)).write_text(json.dumps(asdict(Trace(["python", script], "/", False, ["torch"]))))
+    started = []
+    monkeypatch.setattr(learned, "ZygoteClient", lambda spec, *_: started.append(spec.command[1]))
+
+    async def watch():
+        zygotes = learned.LearnedZygotes({"SLURM_FT_PINNED": str(tmp_path), "SLURM_FT_ZYGOTES": "node"})
+        await asyncio.wait_for(zygotes._task, 60)
+
+    asyncio.run(watch())
+    assert started == ["sweep.py", "b.py", "c.py", "d.py"]

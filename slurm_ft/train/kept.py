@@ -172,10 +172,10 @@ def _create(
     return kept
 
 
-def watch_jit(jit: JitStore, owner: Hashable) -> None:
+def watch_jit(jit: JitStore, owner: Hashable, remedy: str = USE_KEEPER) -> None:
     """Counts `jit` as protection of `owner`'s state, until it turns itself off."""
     protection.update(owner, jit=True)
-    jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER))
+    jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=remedy))
 
 
 def _settings(sources: TrainingState) -> list[Any]:

@@ -15,6 +15,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import KeeperRequest, Launcher, StepHandle
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.paths import RunPaths
 
 MAX_STARTS = 4
@@ -42,6 +43,8 @@ class Keepers:
         is_configured = spec.replica.keeper != "off"
         self._phase = _Phase.RUNNING if is_configured else _Phase.ON_DEMAND
         self.copies = spec.replica.copies if is_configured else min(spec.replica.on_demand_copies, spec.hosts)
+        if not backend_of(spec.cluster).can_overlap_steps:  # the agents start the keepers, which make no copies
+            self.copies = 1
         self._launcher = launcher
         self._running: dict[int, Mapping[str, Any]] = {}  # an earlier controller's KEEPER events, by PID
         self._handles: list[StepHandle] = []

@@ -258,7 +258,8 @@ class Protector:
             reason = "between the steps of two optimizers, no just-in-time checkpoint can be written"
             protection.update(OWNER, reason=reason, remedy="use one optimizer")
         elif self.jit:
-            watch_jit(self.jit, OWNER)
+            # With several ranks, --keeper adds no snapshots here.
+            watch_jit(self.jit, OWNER, USE_KEEPER if self._kept else MORE_CHECKPOINTS)
         elif not why and not (self._kept and self._kept.active):
             protection.update(OWNER, reason=NO_KEEPER, remedy=USE_KEEPER)
         self.set_phase("train" if stage is None else "restore")

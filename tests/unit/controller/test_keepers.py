@@ -14,6 +14,7 @@ from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
+from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
@@ -37,6 +38,12 @@ def test_keeper_job_step_survives_a_node_failure() -> None:
     assert {"--job-name=sft-keeper-1", "--nodelist=n[1-2,4]", "--ntasks=3", "--mem=0", "--overlap"} <= set(argv)
     assert {"--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--gres=none", "--cpus-per-task=72"} <= set(argv)
     assert argv[-3:] == ["slurm_ft.keeper.server", "--run-dir=/runs/a run", "--orphan-timeout=900"]
+
+
+@pytest.mark.parametrize(("cluster", "copies"), [("slurm", 2), ("kubernetes", 1)])
+def test_statement_of_protection_counts_only_copies_that_are_made(cluster: str, copies: int) -> None:
+    spec = RunSpec("r", ReplicaSpec(("true",), hosts=2), cluster=cluster)
+    assert Keepers(RunPaths("/run"), spec, None, None).copies == copies  # type: ignore[arg-type]
 
 
 def test_invalid_keeper_mode_lists_the_choices() -> None:

@@ -68,7 +68,8 @@ def test_all_templates_have_the_required_options(folder: Path) -> None:
     required = dict(option[2:].partition("=")[::2] for option in required_options(120))
     assert required.items() <= rendered.items()
     for name in SCRIPTS:
-        assert required.items() <= script.parse(templates.text(name), Path(name)).options.items()
+        own = {"signal": "B:USR2@300"} if name.startswith("megatron") else {}  # its checkpoint takes longer
+        assert (required | own).items() <= script.parse(templates.text(name), Path(name)).options.items()
 
 
 def test_list_show_and_copy(folder: Path) -> None:

@@ -619,7 +619,8 @@ class Agent:
         await self._shut_down(self._spec.policy.kill_grace, 1)
 
     async def _shut_down(self, grace: float, code: int) -> None:
-        await self._ranks.clear(grace, self._attempt.jit.write)
+        # Only the controller has the keepers write what they hold.
+        await self._ranks.clear(grace, partial(self._attempt.jit.write, to_storage=self._sigterm.is_unanswered))
         await self._cleaner.release(self._attempt.number + 1)
         if not self._exit_code.done():
             self._exit_code.set_result(code)

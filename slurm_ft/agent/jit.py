@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.core.events import get_int, get_number
-from slurm_ft.wire.protocol import JitReport, JitResult, JitState, Packet
+from slurm_ft.wire.protocol import JitReport, JitResult, JitState, Packet, WriteJit
 
 ACK_TIMEOUT = 5.0
 """Seconds for a rank to respond to the command. A frozen rank, or one whose GIL is held, never does."""
@@ -85,11 +85,15 @@ class JitWrites:
             }
             self._finish(rank, result)
 
-    async def write(self) -> None:
-        """Asks the armed ranks to write, and waits until each writer is done, dead or stalled."""
+    async def write(self, to_storage: bool = False) -> None:
+        """Asks the armed ranks to write, and waits until each writer is done, dead or stalled.
+
+        With `to_storage`, they do not hand the checkpoint to the keepers.
+        """
         self._requested = True
+        command: WriteJit = {"type": "jit", "to_storage": to_storage}
         for rank in sorted(self._armed):
-            if self._is_alive(rank) and self._socket.send(rank, {"type": "jit"}) and rank not in self._writers:
+            if self._is_alive(rank) and self._socket.send(rank, command) and rank not in self._writers:
                 self._expect(rank, min(ACK_TIMEOUT, self._stall_timeout))
         self._armed.clear()
         await self._idle.wait()

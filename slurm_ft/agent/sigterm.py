@@ -29,6 +29,8 @@ class SigtermHold:
         self._answered.set()
         self.is_preempted = False
         self.has_shut_down = False
+        self.is_unanswered = False
+        """Whether the agent has given up on the controller, which dies with a batch shell that SIGTERM ends."""
 
     @property
     def is_waiting(self) -> bool:
@@ -37,9 +39,13 @@ class SigtermHold:
 
     def on_signal(self) -> None:
         if self._timeout is None:
-            self._timeout = asyncio.get_running_loop().call_later(ANSWER_TIMEOUT, self.on_answer, False)
+            self._timeout = asyncio.get_running_loop().call_later(ANSWER_TIMEOUT, self._on_timeout)
             self._answered.clear()
             self._ask()
+
+    def _on_timeout(self) -> None:
+        self.is_unanswered = True
+        self.on_answer(keep_ranks=False)
 
     def on_answer(self, keep_ranks: bool) -> None:
         if self._timeout is None:  # a duplicate

@@ -508,6 +508,7 @@ class WriteJit(_Message):
     """Requests a just-in-time checkpoint. Ranks make no update afterwards."""
 
     type: Literal["jit"]
+    to_storage: NotRequired[bool]  # from an agent that has no controller, without which the keepers write nothing
 
 
 class WriteJitEarly(_Message):

@@ -1,9 +1,11 @@
 """SIGTERM from Slurm, with the real head, controller and agents on the virtual cluster."""
 
 import signal
+from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.sigterm import ANSWER_TIMEOUT
 from slurm_ft.controller.preemption import QUERY_TIMEOUT
 from slurm_ft.core.events import Kind
@@ -72,3 +74,25 @@ def test_agent_without_a_controller_does_not_wait_forever():
         cluster.signal(signal.SIGSTOP, "controller")
         cluster.signal(signal.SIGTERM, "agent")
         cluster.until(lambda: not rank.alive, within=ANSWER_TIMEOUT + 1)
+
+
+@pytest.mark.parametrize("has_controller", [True, False])
+def test_ranks_write_to_storage_if_no_controller_is_left_to_have_the_keepers_write(monkeypatch, has_controller):
+    """A batch shell without `exec` dies of SIGTERM, and Slurm then kills the rest of the batch step."""
+    commands = []
+    monkeypatch.setattr(JitWrites, "_is_alive", lambda self, rank: True)
+    with training(1, 1) as cluster:
+        (rank,) = cluster.ranks(0)
+        write = JitWrites.write
+
+        async def write_with_an_armed_rank(self, **options):
+            self._armed.add(0)
+            self._socket = SimpleNamespace(send=lambda _, command: commands.append(command))
+            await write(self, **options)
+
+        monkeypatch.setattr(JitWrites, "write", write_with_an_armed_rank)
+        if not has_controller:
+            cluster.signal(signal.SIGSTOP, "controller")
+        cluster.signal(signal.SIGTERM, "agent")
+        cluster.until(lambda: not rank.alive)
+        assert commands[0] == {"type": "jit", "to_storage": not has_controller}

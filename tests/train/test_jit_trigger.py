@@ -2,7 +2,9 @@
 
 import signal
 import threading
+from unittest import mock
 
+import pytest
 import replicas
 
 
@@ -24,3 +26,25 @@ def test_sigterm_is_delayed_until_the_checkpoint_is_written(tmp_path):
     rank.kill()
     assert rank.exitcode == -signal.SIGTERM
     assert [file.read_text() for file in tmp_path.iterdir()] == ["state"]
+
+
+@pytest.mark.parametrize(("to_storage", "keeper"), [(False, "socket"), (True, "")])
+def test_agent_can_have_the_checkpoint_bypass_the_keeper(monkeypatch, to_storage, keeper):
+    from slurm_ft.train.recovery.jit import trigger
+    from slurm_ft.train.runtime import keeper_request, progress
+
+    used = []
+
+    def write(tick, stop):
+        used.append(keeper_request.lasting_keeper())
+
+    monkeypatch.setattr(keeper_request, "_lasting", "socket")
+    monkeypatch.setattr(trigger, "_result", {})
+    monkeypatch.setattr(trigger, "sigterm", mock.Mock())
+    monkeypatch.setattr(progress, "COMMANDS", {})
+    trigger.arm(write)
+    try:
+        progress.COMMANDS["jit"]({"type": "jit", "to_storage": to_storage})
+    finally:
+        trigger.disarm(write)
+    assert used == [keeper]

@@ -42,6 +42,11 @@ def lasting_keeper() -> str:
     return _lasting
 
 
+def forget_lasting_keeper() -> None:
+    global _lasting
+    _lasting = ""
+
+
 def note_handover() -> None:
     """Says that the keeper has been given a checkpoint, which it is to write to storage."""
     _send(handed_over=True)

@@ -8,11 +8,11 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import nccl_errors, progress, sigterm
+from slurm_ft.train.runtime import keeper_request, nccl_errors, progress, sigterm
 
 Writer = Callable[[Callable[[], None], bool], "tuple[int, int] | None"]
 """Takes a progress callback and whether to stop training for good. Returns the step and size, or None if there is
@@ -31,7 +31,7 @@ def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
     _early_writers[writer] = early
     progress.COMMANDS["early_jit"] = lambda _: _write_early()
     nccl_errors.on_failure = write_now
-    progress.COMMANDS["jit"] = lambda _: write_now()
+    progress.COMMANDS["jit"] = _on_command
     progress.on_crash = threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start
     sigterm.delay_for(write_now)
     _send("armed")
@@ -46,6 +46,12 @@ def disarm(writer: Writer) -> None:
             progress.on_crash = None
             sigterm.stop_delaying()
             _send("off")
+
+
+def _on_command(command: Mapping[str, Any]) -> None:
+    if command.get("to_storage"):
+        keeper_request.forget_lasting_keeper()
+    write_now()
 
 
 def write_now() -> None:

@@ -87,9 +87,10 @@ def _why_unfinished(watcher: Watcher) -> str:
     """Returns why the training must continue in another job, or ''."""
     newest = watcher.newest
     step = max(watcher.step, newest.step if newest else 0)
+    is_total_known = watcher.total is not None and step <= watcher.total  # a batch size that ramps up takes more steps
     if watcher.total is not None and step < watcher.total:
         why = f"the program has exited at step {step} of {watcher.total}"
-    elif watcher.total is None and watcher.was_asked:
+    elif not is_total_known and watcher.was_asked:
         why = f"the program has exited on request at step {step}"
     else:
         return ""

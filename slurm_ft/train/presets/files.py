@@ -99,7 +99,8 @@ class CheckpointFiles:
         if previous is not None:
             stamps = self._journal.files(previous)
             checkpoint.stale = {path: stamps[path] for path in self.required() if path in stamps}
-        for path in (self._path, *self.required([0])):
+        metadata = [os.path.join(folder, DCP_METADATA) for folder, _, _ in os.walk(self._path)]
+        for path in (self._path, *self.required([0]), *metadata):
             if current := stamp(path):
                 checkpoint.stale[path] = current
         if self._tracker:
@@ -135,8 +136,14 @@ class CheckpointFiles:
         """Returns what the formats of the files show to be torn, or ''."""
         paths = self.on_disk()
         required = self.required()
+        # torch.distributed.checkpoint writes its metadata after the shards of all ranks. Their times cannot be
+        # compared, because on Lustre each node sets them from its own clock.
+        for folder in {os.path.dirname(path) for path in paths if path.endswith(DCP_SHARD)}:
+            metadata = os.path.join(folder, DCP_METADATA)
+            if stamp(metadata) in (None, self.checkpoint.stale.get(metadata)):
+                return f"{metadata} has not been written"
         for path in paths:
-            if _is_torn(path, is_required=path in required):
+            if not path.endswith(DCP_SHARD) and _is_torn(path, is_required=path in required):
                 return f"{path} is incomplete"
         return "" if paths else f"{self._path} is empty"
 
@@ -289,9 +296,6 @@ def _is_zip(path: str) -> bool:
 
 
 def _is_torn(path: str, is_required: bool) -> bool:
-    if path.endswith(DCP_SHARD):  # torch.distributed.checkpoint writes its metadata after the shards of all ranks
-        metadata = stamp(os.path.join(os.path.dirname(path), DCP_METADATA))
-        return metadata is None or metadata[1] < os.stat(path).st_mtime_ns
     if is_required and path.endswith(".json"):
         try:
             json.loads(Path(path).read_bytes())

@@ -36,7 +36,8 @@ class Start:
         attempt: The attempt's number.
         program: Its script or module.
         ranks: Its WORLD_SIZE, which tells a launcher's ranks from the process that has started the launcher.
-        command: A digest of its arguments.
+        command: A digest of its arguments, without dates and generated IDs.
+        exact_command: A digest with them.
         training: The same for all processes that continue each other's checkpoints.
         resumes: The ID of the checkpoint that it is to load, or ''.
         outcome: FINISHED or UNFINISHED, once its program has exited with code 0.
@@ -46,6 +47,7 @@ class Start:
     program: str
     ranks: int
     command: str = ""
+    exact_command: str = ""
     training: str = ""
     resumes: str = ""
     outcome: str = ""
@@ -92,6 +94,8 @@ BEGUN = "begun"
 COMPLETE = "complete"
 SYNCED = "synced"
 DISCARDED = "discarded"
+MAX_OPEN_WRITES = 2
+"""A write in the background may outlast the beginning of the next one, but not of two."""
 
 
 class Journal:

@@ -10,11 +10,37 @@ import os
 from slurm_ft.core.preset import Preset
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.presets.files import CheckpointFiles, release
-from slurm_ft.train.presets.journal import BEGUN, DISCARDED, Checkpoint, Journal
+from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
+from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name
+
+ALIKE = "the command runs several trainings with the same arguments, and a restart cannot tell which one it has reached"
+ALIKE_HINT = "give each training an argument of its own, such as its output directory"
 
 
-class NothingLeft(Exception):
-    """The training has had complete checkpoints, and all of them are gone or damaged."""
+class CannotResume(Exception):
+    """The training has written checkpoints, but none can be chosen. The arguments are the cause and a hint."""
+
+
+def find_training(journal: Journal, this: Start, identity: str) -> str:
+    """Returns the training that a process continues or begins. `identity` decides if its command is new.
+
+    A loop may run one command for several trainings, which differ only in a date or a variable. Counting them would be
+    a guess, because a restart may skip those that have finished.
+    """
+    same = [each for each in journal.starts.values() if (each.program, each.command) == (this.program, this.command)]
+    finished = {start.training for start in same if start.attempt == this.attempt and start.outcome == FINISHED}
+    candidates = {start.training for start in same} - finished
+    if not any(journal.of_training(start.training) for start in same):  # there is nothing to confuse yet
+        return min(candidates, default=identity or this.id)
+    if len(candidates) == 1 and not finished:
+        return candidates.pop()
+    exact = {start.training for start in same if start.exact_command == this.exact_command}
+    if exact & finished:
+        warn("preset_alike", f"{ALIKE}: {ALIKE_HINT}")
+    exact -= finished
+    if len(exact) > 1 or not (exact or finished):
+        raise CannotResume(ALIKE, f"{ALIKE_HINT}, and use a new --run-dir")
+    return exact.pop() if exact else this.id
 
 
 def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None:
@@ -33,7 +59,10 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
         rejected.append(files)
     lost = [files.checkpoint for files in rejected if files.checkpoint.is_complete]
     if lost and chosen is None:
-        raise NothingLeft(f"its checkpoint {lost[0].path} has been changed or deleted, and no earlier one is left")
+        cause = f"its checkpoint {lost[0].path} has been changed or deleted, and no earlier one is left"
+        raise CannotResume(cause, "restore it with its modification times, or use a new --run-dir")
+    if chosen is None:
+        _require_few_incomplete(rejected)
     if lost:
         warn(f"preset_lost:{lost[0].id}", f"the checkpoint {lost[0].path} has been changed or deleted")
     for files in rejected:
@@ -42,6 +71,15 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
         return None
     chosen.restore_tracker()
     return chosen.checkpoint
+
+
+def _require_few_incomplete(rejected: list[CheckpointFiles]) -> None:
+    """A kill tears only the open writes. If there are more, the preset is wrong, and they may hold days of training."""
+    written = [files for files in rejected if any(map(is_checkpoint_name, files.on_disk()))]
+    if len(written) > MAX_OPEN_WRITES:
+        why = written[-1].what_is_missing() or "nothing shows that a write has ended"
+        cause = f"none of its {len(written)} checkpoints has become complete: {why}"
+        raise CannotResume(cause, "they are intact. Correct the preset, and submit again with --run-dir")
 
 
 def _make_usable(files: CheckpointFiles, was_overwritten: bool) -> bool:

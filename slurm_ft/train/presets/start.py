@@ -47,7 +47,9 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
     journal.refresh()
     name = digest([volatile.mask(os.path.basename(word) if length == 1 else word) for word in program])
     this = Start(os.environ[env.ATTEMPT], name, int(os.environ["WORLD_SIZE"]))
-    this.command = digest(volatile.mask(os.getcwd()), [volatile.mask(word) for word in arguments.without_rank(given)])
+    words = [os.getcwd(), *arguments.without_rank(given)]
+    this.command = digest([volatile.mask(word) for word in words])
+    this.exact_command = digest(words)
     start = _lead(preset, journal, this, identity) if rank == 0 else _follow(journal, this)
 
     checkpoint = journal.checkpoints.get(start.resumes) if start else None
@@ -72,14 +74,11 @@ def _preset() -> Preset:
 
 def _lead(preset: Preset, journal: Journal, this: Start, identity: str) -> Start:
     """Chooses the checkpoint for all ranks."""
-    same = [
-        start for start in journal.starts.values() if (start.program, start.command) == (this.program, this.command)
-    ]
-    this.training = same[-1].training if same else identity or digest(this.program, this.command)
     try:
+        this.training = resume.find_training(journal, this, identity)
         checkpoint = resume.choose(preset, journal, this.training)
-    except resume.NothingLeft as error:
-        refusal.refuse(str(error), "restore it with its modification times, or use a new --run-dir")
+    except resume.CannotResume as error:
+        refusal.refuse(*error.args)
     this.resumes = checkpoint.id if checkpoint else ""
     journal.write(this)
     return this

@@ -14,14 +14,13 @@ from typing import Any, NoReturn
 from slurm_ft.core.preset import NUMBERS, Preset
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.presets.files import CheckpointFiles
-from slurm_ft.train.presets.journal import DISCARDED, Checkpoint, Journal, Start
+from slurm_ft.train.presets.journal import DISCARDED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress, protection, refusal
 
 LOAD_STEPS = 3
 """The optimizer steps by which a program must have read its checkpoint. Some take one to create the state to load."""
-MAX_OPEN_WRITES = 2
-"""A write in the background may outlast the beginning of the next one, but not of two."""
+NO_STEPS = "no optimizer step has been seen. If the program has no torch optimizer, call report(step=...) in its loop"
 STARTED_OVER_HINT = "its checkpoints are intact. Correct --resume-args or the preset, and submit again with --run-dir"
 
 
@@ -200,7 +199,11 @@ class Watcher:
         is_known = any(each.path == path and each.state != DISCARDED for each in self._own_checkpoints())
         if is_numbered and is_known:  # the program may add files to it later
             return os.path.exists(target)
-        return is_numbered or self.step > 0
+        if is_numbered or self.step > 0:
+            return True
+        if os.path.isfile(target):  # the first write may hold only the initial weights
+            warn("preset_no_steps", f"{path} does not count as a checkpoint, because {NO_STEPS}")
+        return False
 
     def _own_checkpoints(self) -> list[Checkpoint]:
         return self._journal.of_training(self._start.training)

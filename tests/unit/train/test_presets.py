@@ -9,8 +9,8 @@ import pytest
 
 from slurm_ft.core.preset import Preset, find_checkpoint
 from slurm_ft.settings.presets import bundled
-from slurm_ft.train.presets import activity, arguments, ending, files, resume
-from slurm_ft.train.presets.journal import COMPLETE, Journal, Start
+from slurm_ft.train.presets import activity, arguments, ending, files, resume, watcher
+from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Checkpoint, Journal, Start
 from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress, protection, refusal
 
@@ -144,7 +144,7 @@ def test_file_whose_data_a_node_crash_has_lost_is_passed_over(tmp_path, monkeypa
 def test_run_whose_only_checkpoint_another_process_has_overwritten_does_not_start_over(tmp_path):
     program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt").train()
     write(tmp_path / "ckpt.pt", "other")
-    with pytest.raises(resume.NothingLeft, match="has been changed or deleted"):
+    with pytest.raises(resume.CannotResume, match="has been changed or deleted"):
         program.restart()
 
 
@@ -223,12 +223,38 @@ def test_later_steps_prove_nothing_while_a_thread_writes(tmp_path):
     assert len(program.journal.files(program.train().watcher.newest)) == 2
 
 
-def test_distributed_checkpoint_needs_metadata_that_is_newer_than_its_shards(tmp_path):
+def test_distributed_checkpoint_needs_new_metadata(tmp_path):
     write(tmp_path / "last/.metadata")
     program = Program(tmp_path, Preset(checkpoints=("last",))).train(5).save("last/__0_0.distcp").train(2)
     assert program.watcher.newest is None
     write(tmp_path / "last/.metadata")
     assert program.train().watcher.newest.step == 5
+
+
+def test_shard_from_a_node_whose_clock_is_ahead_is_not_torn(tmp_path):
+    program = Program(tmp_path, PRESETS["megatron"]).train(5).save("iter_0000005/__0_0.distcp")
+    write(tmp_path / "iter_0000005/.metadata")
+    os.utime(tmp_path / "iter_0000005/__0_0.distcp", (write.clock + 2, write.clock + 2))
+    (tmp_path / TRACKER).write_text("5")
+    assert program.train().restart().resumed.step == 5
+
+
+def test_checkpoints_that_a_wrong_preset_never_completes_wait_for_its_correction(tmp_path):
+    program = Program(tmp_path, Preset(checkpoints=("step_{step}",), files=("rng.pt",)))
+    for step in (5, 10, 15):
+        program.train(5).save(f"step_{step}/random.pt")
+    with pytest.raises(resume.CannotResume, match=r"none of its 3 checkpoints .*step_5/rng\.pt has not been written"):
+        program.restart()
+    assert Program(tmp_path, Preset(checkpoints=("step_{step}",), files=("random.pt",))).resumed.step == 15
+
+
+def test_program_without_visible_steps_gets_a_warning(tmp_path, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(watcher, "warn", lambda key, text: warnings.append(text))
+    program = Program(tmp_path, PRESETS["nanogpt"]).save("ckpt.pt")
+    assert not warnings
+    program.save("ckpt.pt")
+    assert "no optimizer step has been seen" in warnings[0]
 
 
 def test_overwritten_directory_is_restored_as_a_whole(tmp_path):
@@ -278,6 +304,8 @@ def test_pattern_that_matches_nothing_withdraws_the_protection(tmp_path):
         (20, False, True, True),
         (20, True, False, False),
         (10, True, True, False),
+        (8, True, True, True),
+        (8, False, True, False),
         (None, True, True, True),
         (None, False, True, False),
     ],
@@ -291,6 +319,42 @@ def test_exit_is_early_only_if_work_is_left_and_the_checkpoint_has_advanced(
     if saves:
         program.save("ckpt.pt").watcher.settle(moved_on=False)
     assert bool(ending._why_unfinished(program.watcher)) == continues
+
+
+# Several trainings with one command
+
+
+def run_training(journal, attempt, exact_command, outcome=FINISHED):
+    start = Start(attempt, "train.py", 1, "train --data *", exact_command, outcome=outcome)
+    start.training = resume.find_training(journal, start, identity="")
+    journal.write(start)
+    journal.write(Checkpoint(start.training, "ckpt.pt", {}, 5, 1))
+    return start.training
+
+
+@pytest.mark.parametrize("skips_finished", [False, True])
+def test_trainings_that_differ_in_a_date_keep_their_own_checkpoints(tmp_path, skips_finished):
+    journal = Journal(str(tmp_path), "0")
+    january = run_training(journal, "1", "january")
+    february = run_training(journal, "1", "february", outcome="")
+    assert february != january
+    assert skips_finished or run_training(journal, "2", "january") == january
+    assert run_training(journal, "2", "february") == february
+    assert run_training(journal, "2", "march") not in (january, february)
+
+
+def test_only_training_continues_although_its_date_changes(tmp_path):
+    journal = Journal(str(tmp_path), "0")
+    first = run_training(journal, "1", "monday", outcome="")
+    assert run_training(journal, "1", "retried by the wrapper", outcome="") == first
+    assert run_training(journal, "2", "tuesday") == first
+
+
+def test_restart_does_not_guess_between_trainings_with_the_same_arguments(tmp_path):
+    journal = Journal(str(tmp_path), "0")
+    assert run_training(journal, "1", "same") != run_training(journal, "1", "same", outcome="")
+    with pytest.raises(resume.CannotResume, match="cannot tell which one"):
+        run_training(journal, "2", "same")
 
 
 # Arguments

@@ -1,5 +1,8 @@
 """A restart takes the state from the keepers' memory, and storage gets it behind that."""
 
+import contextlib
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -48,6 +51,9 @@ def test_restart_reads_no_storage_and_later_jobs_resume_from_it(tmp_path, wrappe
         assert resumed.startswith(source) and step >= (4 if wrapper == "ddp" else 3)
         assert not list(tmp_path.glob("reads-*"))
         run.noted(f"the keepers have written the state of step {step}")
+        for pid, _ in run.ours():  # so that none can react to the death of another
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
         run.close()
 
         run.start(*options, command=command)

@@ -18,6 +18,7 @@ from functools import partial
 from slurm_ft.cli import main
 from slurm_ft.health import collectives
 collectives.run_all_reduces = partial(collectives.run_all_reduces, size=4096)
+collectives.MIN_DIFFERENCE = 0.15  # half of that sleep, and far more than the scheduler's delays
 main()
 """
 

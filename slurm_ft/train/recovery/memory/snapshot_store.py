@@ -153,7 +153,10 @@ class SnapshotStore(StateStore):
     def _copy_to_neighbor(self) -> None:
         """Runs in the snapshot's thread."""
         if self.asks_for_copies:
-            error = self._request_copy()
+            try:
+                error = self._request_copy()
+            except ConnectionError:  # the new connection has gone to the old keeper, which was still dying
+                error = self._request_copy()
             self._copy_errors = [*self._copy_errors[-MAX_FAILED_COPIES:], error] if error else []
 
     def _request_copy(self) -> str | None:

@@ -34,6 +34,7 @@ KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
 SAVES = "SLURM_FT_SAVES"
 ADAPTERS = "SLURM_FT_ADAPTERS"
+HOOKS = "SLURM_FT_HOOKS"
 PRESET = "SLURM_FT_PRESET"
 JIT_DIR = "SLURM_FT_JIT_DIR"
 RUNS = "SLURM_FT_RUNS"
@@ -119,6 +120,7 @@ VARIABLES = (
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
     Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),
+    Variable(HOOKS, "launcher", "0 with `--no-hooks`"),
     Variable(ATTACH, "agent", "the rank that a wrapper's Python processes may be; unset it to run one unmodified"),
     Variable(ZYGOTES, "agent", "where a wrapper's Python process finds its zygote; unset it to import in that process"),
     Variable(ZYGOTE, "launcher", "the socket on which the zygote of a wrapper's Python process listens"),
@@ -165,7 +167,7 @@ VARIABLES = (
     Variable(QUORUM_RETRIES, "agent", "how often torchft retries an unreachable Lighthouse, unless you set it"),
     Variable(TIMEOUTS, "agent", "the run's timeouts that apply inside a rank (JSON, seconds)"),
     Variable(ERROR_FILE, "agent", "the file to which a failing rank writes its traceback"),
-    Variable(WANDB_ID, "agent", "the rank's W&B run, the same in all attempts and jobs, unless you set it"),
+    Variable(WANDB_ID, "agent", "the rank's first W&B run, the same in all attempts and jobs, unless you set it"),
     Variable(WANDB_RESUME, "agent", "allow: W&B resumes its run after a restart, unless you set it"),
     Variable("WANDB_NAME", "agent", "the W&B display name: the run folder's name and the replica, unless you set it"),
     Variable("WANDB_RUN_GROUP", "agent", "groups the W&B runs of all replicas, unless you set it"),

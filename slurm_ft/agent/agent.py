@@ -41,7 +41,7 @@ from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.sigterm import SigtermHold
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.startup import StartupWatch
-from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
+from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
@@ -56,9 +56,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
-from slurm_ft.train.runtime.refusal import describe_refusal
-from slurm_ft.train.world.commands import pin_command
-from slurm_ft.train.world.pins import HINT as PINNING_HINT
+from slurm_ft.train.world.pins import check_command
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
@@ -333,10 +331,13 @@ class Agent:
         if attempt == self._attempt.number:
             self._socket.send(rank, {"type": "keeper", "path": path, "lasting": lasting})
 
-    def _watch_attachment(self, attempt: int) -> None:
-        def warn(text: str) -> None:
-            self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": WARNING_KEY, "text": text})
+    def _warn(self, attempt: int, key: str, text: str) -> None:
+        self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": key, "text": text})
 
+    def _watch_attachment(self, attempt: int) -> None:
+        if not self._spec.replica.hooks:
+            self._warn(attempt, WARNING_KEY, NO_HOOKS)
+            return
         if self._attachment is not None:
             self._attachment.cancel()
         self._attachment = AttachmentWatch(
@@ -344,7 +345,7 @@ class Agent:
             connected=self._socket.pids,
             connections=lambda: self._socket.hellos,
             trains=lambda: self._socket.ever_trained or self._attempt.aggregator.trained,
-            warn=warn,
+            warn=partial(self._warn, attempt, WARNING_KEY),
             on_training=self._attempt.protection.on_unattached,
         )
         self._spawn(self._attachment.run())
@@ -523,10 +524,10 @@ class Agent:
         """
         with contextlib.suppress(OSError):
             await self._files.do(partial(create_logs, plans))
-        change = ""
-        with contextlib.suppress(OSError):
-            if plans[0].environment[env.PINNED]:
-                change = await self._files.do(partial(pin_command, self._spec.replica.command, plans[0].environment))
+            if self._index == 0 and plans[0].environment[env.PINNED]:
+                check = partial(check_command, self._spec.replica.command, plans[0].environment)
+                for key, text in (await self._files.do(check)).items():
+                    self._warn(attempt, key, text)
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
         is_swept = self._cleared == attempt - 1
@@ -539,9 +540,7 @@ class Agent:
         self._oom.reset()
         # Commands may have arrived meanwhile.
         still_wanted = attempt == self._attempt.number and self._to_clear < attempt
-        if still_wanted and change:
-            self._attempt.report_refusal(plans[0].rank, describe_refusal(change, PINNING_HINT))
-        elif still_wanted:
+        if still_wanted:
             self._ranks.start(plans)
             self._watch_startup(self._attempt)
         self._start_done.set()

@@ -100,7 +100,8 @@ class Attempt:
         elif kind == "paused":  # a move must not interrupt a checkpoint in the background
             self.checkpoints.announce(after=0.0)
         elif kind == "refused":
-            self.report_refusal(rank, str(packet.get("what")))
+            self.aggregator.flush(last=True)
+            self._link.report(self.exits.refusal(rank, self.first_rank, str(packet.get("what"))))
         elif kind == "crashed":
             self._ranks().crashed(rank, packet["code"], packet["m"])
         elif kind == "confirm":
@@ -109,10 +110,6 @@ class Attempt:
             self.aggregator.handle_packet(rank, packet)
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
-
-    def report_refusal(self, rank: int, what: str) -> None:
-        self.aggregator.flush(last=True)
-        self._link.report(self.exits.refusal(rank, self.first_rank, what))
 
     def _ask_for_confirmation(self, packet: rank_packets.Confirm) -> None:
         self._link.send(

@@ -34,7 +34,8 @@ class RankContext:
     """The identity and settings of one rank, from which its environment is built.
 
     `first_host` is the address of the replica's first node. `nodes` lists the replica's node names, and is empty
-    without Slurm. `tracked_as` is the run's unique name in experiment trackers.
+    without Slurm. `tracked_as` is the run's unique name in experiment trackers. `shares_machine` says that
+    the run's nodes are one machine.
     """
 
     run: str
@@ -70,6 +71,8 @@ class RankContext:
     workdir: str = ""
     pinned: str = ""
     zygotes: str = ""
+    shares_machine: bool = False
+    hooks: bool = True
 
     @property
     def hosts(self) -> int:
@@ -87,26 +90,31 @@ def rank_environment(
     identity = _torchrun(context) | _srun(context, environ) | _slurm_ft(context)
     if job_signals.checkpoint_signal(environ):
         del identity["TORCHELASTIC_RUN_ID"]  # Lightning would assume torchrun and ignore the job's signal
-    result = _defaults(context) | _trackers(context) | dict(environ) | identity | dict(overrides)
+    result = _defaults(context) | dict(environ) | identity | dict(overrides)
+    if not context.hooks:
+        return result | {env.HOOKS: "0"} | _no_proxy(result, hosts)
     return result | {env.ATTACH: rank_identity(result)} | _no_proxy(result, hosts) | _hash_seed(result)
 
 
 def _defaults(context: RankContext) -> dict[str, str]:
     defaults = {
-        # As in torchrun: with more threads, ranks that share cores slow each other down.
-        "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",
-        # torch does a reverse DNS lookup for each connection, at every quorum change. A lost query costs 5 s by
-        # default.
-        "RES_OPTIONS": "timeout:1 attempts:3",
-        # With huge pages the kernel frees a dead rank's memory 2 to 6 times faster, and the exit is only detected after
-        # that (docs/performance.md).
-        "THP_MEM_ALLOC_ENABLE": "1",
         # torchft's Rust code logs five lines per sync step at its default level.
         "RUST_LOG": "warn",
         env.REPLICA_GROUP_ID: str(context.replica),
         env.NUM_REPLICA_GROUPS: str(context.replicas),
     }
+    if context.ranks_per_host > 1 or context.shares_machine:
+        # As in torchrun: with more threads, ranks that share cores slow each other down.
+        defaults["OMP_NUM_THREADS"] = "1"
+    if context.hooks:
+        defaults |= _trackers(context)
+        # torch does a reverse DNS lookup for each connection, at every quorum change. A lost query costs 5 s by
+        # default.
+        defaults["RES_OPTIONS"] = "timeout:1 attempts:3"
+        # With huge pages the kernel frees a dead rank's memory 2 to 6 times faster, and the exit is only detected after
+        # that (docs/performance.md).
+        defaults["THP_MEM_ALLOC_ENABLE"] = "1"
     if context.scratch:
         defaults[env.SCRATCH] = context.scratch
     if context.lighthouse:
@@ -123,7 +131,8 @@ def _defaults(context: RankContext) -> dict[str, str]:
 def _trackers(context: RankContext) -> dict[str, str]:
     """Returns the variables that make W&B and TensorBoard show all attempts of a rank as one run.
 
-    Each rank gets its own ID, because concurrent writers corrupt a run. In most programs only rank 0 logs.
+    Each rank gets its own ID, because concurrent writers corrupt a run. train/runtime/wandb_runs.py derives those of
+    its further runs.
     """
     replica = f" replica {context.replica}" if context.replicas > 1 else ""
     rank = f" rank {context.rank}" if context.rank else ""

@@ -31,7 +31,7 @@ from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility
 from slurm_ft.node.interfaces import GLOO
-from slurm_ft.node.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
+from slurm_ft.node.rank_command import HOOK_DIR, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
 from slurm_ft.run_folder.paths import RunPaths
@@ -88,7 +88,7 @@ class Planner:
         environ = {**os.environ, **replica.environment}
         scan = functools.partial(modules_to_preload, replica.command, environ)
         modules: tuple[str, ...] = ()
-        if replica.zygote:
+        if replica.zygote and replica.hooks:
             modules = pin_preload(self.paths.pinned, scan) if replica.pin_files else scan()
         if not modules and not replica.image:
             return None
@@ -104,13 +104,17 @@ class Planner:
     def _learns_imports(self) -> bool:
         """Without pinned files, a restart may run other code than was traced."""
         replica = self.spec.replica
-        return replica.zygote and replica.pin_files and bool(self._workdir) and not replica.image
+        return replica.zygote and self._pins_files and not replica.image
+
+    @property
+    def _pins_files(self) -> bool:
+        return self.spec.replica.pin_files and self.spec.replica.hooks and bool(self._workdir)
 
     def _zygote_environment(self) -> dict[str, str]:
         # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.
         environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **self._environment(0, 0, "", 0)}
         del environment[env.SOCKET]  # the zygote must not report as a rank
-        del environment[env.ATTACH]
+        environment.pop(env.ATTACH, None)
         return environment
 
     def _container(self) -> Container:
@@ -130,7 +134,12 @@ class Planner:
         keeper's state.
         """
         plans = self._plans(attempt, first_host, port, use_keeper)
-        return [self._with_hook(plan) for plan in plans] if needs_launcher_hook(self.spec.replica.command) else plans
+        replica = self.spec.replica
+        if needs_launcher_hook(replica.command):
+            return [self._with_hook(plan) for plan in plans]
+        if not replica.hooks and not replica.image:  # in place of the bootstrap, the hook lets it import slurm_ft
+            return [replace(plan, environment=with_launcher_hook(plan.environment)) for plan in plans]
+        return plans
 
     def launched_plans(self, attempt: int, first_host: str, port: int, use_keeper: bool, count: int) -> list[RankPlan]:
         """Like `plans`, for the `count` ranks that the user's launcher starts on each node."""
@@ -157,14 +166,6 @@ class Planner:
         log = plan.log.with_name(f"node_{self.index}.log")
         return replace(plan, environment=environment, log=log, log_link=plan.log)
 
-    def _leaves_threads_to_launcher(self) -> bool:
-        """Returns whether to omit the default of OMP_NUM_THREADS. DeepSpeed's CPU optimizer needs all cores."""
-        replica = self.spec.replica
-        if "OMP_NUM_THREADS" in {*os.environ, *replica.environment} or replica.ranks_per_host > 1:
-            return False
-        owns_node = not backend_of(self.spec.cluster).is_one_machine
-        return needs_launcher_hook(replica.command) and (owns_node or bool(detect_launcher(replica.command)))
-
     def _cpus(self) -> tuple[list[frozenset[int]], bool]:
         """Returns the CPUs of each local rank, and whether they follow the location of its GPU."""
         count = self.spec.replica.ranks_per_host
@@ -184,7 +185,7 @@ class Planner:
     def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
         replica = self.spec.replica
         cpus, pinned = self._cpus()
-        argv = rank_argv(self._staged.command(replica.command), sys.executable)
+        argv = rank_argv(self._staged.command(replica.command), sys.executable, replica.hooks)
         plans = []
         for local_rank in range(replica.ranks_per_host):
             rank = self.index * replica.ranks_per_host + local_rank
@@ -271,12 +272,14 @@ class Planner:
             tracked_as=self._tracked_as,
             jit_dir=self._jit_dir,
             adapters=replica.adapters and not replica.preset.is_set,
-            layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
+            layout_check=self.spec.layout if self.spec.layout in CHECKED and replica.hooks else "",
             submission=self._submission if replica.pin_files else f"{self._submission}.{attempt}",
             seed=self._seed,
             workdir=self._workdir,
-            pinned=str(self.paths.pinned) if replica.pin_files and self._workdir else "",
+            pinned=str(self.paths.pinned) if self._pins_files else "",
             zygotes=ADDRESS_PREFIX if self._learns_imports else "",
+            shares_machine=backend_of(self.spec.cluster).is_one_machine and self.spec.replicas * replica.hosts > 1,
+            hooks=replica.hooks,
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ = apply_visibility(os.environ, visible)
@@ -287,6 +290,4 @@ class Planner:
         if self.network.address:
             environ = {GLOO: self.network.interface, **environ, env.STATE_ADDRESS: self.network.address}
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
-        if self._leaves_threads_to_launcher():
-            del environment["OMP_NUM_THREADS"]
         return drop_host_variables(environment, replica.environment) if replica.image else environment

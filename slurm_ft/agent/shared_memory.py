@@ -1,9 +1,9 @@
 """Removes the files that dead ranks have left in /dev/shm, where they would fill the node's memory.
 
 Killing a rank's process group also kills the helpers that would do so: torch_shm_manager and Python's resource tracker.
-A file counts as a rank's if the rank has recorded it, if its name contains the PID of the rank or of a worker, or if it
-appeared during the attempt and the rank was seen to map it for writing, as with NCCL's buffers. Anything else stays,
-such as a data set that the job has staged there. So does a file that any process still maps.
+A file counts as a rank's only with proof: `multiprocessing` has created it in the rank, a library has named it after
+the PID of the rank or of a worker, or it is one of NCCL's and the rank has mapped it. Anything else stays, such as a
+data set that the job has staged there. So does a file that any process still maps.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from slurm_ft.run_folder.holdings import Holdings
+from slurm_ft.run_folder.holdings import RankHoldings
 from slurm_ft.util import procfs
 
 SHM = "/dev/shm"
@@ -23,6 +23,8 @@ EXIT_TIMEOUT = 2.0
 POLL_INTERVAL = 0.02
 NAMED_AFTER_CREATOR = re.compile(r"(?:torch_|sem\.loky-)(\d+)[_-]")
 """torch's shared tensors and joblib's semaphores. The number is a PID."""
+NCCL_SEGMENT = re.compile(r"[nr]ccl-[A-Za-z0-9]{6}")
+"""The names that NCCL and RCCL get from mkstemp(). Only the ranks of one communicator map such a file."""
 
 
 class SharedMemory:
@@ -31,21 +33,20 @@ class SharedMemory:
     def __init__(self, proc: Path = procfs.ROOT) -> None:
         self._proc = proc
         self._owned: dict[str, int] = {}
-        self._older = _list_files()  # than the current attempt
 
     def scan(self, pids: Iterable[int]) -> None:
-        """Adds the files that these living processes share."""
+        """Adds NCCL's files of these living processes."""
         for pid in pids:
-            for path, inode in self._mapped(pid, only_shared_writes=True).items():
-                if self._older.get(path) != inode:
+            for path, inode in self._mapped(pid).items():
+                if NCCL_SEGMENT.fullmatch(os.path.basename(path)):
                     self._owned[path] = inode
 
-    def add_holdings(self, holdings: Holdings) -> None:
+    def add_holdings(self, holdings: RankHoldings) -> None:
         """Adds the files of a rank that has died on this node."""
         if self._files_of(holdings, holdings.pids):
             self._owned |= self._files_of(holdings, self._wait_for_exit(holdings.pids))
 
-    def _files_of(self, holdings: Holdings, creators: set[int]) -> dict[str, int]:
+    def _files_of(self, holdings: RankHoldings, creators: set[int]) -> dict[str, int]:
         files = {}
         for path, inode in _list_files().items():
             name = os.path.basename(path)
@@ -73,7 +74,6 @@ class SharedMemory:
                 if status.st_uid == os.getuid() and status.st_ino == inode:
                     os.unlink(path)
                     removed.append(path)
-        self._older = _list_files()
         return removed
 
     def _lives(self, pid: int) -> bool:
@@ -82,9 +82,9 @@ class SharedMemory:
         except OSError:
             return False
 
-    def _mapped(self, pid: int, only_shared_writes: bool = False) -> dict[str, int]:
+    def _mapped(self, pid: int) -> dict[str, int]:
         try:
-            files = procfs.mapped_files(pid, self._proc, only_shared_writes)
+            files = procfs.mapped_files(pid, self._proc)
         except OSError:
             return {}
         return {path: inode for path, inode in files.items() if os.path.dirname(path) == SHM}

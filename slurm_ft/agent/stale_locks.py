@@ -10,8 +10,6 @@ from slurm_ft.run_folder.holdings import LockFile
 
 WRITE_SECONDS = 5.0
 """A holder may write its PID into the lock this long after creating it."""
-MAX_LOCK_BYTES = 4096
-"""A larger file holds data, whatever its name."""
 
 
 def remove_lock(lock: LockFile) -> bool:
@@ -19,7 +17,7 @@ def remove_lock(lock: LockFile) -> bool:
     with contextlib.suppress(OSError):
         status = os.lstat(lock.path)
         is_same_file = status.st_ino == lock.inode and 0 <= status.st_mtime - lock.created <= WRITE_SECONDS
-        if is_same_file and status.st_size <= MAX_LOCK_BYTES and not _is_flocked(lock.path):
+        if is_same_file and not _is_flocked(lock.path):
             os.unlink(lock.path)
             return True
     return False

@@ -31,6 +31,10 @@ COST = (
     "a failure restarts it from its own last checkpoint, and it gets no progress reports, hang detection or "
     "checkpoint requests (see `slurm-ft docs submitting if-slurm-ft-cannot-attach`)"
 )
+NO_HOOKS = (
+    "--no-hooks: slurm-ft saves and restores only what the script asks for. A restart runs the command again, and may "
+    "overwrite its checkpoints unless the program resumes by itself"
+)
 
 
 class Process(NamedTuple):

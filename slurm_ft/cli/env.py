@@ -74,7 +74,7 @@ MEANINGS = {item.name: item.meaning for item in env.VARIABLES} | {
 
 def _rank() -> Iterator[VariableRow]:
     """Yields the variables that the agent sets, by building a rank's environment with and without existing values."""
-    context = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "", seed="seed")
+    context = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "", seed="seed", shares_machine=True)
     names = rank_environment({}, context, {}, ())
     with_own = rank_environment(dict.fromkeys(names, "own"), context, {}, ())
     for name in sorted(names):
@@ -83,7 +83,7 @@ def _rank() -> Iterator[VariableRow]:
 
 
 RANK_DEFAULT_REASONS = {
-    "OMP_NUM_THREADS": "1: ranks share the node's cores",
+    "OMP_NUM_THREADS": "1 if several ranks share the node's cores",
     "PYTHONHASHSEED": "from the run's seed: sets keep their order in a restart",
     "PYTHONUNBUFFERED": "1: output reaches the rank's log immediately",
     "RES_OPTIONS": "a lost DNS query costs 1 s instead of 5 s",

@@ -136,6 +136,6 @@ def _apply_container(options: dict[str, Any], srun: dict[str, str]) -> None:
     options["environment"] = [*(f"{name}={os.environ[name]}" for name in variables), *options["environment"]]
     workdir = srun.pop("container-workdir", "")
     if workdir and Path(workdir) != Path.cwd() and options["command"]:
-        options["command"] = ("env", f"--chdir={workdir}", *rank_argv(options["command"], "python3"))
+        options["command"] = ("env", f"--chdir={workdir}", *rank_argv(options["command"], "python3", options["hooks"]))
     names = [name for name in srun if "container-" in name]
     options["container_args"] = [srun_syntax.format_option(name, srun.pop(name)) for name in names]

@@ -39,6 +39,7 @@ GROUPS = {
         "--preset",
         "--checkpoints",
         "--resume-args",
+        "--hooks",
         "--adapters",
         "--pin-files",
         "--jit-dir",

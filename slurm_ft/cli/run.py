@@ -177,7 +177,8 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
 def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
     """Returns the command line of each replica's job step."""
     layout = assign(list(location.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
-    rank = shlex.join(rank_argv(spec.replica.command, IMAGE_PYTHON if spec.replica.image else sys.executable))
+    python = IMAGE_PYTHON if spec.replica.image else sys.executable
+    rank = shlex.join(rank_argv(spec.replica.command, python, spec.replica.hooks))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
     copy = staging_dir(paths.root, spec.stage, os.environ)

@@ -107,6 +107,9 @@ _OPTIONS = (
     click.option("--resume-args", metavar="ARGS",
                  help="Arguments to add once a complete checkpoint exists, such as `--resume {checkpoint}`.  "
                       "[default: the preset's]"),
+    click.option("--hooks/--no-hooks", default=True, show_default=True,
+                 help="Observe and protect the program from inside its ranks. Without hooks, slurm-ft only restarts "
+                      "and requeues it, and serves its own calls of slurm_ft.train."),
     click.option("--adapters/--no-adapters", default=True, show_default=True,
                  help="Save and resume unmodified Trainer and Lightning scripts, and report their progress."),
     click.option("--pin-files/--no-pin-files", default=True, show_default=True,
@@ -234,6 +237,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
             adapters=options["adapters"],
             pin_files=options["pin_files"],
             preset=preset,
+            hooks=options["hooks"],
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
         replicas=options["replicas"],

@@ -18,6 +18,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
+from slurm_ft.run_folder.jit_files import TRAINING_NOTES
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json, write_json
 
@@ -31,7 +32,7 @@ def previous_spec(paths: RunPaths) -> RunSpec | None:
 
 
 def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
-    """Raises RunFolderError if the folder belongs to an evidently unrelated training."""
+    """Raises RunFolderError if the folder has an evidently unrelated training, or a state that `spec` ignores."""
     previous = previous_spec(paths)
     if previous is None or spec.force_resume:
         return
@@ -42,6 +43,24 @@ def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
             f"the run folder `{paths.root}` holds another run: it ran `{old}`, and this is `{new}`",
             "add --force-resume to resume from its checkpoint anyway, or use a new --run-dir to start from step 0",
         )
+    if not spec.replica.hooks and previous.replica.hooks and _needs_hooks_to_resume(paths, previous):
+        raise RunFolderError(
+            f"the run folder `{paths.root}` has a training state that only the hooks can resume",
+            "drop --no-hooks, or use a new --run-dir; with --force-resume the program may overwrite its checkpoints",
+        )
+
+
+def _needs_hooks_to_resume(paths: RunPaths, previous: RunSpec) -> bool:
+    """Returns whether a preset or an adapter has a state here. A script's own `keep` still resumes without hooks."""
+    if previous.replica.preset.is_set:
+        return bool(recorded_checkpoints(paths))
+    directory = jit_directory(paths, previous)
+    for notes in map(read_json, directory.glob(f"*/*/{TRAINING_NOTES}")):
+        has_files = any(not path.startswith("step:") for _, path in notes.get("checkpoints", ()))
+        is_adapters = "directories" in notes or "output_dir" in notes.get("outputs", ())
+        if has_files or (is_adapters and jit_checkpoints(directory)):
+            return True
+    return False
 
 
 def install_spec(paths: RunPaths, spec: RunSpec) -> None:

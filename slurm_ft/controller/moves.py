@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoints.retention import Catalog
+from slurm_ft.controller.checkpoints.retention import CheckpointIndex
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
@@ -31,7 +31,7 @@ from slurm_ft.wire import protocol
 
 
 class MoveCoordinator:
-    def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: Catalog) -> None:
+    def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: CheckpointIndex) -> None:
         self._policy = policy
         self._supervisor = supervisor
         self._peers = peers

@@ -376,6 +376,7 @@ class ReplicaSpec:
         pin_files: Give automatic restarts the program's script, modules and config files as the first attempt read
             them. Otherwise each restart picks up edits, like a resubmission.
         preset: The conventions of a program that keeps its own checkpoints. It turns the adapters off.
+        hooks: False runs the program unmodified, without adapters, pinned files, repeated seeds or a zygote.
     """
 
     command: tuple[str, ...]
@@ -396,6 +397,7 @@ class ReplicaSpec:
     on_demand_copies: int = MAX_COPIES
     pin_files: bool = True
     preset: Preset = field(default_factory=Preset)
+    hooks: bool = True
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_signal", self.save_signal or self.preset.save_signal)
@@ -412,6 +414,9 @@ class ReplicaSpec:
         bad_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
         return self.preset.problems() + _failed_checks(
             (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
+            (not self.hooks and self.preset.is_set, "--no-hooks rules out --preset, --checkpoints and --resume-args",
+             "only the hooks see the program's checkpoints: drop one of the options"),
+            (not self.hooks and self.command[:1] == ("titan",), "`titan` needs the hooks", "drop --no-hooks"),
             (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
             (self.ranks_per_host < 1, f"--ranks-per-node is {self.ranks_per_host}", "at least 1"),
             (self.save_signal not in ("", *SAVE_SIGNALS), f"--save-signal is `{self.save_signal}`",
@@ -513,6 +518,8 @@ class RunSpec:
              f"--copies is {self.replica.copies} with {self.hosts} node", "a copy needs another node: add --spares 1"),
             (self.replica.preset.is_set and cannot_ask, "--save-every cannot make this program save",
              "use its own option, or a duration and a --save-signal after which it keeps training"),
+            (self.policy.require_protection and not self.replica.hooks, "--require-protection needs the hooks",
+             "drop it or --no-hooks"),
             (self.cluster not in CLUSTERS, f"the cluster `{self.cluster}` is unknown", f"one of {', '.join(CLUSTERS)}"),
         )  # fmt: skip
         if problems:

@@ -15,8 +15,8 @@ import sys
 from types import SimpleNamespace
 from typing import Any
 
-from slurm_ft.train import hooks
-from slurm_ft.train.patches import registry, versions
+from slurm_ft.train import hooks, notices
+from slurm_ft.train.patches import versions
 
 LOOPBACK = "127.0.0.1"
 MIN_PYTHON = (3, 10)
@@ -114,7 +114,7 @@ def probe() -> dict[str, Any]:
     os.environ.update(RANK="0", WORLD_SIZE="1", TORCHELASTIC_USE_AGENT_STORE="True")
     channel: Any = SimpleNamespace(send=_ignore, flush=_ignore, call_on_training=_ignore)
     hooks.install(channel)
-    registry.forward_warnings(lambda _, text: warnings.append(text))
+    notices.forward_warnings(lambda _, text: warnings.append(text))
     found: dict[str, str | None] = {"Python": platform.python_version()}
     for package, trial in (("torch", _try_torch), ("torchft", _try_torchft), ("torchtitan", _try_torchtitan)):
         found[package] = versions.find_version(package)

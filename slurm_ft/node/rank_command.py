@@ -113,6 +113,8 @@ def needs_launcher_hook(command: Sequence[str]) -> bool:
 def with_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment with the variables that make Python and bash load the hook."""
     result = {**environ, "PYTHONPATH": ":".join(filter(None, [HOOK_DIR, environ.get("PYTHONPATH")]))}
+    if environ.get("SLURM_FT_HOOKS") == "0":  # --no-hooks leaves shells alone
+        return result
     if environ.get("BASH_ENV", BASH_HOOK) != BASH_HOOK:
         result["SLURM_FT_BASH_ENV"] = environ["BASH_ENV"]
     return {**result, "BASH_ENV": BASH_HOOK}
@@ -180,12 +182,12 @@ def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
     return tuple(result)
 
 
-def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
+def rank_argv(command: Sequence[str], python: str, hooks: bool = True) -> tuple[str, ...]:
     """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
     command = split_program_flag(expand_titan(command, python))
     if needs_launcher_hook(command):
         return _with_hook_in_env_arguments(command)
     index = program_index(command)
-    if index is None or command[index] == bootstrap:
+    if index is None or command[index] == BOOTSTRAP or not hooks:
         return tuple(command)
-    return (*command[:index], bootstrap, *command[index:])
+    return (*command[:index], BOOTSTRAP, *command[index:])

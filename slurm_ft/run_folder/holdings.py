@@ -23,7 +23,7 @@ class LockFile(NamedTuple):
     created: float
 
 
-class Holdings:
+class RankHoldings:
     """What one rank has not released. `segments` are names in /dev/shm, and `pids` includes the rank's workers."""
 
     def __init__(self, file: Path, attempt: int, host: str) -> None:
@@ -39,18 +39,18 @@ def holdings_file(run: str, replica: str, attempt: str, rank: str, host: str) ->
     return Path(run, FOLDER, replica, f"{attempt}.{rank}.{host}")
 
 
-def read_holdings(run: str, replica: int, before: int) -> list[Holdings]:
+def read_holdings(run: str, replica: int, before: int) -> list[RankHoldings]:
     """Returns the holdings of a replica's attempts before the attempt `before`."""
     found = []
     for file in Path(run, FOLDER, str(replica)).glob("*"):
         with contextlib.suppress(OSError, ValueError, TypeError):  # another agent has deleted it, or it is not ours
             attempt, _, host = file.name.split(".", 2)
             if int(attempt) < before:
-                found.append(_replay(Holdings(file, int(attempt), host)))
+                found.append(_replay(RankHoldings(file, int(attempt), host)))
     return found
 
 
-def _replay(holdings: Holdings) -> Holdings:
+def _replay(holdings: RankHoldings) -> RankHoldings:
     for line in read_lines(holdings.file):
         if "pid" in line:
             holdings.pids.add(int(line["pid"]))

@@ -19,7 +19,8 @@ import errno
 import hashlib
 import os
 import shutil
-from collections.abc import Iterator
+import stat
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -79,29 +80,22 @@ class Series:
             return []
 
     def record(self, rank: str, **fields: Any) -> None:
-        """Adds a line with `trained`, and for a written file also `path`, `steps` and `since`.
+        """Adds a line with `trained`, and for a written file also `path` and `steps` as in `Link`.
 
-        `trained` says whether the optimizer has stepped, and `since` is the Unix time of its first step.
+        `trained` says whether the optimizer has stepped.
         """
         append_line(self.folder / "written" / rank, **fields)
 
     def link(self) -> None:
-        """Links the recorded files, and the others that were written in their folders, such as configurations."""
+        """Links the recorded files."""
         if self.has_links:  # no attempt has written a checkpoint since
             return
         records = self._records()
         if not records:
             return
         steps = {record["path"]: record["steps"] for record in records}
-        folders = {os.path.dirname(path) for path in steps}
-        base = Path(os.path.commonpath(list(folders))).parent
-        since = min(record["since"] for record in records)
-        files = [
-            (path, status)
-            for folder in folders
-            for path, status in _files_in(folder)
-            if path in steps or status.st_mtime >= since
-        ]
+        base = Path(os.path.commonpath([os.path.dirname(path) for path in steps])).parent
+        files = list(_regular_files(steps))
         files.sort(key=lambda file: file[1].st_mtime_ns)
         roots: dict[str, tuple[Path, bool]] = {}
         links = []
@@ -125,7 +119,7 @@ class Series:
         lines = [line for journal in self.folder.glob("written/*") for line in read_lines(journal)]
         has_trained = any(line["trained"] for line in lines)
         records = [line for line in lines if "path" in line and line["trained"] == has_trained]
-        return sorted(records, key=lambda record: record["steps"])
+        return sorted(records, key=lambda record: record["steps"] or 0)
 
     def _choose_root(self, file: Path, name: Path) -> tuple[Path, bool]:
         """Returns the first root into which `file` can be linked and True, or one to which it may be moved and False.
@@ -207,12 +201,12 @@ def finish(run: Path) -> None:
             _remove_empty(replica, run / FOLDER)
 
 
-def _files_in(folder: str) -> Iterator[tuple[str, os.stat_result]]:
-    with contextlib.suppress(OSError), os.scandir(folder) as entries:
-        for entry in entries:
-            with contextlib.suppress(OSError):
-                if entry.is_file(follow_symlinks=False):
-                    yield entry.path, entry.stat()
+def _regular_files(paths: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]:
+    for path in paths:
+        with contextlib.suppress(OSError):
+            status = os.lstat(path)
+            if stat.S_ISREG(status.st_mode):
+                yield path, status
 
 
 def _link(file: Path, target: Path) -> bool:

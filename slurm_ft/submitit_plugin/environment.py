@@ -17,7 +17,7 @@ from slurm_ft.submit.submitit_files import attempt_result, requeue_marker
 
 NAME = "slurm_ft"
 THREADS = "OMP_NUM_THREADS"
-"""The agent sets this variable to 1 if it is unset. An empty value lets a task use all its CPUs, as under srun."""
+"""The agent sets it to 1 if ranks share a node. An empty value lets a task use all its CPUs, as under srun."""
 SINGLE_REPLICA = "--together"
 ONE_LOG = "--one-log"
 """Flags for task.py: all nodes are assumed to form one replica; stderr is merged into stdout."""

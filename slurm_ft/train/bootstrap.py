@@ -157,45 +157,6 @@ def _hide_ignored_signals() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-CRASH_GRACE = 3.0
-EXIT_GRACE = 30.0
-"""Seconds that a process has to exit after an uncaught exception, and after sys.exit() with an error."""
-TRACEBACK_GRACE = 0.2
-"""Seconds for printing the traceback, if the other ranks are needed for a just-in-time checkpoint."""
-
-
-def _report_crash(progress: ModuleType, error: BaseException) -> None:
-    """Reports a failed main thread to the agent, because other threads or exit handlers may keep the process alive."""
-    if nccl_errors := sys.modules.get("slurm_ft.train.runtime.nccl_errors"):
-        nccl_errors.wait_if_ending()
-    code = 1
-    grace = CRASH_GRACE
-    if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
-        code = error.code % 256 if isinstance(error.code, int) else int(error.code is not None)
-        grace = EXIT_GRACE
-    if attachment := sys.modules.get("slurm_ft.train.runtime.attachment"):
-        if code:
-            attachment.remove_stale_error_file()
-        if not attachment.can_fail_rank():
-            return
-    channel = progress.channel()
-    on_crash = getattr(progress, "on_crash", None)
-    if channel is not None and code:
-        if on_crash is not None:
-            grace = TRACEBACK_GRACE
-            on_crash()
-        channel.send("crashed", code=code, grace=grace)
-        channel.flush()
-
-
-def _succeed() -> None:
-    """Holds a program that has succeeded until its layout is confirmed, and reports the success."""
-    if replica_use := sys.modules.get("slurm_ft.train.runtime.replica_use"):
-        replica_use.before_success()
-    for callback in list(getattr(sys.modules.get("slurm_ft.train.runtime.attachment"), "on_success", ())):
-        callback()
-
-
 def _hooks_can_load() -> bool:
     """Returns False in a Python that is too old or incomplete. A wrapper's helper, such as conda, must still run."""
     try:
@@ -247,6 +208,7 @@ def main(draws: int = 0) -> None:
     flags = getattr(sys, "orig_argv", [])[: -len(sys.argv) - wrapped]
     preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
+    ending = importlib.import_module("slurm_ft.train.runtime.ending")
     channel = progress.channel()
     command = sys.argv[1:]
     if channel is not None:
@@ -267,10 +229,10 @@ def main(draws: int = 0) -> None:
         _run(command)
     except BaseException as error:
         if isinstance(error, SystemExit) and error.code in (None, 0):
-            _succeed()
-        _report_crash(progress, error)
+            ending.succeeded.emit()
+        ending.report_crash(error)
         raise
-    _succeed()
+    ending.succeeded.emit()
 
 
 if __name__ == "__main__":

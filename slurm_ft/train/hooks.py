@@ -5,7 +5,6 @@ This module and its imports need only the standard library, so a program without
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import importlib
 import os
@@ -16,46 +15,42 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.train import adapters
 from slurm_ft.train.patches import exits as exit_patches
+from slurm_ft.train.patches import observer
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
-from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.patches.registry import applying, forward_warnings
-from slurm_ft.train.replicas import launch_order, nccl, survivors
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.train.runtime import (
     attachment,
     checkpoint_guard,
-    dated_directories,
+    ending,
     holdings,
     nccl_errors,
     progress,
     protection,
+    rendezvous,
     replica_use,
     utilization,
+    wandb_runs,
     weights,
 )
 from slurm_ft.train.runtime.address import state_address, url_host
 from slurm_ft.train.runtime.load_tracker import LoadTracker
-from slurm_ft.train.runtime.timeouts import default_timeouts
-
-_stores: list[Any] = []
-"""Keeps the replica's TCPStore alive until this process exits. Each attempt has its own port."""
 
 
 def install(channel: progress.Channel) -> None:
     """Installs all hooks in this rank."""
-    faulthandler.register(progress.STACKS_SIGNAL, all_threads=True)
-    forward_warnings(lambda key, text: channel.send("warning", key=key, text=text))
     _announce(channel)
     watch_torchft(channel)
+    replica_use.watch(channel)  # first, because a rank with the wrong layout must neither save nor succeed
     _watch_training(channel)
     _apply_patches()
-    _provide_store()
-    replica_use.watch(channel)
+    rendezvous.watch()
     protection.watch()
     holdings.watch()
-    dated_directories.watch()
+    wandb_runs.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     _substitute_torchft_classes()
     adapters.install()
@@ -75,7 +70,7 @@ def _announce(channel: progress.Channel) -> None:
         channel.send("attached", trains=True)
         if attachment.wrapped:  # the wrapper's exit code may hide a failure
             channel.send("wrapped_training", running=True)
-            attachment.on_success.append(report_success)
+            ending.succeeded.subscribe(report_success)
             exit_patches.before_direct_exit(report_success)
 
     def report_success() -> None:
@@ -86,20 +81,6 @@ def _announce(channel: progress.Channel) -> None:
     channel.call_on_training(claim)
 
 
-def watch_torchft(channel: progress.Channel) -> None:
-    """Reports torchft's quorums and commits to the agent, and lets the agent abort collectives with a lost replica."""
-    progress.observe_torchft(channel)
-    progress.COMMANDS["abort"] = _on_abort
-    after_import("torchft.process_group", survivors.install_store)
-    after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
-    after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))
-    after_import("torchft.manager", launch_order.install)
-
-
-def _on_abort(command: Any) -> None:
-    survivors.abort_member(str(command.get("member")))
-
-
 def _watch_training(channel: progress.Channel) -> None:
     """Reports optimizer steps, weight fingerprints, utilization and loaded checkpoints to the agent."""
     loads = LoadTracker()
@@ -108,45 +89,10 @@ def _watch_training(channel: progress.Channel) -> None:
     def report(kind: str, **fields: Any) -> None:
         channel.send(kind, **fields, **(loads.fields() if kind == "stepped" else {}))
 
-    monitor = weights.WeightMonitor(report)
-    after_import("torch", lambda module: torch_patches.on_load(module, loads.record))
-    after_import("torch.optim.optimizer", monitor.watch_optimizers)
-    after_import("torch.optim.optimizer", lambda module: utilization.watch(channel.send, module))
+    observer.after_load.subscribe(loads.record)
+    weights.WeightMonitor(report).watch()
+    utilization.watch(channel.send)
     after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, weights.add_ddp))
-
-
-def _provide_store() -> None:
-    """Has rank 0 serve the store at MASTER_ADDR:MASTER_PORT, which torchft's Manager expects as under torchrun.
-
-    A wrapper's process serves it only on demand. If a preprocessing step did, faster ranks would connect to that one.
-    """
-    serves = os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-
-    def serve() -> None:
-        distributed = sys.modules["torch.distributed"]
-        if serves and not _stores and distributed.is_available():
-            address = os.environ["MASTER_ADDR"]
-            port = int(os.environ["MASTER_PORT"])
-            store = distributed.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True)
-            _stores.append(store)
-
-    def serve_from_start(_: ModuleType) -> None:
-        attachment.mark_port_taken()
-        serve()
-
-    def serve_on_demand() -> None:
-        attachment.on_rendezvous()
-        with contextlib.suppress(RuntimeError):  # the wrapper or the program has started a store of its own
-            serve()
-
-    if attachment.wrapped:
-        attachment.before_store_use.append(serve_on_demand)
-        after_import(
-            "torch.distributed.rendezvous", lambda module: torch_patches.before_env_rendezvous(module, serve_on_demand)
-        )
-        after_import("torchft.manager", lambda module: torchft_patches.before_manager_init(module, serve_on_demand))
-    else:
-        after_import("torch.distributed", serve_from_start)
 
 
 def _apply_patches() -> None:
@@ -171,7 +117,6 @@ def _apply_patches() -> None:
     )
     if os.environ.get(env.SIGNALS_ALL):
         after_import("torch.utils.data._utils.signal_handling", torch_patches.shield_workers)
-    after_import("wandb", wandb_patches.patch_init)
 
 
 def _substitute_torchft_classes() -> None:

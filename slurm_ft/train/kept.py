@@ -25,7 +25,7 @@ import torch
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.candidate import LIVE, SNAPSHOT
 from slurm_ft.train.recovery.catalog import Catalog
@@ -87,7 +87,7 @@ def keep(
     Raises:
         UsageError: `mode` is unknown, or `name` is already in use in this process.
     """
-    automatic.script_keeps_state = True
+    automatic.note_keep()
     modules = [model] if isinstance(model, torch.nn.Module) else list(model)
     optimizers: list[Any] = list(optimizer) if _is_several(optimizer) else [optimizer]
     sources = _find_sources(modules, optimizers, extra or {}, tensors, manager, sync)

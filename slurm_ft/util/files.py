@@ -64,3 +64,8 @@ def read_number(path: Path) -> float | None:
         return float(path.read_text())
     except (OSError, ValueError):
         return None
+
+
+def absolute(path: str) -> str:
+    """Like os.path.abspath, but leaves URLs and the empty path alone."""
+    return os.path.abspath(path) if path and "://" not in path else path

@@ -171,14 +171,13 @@ def descriptors(pid: int | str = "self", proc: Path = ROOT) -> dict[int, str]:
     return targets
 
 
-def mapped_files(pid: int, proc: Path = ROOT, only_shared_writes: bool = False) -> dict[str, int]:
+def mapped_files(pid: int, proc: Path = ROOT) -> dict[str, int]:
     """Maps the paths of the files that a process has mapped to their inodes. Leaves out deleted files."""
     inodes = {}
     for line in _read(pid, "maps", proc).splitlines():
         fields = line.split(None, 5)
         path = fields[5] if len(fields) == 6 else ""
-        is_wanted = not only_shared_writes or fields[1] == "rw-s"
-        if is_wanted and path.startswith("/") and not path.endswith(" (deleted)"):
+        if path.startswith("/") and not path.endswith(" (deleted)"):
             inodes[path] = int(fields[4])
     return inodes
 

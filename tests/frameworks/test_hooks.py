@@ -14,10 +14,10 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
+from slurm_ft.train import notices  # noqa: E402
 from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
 from slurm_ft.train.adapters import protector  # noqa: E402
 from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
-from slurm_ft.train.patches import registry  # noqa: E402
 from slurm_ft.train.recovery import saver  # noqa: E402
 from slurm_ft.train.recovery.jit import trigger  # noqa: E402
 from slurm_ft.train.runtime import (  # noqa: E402
@@ -201,7 +201,7 @@ def script(request, monkeypatch, tmp_path):
         (progress, "COMMANDS", {}),
         (automatic, "replica_size", 1),
         (automatic, "script_keeps_state", False),
-        (registry, "_warnings", {}),
+        (notices, "_warnings", {}),
     ):
         monkeypatch.setattr(owner, name, value)
     script.protectors = []

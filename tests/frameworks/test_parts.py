@@ -15,8 +15,8 @@ torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402
 
 from slurm_ft.run_folder import jit_files  # noqa: E402
+from slurm_ft.train import notices  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
-from slurm_ft.train.patches import registry  # noqa: E402
 from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
 from slurm_ft.train.recovery.jit import shares, store, trigger  # noqa: E402
@@ -31,7 +31,7 @@ from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
 
 @pytest.fixture(autouse=True)
 def isolated(monkeypatch, tmp_path):
-    monkeypatch.setattr(registry, "_warnings", {})
+    monkeypatch.setattr(notices, "_warnings", {})
     monkeypatch.setattr(shares, "SHARE_BYTES", 4096)
     monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path))
 

@@ -1,7 +1,5 @@
 """The user edits the checkout while a run trains."""
 
-from slurm_ft.core.events import Kind
-from slurm_ft.errors import EXIT_PERMANENT
 from tests.local.running import PYTHON
 
 PROGRAM = """
@@ -13,7 +11,7 @@ while not Path("finish").exists():
 """
 
 
-def test_restarts_keep_the_config_and_stop_at_an_edited_wrapper(run):
+def test_restarts_keep_the_config_and_warn_of_an_edited_wrapper(run):
     (run.folder / "train.py").write_text(PROGRAM)
     (run.folder / "config.yaml").write_text("a")
     (run.folder / "train.sh").write_text(f"{PYTHON} train.py\n")
@@ -25,12 +23,12 @@ def test_restarts_keep_the_config_and_stop_at_an_edited_wrapper(run):
     with open(run.folder / "train.sh", "a") as script:
         script.write("# the next experiment\n")
     run.inject(0, "kill")
+    run.wait_until((run.folder / "read-3-a").exists)
+    run.finish()
     code, log = run.ended()
-    assert code == EXIT_PERMANENT, log
+    assert code == 0, log
     assert "config.yaml has changed: this restart uses" in log
-    assert "train.sh has changed" in log.splitlines()[-1]
-    assert not list(run.folder.glob("read-3-*"))
-    assert len(run.events(Kind.RANK_FAILED)) == 3
+    assert "train.sh has changed since the first attempt" in log
 
     assert run.start("--replicas=1", command=("bash", "train.sh")).finished() == 0
     assert list(run.folder.glob("read-*-b"))

@@ -33,7 +33,7 @@ def detached():
         time.sleep(0.05)
 
 detached()
-name = f"/dev/shm/slurm-ft-test-{folder.parent.name}-{folder.name}-{attempt}"
+name = f"/dev/shm/nccl-{os.urandom(3).hex()}"
 with open(name, "w+b") as file:
     file.truncate(4096)
     memory = mmap.mmap(file.fileno(), 4096)
@@ -72,7 +72,7 @@ def _text(path: Path) -> str:
 
 
 def test_shared_memory_is_removed_once_it_is_unmapped(tmp_path: Path) -> None:
-    name = f"/dev/shm/slurm-ft-test-{os.getpid()}"
+    name = f"/dev/shm/nccl-{os.urandom(3).hex()}"
     memory = SharedMemory()
     with open(name, "w+b") as file:
         file.truncate(4096)
@@ -85,7 +85,7 @@ def test_shared_memory_is_removed_once_it_is_unmapped(tmp_path: Path) -> None:
 
 
 def test_recreated_file_with_the_same_name_is_kept() -> None:
-    name = f"/dev/shm/slurm-ft-test-b-{os.getpid()}"
+    name = f"/dev/shm/nccl-{os.urandom(3).hex()}"
     memory = SharedMemory()
     with open(name, "w+b") as file:
         file.truncate(4096)
@@ -122,7 +122,7 @@ def test_only_older_attempts_of_this_run_on_this_host_are_found(tmp_path: Path) 
 
 
 WAITS_FOR_A_LOCK = """
-import os, pathlib, time
+import filelock, os, pathlib, time
 from slurm_ft.train import report
 
 def wait_for_build():
@@ -132,7 +132,8 @@ def wait_for_build():
 lock = os.path.join(os.environ["RUN_TEST"], "lock")
 attempt = os.environ["SLURM_FT_ATTEMPT"]
 if attempt == "1":
-    os.open(lock, os.O_CREAT | os.O_EXCL)
+    held = filelock.SoftFileLock(lock)
+    held.acquire()
     os.kill(os.getpid(), 9)
 if attempt == "2":
     assert not os.path.exists(lock)

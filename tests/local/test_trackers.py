@@ -102,9 +102,9 @@ def test_restarted_rank_continues_the_same_wandb_and_tensorboard_run(run: Run) -
 SEVERAL = """
 import json
 import wandb
-from slurm_ft.train.patches.wandb import patch_init
+from slurm_ft.train.runtime import wandb_runs
 
-patch_init(wandb)
+wandb_runs.watch()
 ids = []
 for settings in ({}, {}, {"id": "mine"}, {"fork_from": "other?_step=3"}):
     run = wandb.init(project="test", **settings)
@@ -119,6 +119,7 @@ print(json.dumps(ids))
 @pytest.mark.tier("long")
 def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> None:
     variables = {"WANDB_RUN_ID": "r-0-0", "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
+    variables |= {"SLURM_FT_RUN": str(tmp_path), "SLURM_FT_ATTEMPT": "1"}
     out = subprocess.run(
         [sys.executable, "-c", SEVERAL],
         env=os.environ | OFFLINE | variables,

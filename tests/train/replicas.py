@@ -23,6 +23,7 @@ from typing import Any
 
 from slurm_ft.agent.network import free_port
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.wire.channel import make_keys
 
 DEADLINE = 180.0
@@ -180,13 +181,12 @@ def _child(environment: dict[str, str], log: str, work: Callable[..., None], arg
     os.environ.update(environment)
     import torch
 
-    from slurm_ft.train import hooks
     from slurm_ft.train.runtime import progress
 
     torch.set_num_threads(1)
     channel = progress.channel()
     assert channel is not None
-    hooks.watch_torchft(channel)
+    watch_torchft(channel)
     work(*arguments)
 
 

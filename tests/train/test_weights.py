@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +14,9 @@ import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
 from slurm_ft.core.divergence import Fingerprint, same_weights
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import weights
 from slurm_ft.train.runtime.weights import WeightMonitor
-
-OPTIMIZERS = sys.modules["torch.optim.optimizer"]
 
 
 class Rank:
@@ -28,7 +26,7 @@ class Rank:
         torch.manual_seed(seed)
         self.sent: list[tuple[str, dict[str, Any]]] = []
         self.monitor = WeightMonitor(lambda kind, **fields: self.sent.append((kind, fields)))
-        self.monitor.watch_optimizers(OPTIMIZERS)
+        self.monitor.watch()
         self.model = torch.nn.Sequential(torch.nn.Linear(40, 70), torch.nn.BatchNorm1d(70), torch.nn.Linear(70, 3))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
 
@@ -47,14 +45,13 @@ class Rank:
 
 
 @pytest.fixture(autouse=True)
-def clean() -> Iterator[None]:
-    """Removes each test's global optimizer hooks and log handlers."""
-    before = dict(OPTIMIZERS._global_optimizer_pre_hooks)
+def clean(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Removes each test's subscriptions and log handlers."""
+    monkeypatch.setattr(observer, "counter", observer.StepCounter())
+    monkeypatch.setattr(observer.before_update, "subscribers", ())
     votes = logging.getLogger("torchft_commits")
     handlers = list(votes.handlers)
     yield
-    OPTIMIZERS._global_optimizer_pre_hooks.clear()
-    OPTIMIZERS._global_optimizer_pre_hooks.update(before)
     votes.handlers[:] = handlers
 
 
@@ -232,13 +229,12 @@ def test_local_training_does_not_affect_fingerprints(each_step: None, mode: str)
         monitor = WeightMonitor(
             lambda kind, **sent: fingerprints[number].append(Fingerprint.of(sent)) if kind == "weights" else None
         )
-        monitor._torch = torch
         model = models[number]
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
         parts = list(model) if mode == "two fragments" else [model]
         outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9) for part in parts]
         for optimizer in (inner, *outer):
-            optimizer.register_step_pre_hook(monitor._before_step)
+            optimizer.register_step_pre_hook(lambda stepping, *_: monitor.before_update(stepping, 1))
         manager: Any = Shared(number, box, barrier, monitor)
         local = mode == "local-sgd"
         sync = LocalSGD(manager, model, inner, 4) if local else DiLoCo(manager, parts, inner, outer, 4)

@@ -183,7 +183,7 @@ def _job_step_container(
     return Container((srun, *argv[1:]), environment)
 
 
-def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str, list[str | None]]:
+def container_argv(command: Sequence[str], modules: Sequence[str], hooks: bool = True) -> tuple[str, list[str | None]]:
     """Returns the image's interpreter and the zygote's argv, in which None stands for the socket descriptor.
 
     Without modules to preload, the zygote execs the command for each rank.
@@ -193,4 +193,4 @@ def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str,
     if modules:
         index = program_index(argv)
         return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, "preload", *argv[index:]]
-    return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, IMAGE_PYTHON)]
+    return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, IMAGE_PYTHON, hooks)]

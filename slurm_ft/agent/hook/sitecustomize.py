@@ -1,7 +1,8 @@
 # mypy: allow-untyped-defs, allow-untyped-calls
 """Attaches slurm-ft to the Python processes of a rank's command, and to the launchers that they import.
 
-A process that may be the rank starts again through the bootstrap, before any of its program has run.
+A process that may be the rank starts again through the bootstrap, before any of its program has run. With
+--no-hooks, only launchers are attached.
 
 This directory is on the PYTHONPATH until the rank is known, so Python imports this file at startup. It must be valid
 in any Python version, and it then imports the `sitecustomize` module that it shadows.
@@ -57,25 +58,39 @@ def _exec_bootstrap():
         os.execv(sys.executable, arguments)
 
 
-def _preload_launcher():
-    """A launcher does not run through the bootstrap, but it imports torch too."""
+def _is_launcher():
     commands = _load("../node/rank_command.py")
     arguments = _arguments()
     arguments[0] = "python"
-    if commands.detect_launcher(arguments) not in commands.SUPPORTED_LAUNCHERS:
-        return
+    return commands.detect_launcher(arguments) in commands.SUPPORTED_LAUNCHERS
+
+
+def _preload_launcher():
+    """A launcher does not run through the bootstrap, but it imports torch too."""
     bootstrap = _load("bootstrap.py")
     bootstrap.find_own_package()
-    preload = bootstrap.preload_for(arguments, "launcher")
+    preload = bootstrap.preload_for(_arguments(), "launcher")
     if preload is not None:
         preload.trace()
+
+
+def _provide_package():
+    """Lets the script's own calls work in an environment without slurm-ft."""
+    import importlib.util
+
+    if importlib.util.find_spec("slurm_ft") is None and importlib.util.find_spec("_ctypes") is not None:
+        _load("bootstrap.py").find_own_package()
 
 
 def _install():
     sys.path[:] = [path for path in sys.path if path != HERE]
     if "SLURM_FT_ATTACH" in os.environ and sys.version_info >= OLDEST_PYTHON:
         _exec_bootstrap()
-    if "SLURM_FT_TASK" in os.environ and sys.version_info >= OLDEST_PYTHON:
+    may_launch = "SLURM_FT_TASK" in os.environ and sys.version_info >= OLDEST_PYTHON
+    if os.environ.get("SLURM_FT_HOOKS") == "0" and sys.version_info >= OLDEST_PYTHON:
+        may_launch = may_launch and _is_launcher()
+        _provide_package()
+    if may_launch:
         hooks = _load("patches/import_hooks.py")
         runner_is_main = "deepspeed.launcher.runner" in _arguments()
         for name in LAUNCHER_MODULES + (("deepspeed.launcher",) if runner_is_main else ()):
@@ -85,7 +100,7 @@ def _install():
         __import__(__name__)
     except ImportError:
         sys.modules[__name__] = this
-    if "SLURM_FT_TASK" in os.environ and sys.version_info >= OLDEST_PYTHON:
+    if may_launch and _is_launcher():
         _preload_launcher()
 
 

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from slurm_ft import env
 from slurm_ft.node.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, program_index, split_program_flag
 from slurm_ft.slurm import job_signals
 from slurm_ft.util.processes import die_with_parent, find_host_pid
@@ -72,7 +73,7 @@ class ZygoteClient:
         from slurm_ft.agent.containers.runtimes import container_argv
 
         defaults, forced = split_by_precedence(self._environment, spec.overrides)
-        python, argv = container_argv(spec.command, spec.modules)
+        python, argv = container_argv(spec.command, spec.modules, hooks=self._environment.get(env.HOOKS) != "0")
         request = ExecRequest(argv, defaults, forced)
         self._process = ContainerProcess(container, python, request, self._on_connected, self._on_start_failed)
 

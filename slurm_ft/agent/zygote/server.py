@@ -198,7 +198,8 @@ def main() -> None:
         request = _Zygote(agent).serve()
         if request is not None:
             _set_up_rank(request)
-            if "SLURM_FT_TASK" in os.environ:  # only here is the image's PYTHONPATH known
+            needs_hook = "SLURM_FT_TASK" in os.environ or os.environ.get("SLURM_FT_HOOKS") == "0"
+            if needs_hook:  # only here is the image's PYTHONPATH known
                 path = os.path.join(os.path.dirname(os.path.dirname(bootstrap_path)), "node", "rank_command.py")
                 os.environ.update(_load("_slurm_ft_rank_command", path).with_launcher_hook(os.environ))
             _exec_program(program)

@@ -7,7 +7,7 @@ from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.collector import Collector
-from slurm_ft.controller.checkpoints.retention import Catalog
+from slurm_ft.controller.checkpoints.retention import CheckpointIndex
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.checkpoints import Index
@@ -24,7 +24,7 @@ class CheckpointManager:
         self._state = supervisor.get_state
         self._clock = clock
         self._collector = Collector(self._state, supervisor.record)
-        self.catalog = Catalog(paths, self._state, self._retention_count, supervisor.note)
+        self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note)
         self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)
 
     @property

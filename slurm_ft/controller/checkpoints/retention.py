@@ -1,7 +1,7 @@
 """Keeps `saved.json` up to date, and deletes old checkpoints if the user has asked for that.
 
 A checkpoint is deleted only after `saved.json` on disk lists the newer ones, so that a crash at any time leaves a
-resume point. When in doubt, files stay. `Catalog` runs in the event loop. The functions below it touch the file
+resume point. When in doubt, files stay. `CheckpointIndex` runs in the event loop. The functions below it touch the file
 system, and run in the deleter's thread on copies of the index.
 """
 
@@ -44,7 +44,7 @@ CLOSE_TIMEOUT = 5.0
 log = logging.getLogger("slurm_ft.controller")
 
 
-class Catalog:
+class CheckpointIndex:
     """The run's checkpoints. `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all."""
 
     def __init__(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import os
 from types import ModuleType
 
 from slurm_ft.train.patches.import_hooks import after_import
@@ -20,7 +19,7 @@ ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning",
 
 def install() -> None:
     """Installs each adapter when the script imports its framework."""
-    automatic.replica_size = int(os.environ.get("WORLD_SIZE", "1"))
+    automatic.note_replica_size()
     if automatic.enabled():
         after_import("transformers", _place_resume_marker)
         for module, adapter in ADAPTERS.items():

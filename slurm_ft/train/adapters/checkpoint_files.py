@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.catalog import set_aside
 from slurm_ft.train.recovery.file_formats import is_truncated
 

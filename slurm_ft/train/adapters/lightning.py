@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 
-from slurm_ft import env
 from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import lightning_outputs
 from slurm_ft.train.adapters import protector as protectors
@@ -47,7 +46,6 @@ def install(pl: Any) -> None:
 
 
 def _fit(pl: Any, trainer: Any, module: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
-    _allow_existing_config(pl, trainer)
     tuners = tuple(getattr(pl.callbacks, name, ()) for name in ("LearningRateFinder", "BatchSizeFinder"))
     if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
         return fit(requested)
@@ -60,16 +58,17 @@ def _fit(pl: Any, trainer: Any, module: Any, requested: Any, fit: Callable[[Any]
             checkpoint = protector.choose(functools.partial(_find_requested, protector, requested))
     if protector is None:
         return fit(requested)
+    _allow_own_config(pl, trainer, protector.training.notes)
     adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, protector)
     with adapter.attached(checkpoint):
         return fit(checkpoint and checkpoint.path)
 
 
-def _allow_existing_config(pl: Any, trainer: Any) -> None:
-    """LightningCLI refuses to start if it finds the config file that an earlier attempt has saved."""
+def _allow_own_config(pl: Any, trainer: Any, notes: Mapping[str, Any]) -> None:
+    """LightningCLI refuses to start if it finds a config file. If an earlier attempt got past that, it has saved it."""
     saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
     for callback in trainer.callbacks:
-        if isinstance(callback, saves_config) and os.environ.get(env.ATTEMPT, "1") != "1":
+        if isinstance(callback, saves_config) and "directories" in notes:
             callback.overwrite = True
 
 
@@ -102,7 +101,7 @@ def _total_steps(trainer: Any) -> int:
 def _find_requested(protector: Protector, requested: Any) -> Candidate | None:
     """Returns the checkpoint that the script asks for. Its step is unknown, and counts as 0."""
     torn = requested and os.path.exists(requested) and not files.is_lightning_checkpoint(requested)
-    if torn and protector.training.notes.get("started"):
+    if torn and protector.checkpoints.has(os.path.abspath(requested)):
         files.set_torn_aside(Path(requested))
         return None
     return Candidate(DISK, 0, path=str(requested)) if requested else None
@@ -160,6 +159,10 @@ class LightningAdapter:
                 trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
 
     # Lightning's callbacks
+
+    def setup(self, *args: Any, **kwargs: Any) -> None:
+        """Follows the `setup` of LightningCLI's callback, and tells `_allow_own_config` so."""
+        self.protector.training.note(directories=self.protector.training.notes.get("directories", []))
 
     def on_fit_start(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
         self._sigterm = signal.getsignal(signal.SIGTERM)

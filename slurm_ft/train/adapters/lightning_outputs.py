@@ -9,8 +9,8 @@ from typing import Any
 
 from slurm_ft.train.patches import csv_logs
 from slurm_ft.train.recovery import directories, journal
+from slurm_ft.train.runtime import collectives
 
-ROOT = "default_root_dir"
 FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
 
@@ -58,15 +58,14 @@ def keep_directories(training: journal.Training, trainer: Any) -> None:
     loggers = _loggers(trainer, *FILE_LOGGERS)
     recorded = training.notes.get("outputs", {})
     for role, logger in loggers.items():
-        if role in recorded and not os.path.exists(logger.log_dir):  # otherwise the script is using the new one
+        has_same_parent = os.path.dirname(recorded.get(role, "")) == os.path.dirname(os.path.abspath(logger.log_dir))
+        if has_same_parent and not os.path.exists(logger.log_dir):  # otherwise the script is using the new one
             csv_logs.keep_version(logger, recorded[role])
     paths = {role: str(callback.dirpath) for role, callback in callbacks.items()}
-    paths |= {role: logger.log_dir for role, logger in loggers.items()}
-    if os.path.realpath(trainer.default_root_dir) != os.getcwd():
-        paths[ROOT] = trainer.default_root_dir  # its default, the working directory, is not the training's own
     for role, first in directories.keep_first(training, paths).items():
-        if role in callbacks:  # with another `dirpath`, ModelCheckpoint would forget the best model
-            callbacks[role].dirpath = os.path.realpath(first)
+        callbacks[role].dirpath = os.path.realpath(first)  # with another, ModelCheckpoint would forget the best model
+    logs = {role: os.path.abspath(logger.log_dir) for role, logger in loggers.items()}
+    training.note(outputs=training.notes["outputs"] | collectives.replica().broadcast(lambda: logs))
 
 
 def continue_logs(training: journal.Training, trainer: Any) -> None:

@@ -17,8 +17,8 @@ import datetime
 import itertools
 import math
 import os
-import sys
 import traceback
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, NamedTuple
@@ -28,7 +28,8 @@ import torch.distributed as dist
 from slurm_ft import env
 from slurm_ft.train.adapters.restoring import Restoration, Trained
 from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
-from slurm_ft.train.patches.registry import PATCHES, warn
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.registry import PATCHES
 from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
@@ -39,16 +40,18 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.loop_recovery import saving_final_state
 from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, SnapshotSchedule
 from slurm_ft.train.recovery.opening import open_training
-from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
-from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
+from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.recovery.saver import Saver, local_saver
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import automatic, collectives, progress, protection, sigterm
+from slurm_ft.train.runtime import automatic, collectives, managers, progress, protection, sigterm
+from slurm_ft.train.runtime.rendezvous import replica_store
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
 from slurm_ft.train.world.phase import training_has_ended
+from slurm_ft.util.files import absolute
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
@@ -61,7 +64,7 @@ ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
 
 _store_groups = itertools.count()
 _failed: list[Protector] = []
-"""The protector that raised. It stays ready to write its state, unless the script recovers and trains again."""
+"""The protector that raised. It stays ready to write its state until the script recovers."""
 
 
 class Replay(NamedTuple):
@@ -93,14 +96,28 @@ class Part(NamedTuple):
     load_state_dict: Callable[[Any], Any]
 
 
+class _Token:
+    """Shows by its finalizer when a frame is freed."""
+
+
+def _close_failed(protector: Protector) -> None:
+    if protector in _failed:
+        _failed.remove(protector)
+        protector.close()
+
+
+def _is_from_collective(error: BaseException) -> bool:
+    return isinstance(error, dist.DistError) or "gloo" in str(error)  # gloo raises a plain RuntimeError
+
+
 def turn_off(adapter: str, why: str, remedy: str) -> None:
     protection.update(OWNER, reason=why, remedy=remedy)
     warn(f"{adapter}_off", f"{why}, so the adapter is off: {PATCHES[adapter].without}; {remedy}")
 
 
 def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
-    kind = getattr(sys.modules.get("slurm_ft.train.replicas.optimizer.replicated"), "ReplicatedOptimizer", ())
-    if not any(isinstance(getattr(optimizer, "optimizer", optimizer), kind) for optimizer in optimizers):
+    unwrapped = [getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers]
+    if not any(each is replicated for each in unwrapped for replicated in managers.replicated_optimizers):
         return False
     warn(
         "replicated_in_framework",
@@ -124,8 +141,8 @@ def before_process_group(world_size: int) -> contextlib.AbstractContextManager[N
 
 def open_protector(framework: Framework) -> Protector | None:
     """Returns None if the adapter must leave this training alone. A collective."""
-    while _failed:
-        _failed.pop().close()
+    for failed in list(_failed):
+        _close_failed(failed)
     protection.withdraw(OWNER)
     saver = local_saver()
     if saver is None or not automatic.enabled():
@@ -519,12 +536,23 @@ class Protector:
         training_has_ended()
         self.set_phase("finished")
 
-    def fail(self) -> None:
-        """Follows an exception. If the script does not handle it, the bootstrap starts the checkpoint."""
-        if self not in _failed:
-            _failed.append(self)
-            if self.jit:
-                self.jit.pin()
+    def run(self, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Runs the framework's loop. After an exception, the state stays ready for a just-in-time checkpoint.
+
+        A script that has handled the exception may need the memory for its next model. So the protector closes when
+        the traceback is freed, and with it this frame. But a rank that has lost a peer is needed as a survivor.
+        """
+        try:
+            return loop(*args, **kwargs)
+        except BaseException as error:
+            if self not in _failed:
+                _failed.append(self)
+                if self.jit:
+                    self.jit.pin()
+                if not _is_from_collective(error):
+                    held_by_traceback = _Token()
+                    weakref.finalize(held_by_traceback, _close_failed, self).atexit = False
+            raise
 
     def close(self) -> None:
         training_has_ended()

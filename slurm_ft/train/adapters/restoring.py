@@ -13,19 +13,20 @@ from typing import Any
 import torch
 
 from slurm_ft import env
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Checkpoints, Record
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.last_save import last_save
-from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
+from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Resume, newest
 from slurm_ft.train.recovery.step_state import Packed, StepState
 from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.util.files import absolute
 
 Trained = Callable[[], tuple[Any, list[Any]]]
 """Returns the model and its optimizers, from the framework's public attributes."""

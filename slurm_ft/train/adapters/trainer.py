@@ -9,7 +9,7 @@ import contextlib
 import functools
 import itertools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +20,8 @@ from slurm_ft.train.adapters import protector as protectors
 from slurm_ft.train.adapters import resume_marker
 from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.adapters.trainer_replay import TrainerReplay
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import trainer as patches
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state import datasets
@@ -48,19 +48,19 @@ def _train(module: Any, trainer: Any, requested: Any, train: Callable[[Any], Any
         return train(requested)
     patches.accept_indexed_cpu()
     patches.remove_sigterm_handler()
-    _keep_directories(protector, trainer.args)
-    adapter = TrainerAdapter(module, trainer, protector)
+    with _in_first_directory(protector, trainer.args):
+        return _train_protected(TrainerAdapter(module, trainer, protector), trainer, requested, train)
+
+
+def _train_protected(adapter: TrainerAdapter, trainer: Any, requested: Any, train: Callable[[Any], Any]) -> Any:
+    protector = adapter.protector
     adapter.replay.check_hooks()
     protector.compare(functools.partial(_conditions, protector, trainer))
     find = functools.partial(_find_requested, protector, trainer.args.output_dir, requested)
     checkpoint = protector.choose(find, always=patches.loads_own_state(trainer))
     path = checkpoint and (checkpoint.path or requested)
-    try:
-        with adapter.attached(checkpoint, path):
-            return train(path)
-    except BaseException:
-        protector.fail()
-        raise
+    with adapter.attached(checkpoint, path):
+        return protector.run(train, path)
 
 
 def _arguments(args: Any, names: tuple[str, ...]) -> dict[str, str]:
@@ -86,22 +86,28 @@ def _conditions(protector: Protector, trainer: Any) -> dict[str, str]:
     return _arguments(trainer.args, (*SETTINGS, *LENGTH)) | data
 
 
-def _keep_directories(protector: Protector, args: Any) -> None:
-    names = (resume_marker.ROLE, "logging_dir")
-    own = {name: str(vars(args)[name]) for name in names if vars(args).get(name)}
-    vars(args).update(directories.keep_first(protector.training, own))
+@contextlib.contextmanager
+def _in_first_directory(protector: Protector, args: Any) -> Iterator[None]:
+    """Keeps the checkpoints together. Afterwards, `save_model()` writes where the script expects its result."""
+    own = args.output_dir
+    moved = directories.keep_first(protector.training, {resume_marker.ROLE: str(own)})
+    vars(args).update(moved)
+    try:
+        yield
+    finally:
+        if moved:
+            args.output_dir = own
 
 
 def _find_requested(protector: Protector, output_dir: str, requested: Any) -> Candidate | None:
     """Returns the checkpoint that the script asks for. An empty path means that the script's argument is passed on, so
-    that Trainer reports what is wrong with it. Also clears the directory of what is not a checkpoint."""
-    is_new = protector.training.is_new
+    that Trainer reports what is wrong with it. Also moves this training's torn checkpoints aside."""
     placeholders = resume_marker.remove(output_dir)
     folders = files.trainer_checkpoints(output_dir)
-    torn = list(itertools.takewhile(lambda folder: files.trainer_step(folder) is None, folders))
-    last = next(iter(folders[len(torn) :]), None)
-    if is_new and not (requested and last):
-        torn = []  # they belong to another run, and the script must not silently start over without them
+    incomplete = itertools.takewhile(lambda folder: files.trainer_step(folder) is None, folders)
+    # Any other folder may be an exported model, or the checkpoint that another run is writing.
+    torn = [folder for folder in incomplete if protector.checkpoints.has(os.path.abspath(folder))]
+    last = next((folder for folder in folders if folder not in torn), None)
     for folder in torn:
         files.set_torn_aside(folder)
     removed = [folder.resolve() for folder in (*torn, *placeholders)]

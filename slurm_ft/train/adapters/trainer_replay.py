@@ -10,9 +10,9 @@ import torch
 from transformers import trainer_callback
 
 from slurm_ft.train.adapters.protector import STEP_DONE, UPDATED, Part, Protector
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.state import parallelism, readback
 from slurm_ft.train.state.data_position import DataPosition

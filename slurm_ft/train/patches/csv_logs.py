@@ -33,7 +33,7 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
     module = importlib.import_module(f"{pl.__name__}.loggers.csv_logs")
     writer_class = module.ExperimentWriter
 
-    @wrap(module.CSVLogger, "log_metrics")
+    @wrap("csv_logs", module.CSVLogger, "log_metrics")
     def keep_default_step(original: Any, logger: Any, metrics: Any, step: int | None = None) -> None:
         """The default step is the number of buffered rows."""
         writer = logger._experiment
@@ -41,12 +41,12 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
             step = _written_early.get(writer, 0)
         original(logger, metrics, step)
 
-    @wrap(writer_class, "save")
+    @wrap("csv_logs", writer_class, "save")
     def count_flush(original: Any, writer: Any) -> None:
         _written_early.pop(writer, None)
         original(writer)
 
-    @wrap(writer_class, "_check_log_dir_exists")
+    @wrap("csv_logs", writer_class, "_check_log_dir_exists")
     def keep_file(original: Any, writer: Any) -> None:
         if os.path.isfile(writer.metrics_file_path):
             for backup in backups(os.path.abspath(writer.log_dir)):
@@ -54,7 +54,7 @@ def install(pl: Any, backups: Callable[[str], Iterable[Path]]) -> None:
                     shutil.copyfile(writer.metrics_file_path, backup)
         original(writer)
 
-    @wrap(writer_class, "log_metrics")
+    @wrap("csv_logs", writer_class, "log_metrics")
     def write_at_once(original: Any, writer: Any, *args: Any, **kwargs: Any) -> None:
         original(writer, *args, **kwargs)
         earlier = _earlier_rows.get(writer)

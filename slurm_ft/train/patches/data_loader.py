@@ -61,7 +61,11 @@ def fixed_order(loaders: Sequence[Any], draw: Callable[[], Any]) -> Iterator[Non
     samplers = list(filter(_is_lightning_wrapper, _with_samplers(loaders)))
     if samplers:
         draw()
-    with wrapped(type(samplers[0].dataset), "reset", lambda *_: None) if samplers else contextlib.nullcontext():
+    with (
+        wrapped("lightning", type(samplers[0].dataset), "reset", lambda *_: None)
+        if samplers
+        else contextlib.nullcontext()
+    ):
         yield
 
 

@@ -16,7 +16,7 @@ def patch_streaming_state() -> None:
     """Makes a streaming dataset return the state that it has loaded. Otherwise it returns its start until it reads."""
     import datasets
 
-    @wrap(datasets.IterableDataset, "load_state_dict")
+    @wrap("streaming_state", datasets.IterableDataset, "load_state_dict")
     def load_state_dict(original: Any, self: Any, state_dict: dict[str, Any]) -> None:
         original(self, state_dict)
         self._state_dict = copy.deepcopy(state_dict)

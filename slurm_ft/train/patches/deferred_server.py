@@ -47,7 +47,9 @@ class DeferredServer:
                 for name, factory in (("ManagerClient", client), ("ManagerServer", server)):
                     original = getattr(module, name)
                     stack.callback(setattr, module, name, original)
-                    replace(module, name, functools.wraps(original)(functools.partial(factory, original)))
+                    replace(
+                        "deferred_server", module, name, functools.wraps(original)(functools.partial(factory, original))
+                    )
             yield
 
     def start(self, manager: Any, timeout: timedelta) -> None:

@@ -4,61 +4,59 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from slurm_ft.train.events import Event
 from slurm_ft.train.patches.wrapping import replace
 
-ACCESSORS = (__name__, "os", "collections.abc", "_collections_abc", "slurm_ft.train.patches.resources")
+ACCESSORS = (__name__, "os", "collections.abc", "_collections_abc", "slurm_ft.train.patches.observer")
 """The modules between a program's access and its observer."""
 
-
-def on_read(names: Collection[str], callback: Callable[[], None]) -> None:
-    """Calls `callback()` before one of these variables is read. Copying the whole environment does not count."""
-    _observe(lambda name: callback() if name in names else None)
-
-
-def on_any_read(callback: Callable[[str, FrameType], None]) -> Callable[[], None]:
-    """Like `on_read`, for `callback(name, reading frame)`. Returns a function that removes the patch.
-
-    The calls continue if another patch has been applied on top.
-    """
-    return _observe(lambda name: callback(name, find_caller()))
+_environ: Any = type(os.environ)
+_originals: dict[str, Any] = {}
+_uncopied: list[str] = []
+"""The names that a copy of the environment would read next, last one first."""
 
 
 def find_caller() -> FrameType:
     """Returns the frame whose access to os.environ is being observed."""
     frame = sys._getframe(1)
-    while frame.f_back and frame.f_globals.get("__name__") not in ACCESSORS:  # the observer's own frames
+    while frame.f_back and frame.f_globals.get("__name__") not in ACCESSORS:  # the subscriber's own frames
         frame = frame.f_back
     while frame.f_back and frame.f_globals.get("__name__") in ACCESSORS:
         frame = frame.f_back
     return frame
 
 
-def _observe(callback: Callable[[str], None]) -> Callable[[], None]:
-    environ: Any = type(os.environ)
-    getitem = environ.__getitem__
-    iterate = environ.__iter__
-    uncopied: list[str] = []  # the names that a copy would read next, last one first
+def _iterate(variables: Any) -> Any:
+    _uncopied[:] = reversed(list(_originals["__iter__"](variables)))
+    return _originals["__iter__"](variables)
 
-    def record_iteration(variables: Any) -> Any:
-        uncopied[:] = reversed(list(iterate(variables)))
-        return iterate(variables)
 
-    def record_read(variables: Any, name: str) -> Any:
-        if uncopied[-1:] == [name]:
-            del uncopied[-1:]
-        else:
-            callback(name)
-        return getitem(variables, name)
+def _read(variables: Any, name: str) -> Any:
+    if _uncopied[-1:] == [name]:
+        del _uncopied[-1:]
+    else:
+        before_read.emit(name)
+    return _originals["__getitem__"](variables, name)
 
-    def remove() -> None:
-        if environ.__getitem__ is record_read:
-            replace(environ, "__getitem__", getitem)
-            replace(environ, "__iter__", iterate)
 
-    replace(environ, "__getitem__", record_read)
-    replace(environ, "__iter__", record_iteration)
-    return remove
+def _install() -> None:
+    if len(before_read.subscribers) == 1 and _environ.__getitem__ is not _read:
+        _originals.update(__getitem__=_environ.__getitem__, __iter__=_environ.__iter__)
+        replace("variables", _environ, "__getitem__", _read)
+        replace("variables", _environ, "__iter__", _iterate)
+
+
+def unsubscribe(subscriber: Callable[[str], None]) -> None:
+    """Also removes the patch if it has no further use, and nobody has applied another on top."""
+    before_read.unsubscribe(subscriber)
+    if not before_read.subscribers and _environ.__getitem__ is _read:
+        for name, original in _originals.items():
+            replace("variables", _environ, name, original)
+
+
+before_read: Event[Callable[[str], None]] = Event(_install)
+"""Has the name of the variable. Copying the whole environment does not count."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Any
 
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.wrapping import replace, wrap
 
 
 def before_direct_exit(callback: Callable[[], None]) -> None:
@@ -22,7 +23,16 @@ def before_direct_exit(callback: Callable[[], None]) -> None:
                 callback()
             return original(*args, **kwargs)
 
-        replace(os, name, leave)
+        replace("exits", os, name, leave)
 
     for name in ("_exit", "execv", "execve"):  # the other exec functions call these
         watch(name)
+
+
+def before_excepthook(callback: Callable[[BaseException], None]) -> None:
+    """Passes an uncaught exception to `callback`, before it is printed."""
+
+    @wrap("excepthook", sys, "excepthook")
+    def excepthook(original: Any, kind: Any, error: BaseException, trace: Any) -> None:
+        callback(error)
+        original(kind, error, trace)

@@ -54,12 +54,12 @@ def redirect_reads(substitute: Substitute, unobserved: Callable[[], AbstractCont
     open_file = _Open(substitute, unobserved)
     never_compile(_Open.__call__)
     for module in (builtins, io, sys.modules["_io"]):
-        replace(module, "open", open_file)
-    replace(tokenize, "_builtin_open", open_file)  # for tracebacks and inspect
+        replace("pinned_reads", module, "open", open_file)
+    replace("pinned_reads", tokenize, "_builtin_open", open_file)  # for tracebacks and inspect
     if sys.version_info[:2] == (3, 10):
-        _replace_in_pathlib("open", open_file)
+        _replace_in_pathlib("pinned_reads", "open", open_file)
 
-    @wrap(SourceFileLoader, "get_code")
+    @wrap("pinned_reads", SourceFileLoader, "get_code")
     def get_code(original: Callable[..., Any], loader: SourceFileLoader, name: str) -> Any:
         if not substitute(loader.path):
             return original(loader, name)
@@ -78,21 +78,21 @@ def show_deleted(substitute: Substitute) -> None:
     access = os.access
     for name in ("stat", "lstat", "access"):
         original = getattr(os, name)
-        wrap(os, name)(call)
-        _replace_in_pathlib(name, getattr(os, name))
+        wrap("deleted_files", os, name)(call)
+        _replace_in_pathlib("deleted_files", name, getattr(os, name))
         for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in functions:
                 functions.add(getattr(os, name))
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _DeletedModules(substitute))
 
 
-def run_in_spawned_children(code: str) -> None:
-    """Makes each process that multiprocessing spawns run `code`, before it imports the program."""
+def run_in_spawned_children(code: Callable[[], str]) -> None:
+    """Makes each process that multiprocessing spawns run `code()`, before it imports the program."""
 
     def patch(spawn: ModuleType) -> None:
-        @wrap(spawn, "get_preparation_data")
+        @wrap("pinned_reads", spawn, "get_preparation_data")
         def get_preparation_data(original: Callable[..., Any], name: str) -> Any:
-            return {**original(name), "slurm_ft": _RunsWhenUnpickled(code)}
+            return {**original(name), "slurm_ft": _RunsWhenUnpickled(code())}
 
     after_import("multiprocessing.spawn", patch)
 
@@ -105,11 +105,11 @@ class _RunsWhenUnpickled:
         return exec, (self._code, {})
 
 
-def _replace_in_pathlib(name: str, function: Callable[..., Any]) -> None:
+def _replace_in_pathlib(key: str, name: str, function: Callable[..., Any]) -> None:
     """Up to Python 3.10, pathlib has its own references to these functions."""
     accessor = getattr(pathlib, "_NormalAccessor", None)
     if hasattr(accessor, name):
-        replace(accessor, name, staticmethod(function))
+        replace(key, accessor, name, staticmethod(function))
 
 
 class _DeletedModules(importlib.abc.MetaPathFinder):

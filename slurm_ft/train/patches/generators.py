@@ -23,7 +23,7 @@ def seed_new_python_generators(choose: Callable[[FrameType], int | None]) -> Non
         original(self, choose(sys._getframe(1)) if is_unseeded else x)
 
     never_compile(initialize)
-    replace(random.Random, "__init__", initialize)
+    replace("python_seeds", random.Random, "__init__", initialize)
 
 
 def seed_new_numpy_generators(numpy_random: ModuleType, choose: Callable[[FrameType], int | None]) -> None:
@@ -38,7 +38,7 @@ def seed_new_numpy_generators(numpy_random: ModuleType, choose: Callable[[FrameT
         return original(count) if seed is None else random.Random(seed).getrandbits(count)
 
     never_compile(randbits)
-    replace(module, "randbits", randbits)
+    replace("numpy_seeds", module, "randbits", randbits)
 
 
 def seed_numpy(numpy_random: ModuleType, seed: int) -> None:

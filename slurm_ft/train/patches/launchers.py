@@ -75,7 +75,7 @@ def patch_torchrun(api: ModuleType, start: Start) -> None:
     """Patches `torch.distributed.launcher.api`."""
     with applying("torchrun"):
 
-        @wrap(api, "launch_agent")
+        @wrap("torchrun", api, "launch_agent")
         def launch_agent(original: Any, config: Any, entrypoint: Any, args: Any, *more: Any, **named: Any) -> Any:
             run_path = getattr(entrypoint, "__name__", "") == "run_script_path"
             if not _enabled() or not (run_path or isinstance(entrypoint, str)):
@@ -132,13 +132,13 @@ def patch_accelerate(utils: ModuleType, start: Start) -> None:
     """Patches `accelerate.utils.launch`. accelerate computes the environment itself, and then mostly calls torchrun."""
     with applying("accelerate"):
 
-        @wrap(utils, "prepare_multi_gpu_env")
+        @wrap("accelerate", utils, "prepare_multi_gpu_env")
         def multi_gpu(original: Any, args: Any) -> Any:
             if _enabled():
                 _skip_rendezvous(args)
             return original(args)
 
-        @wrap(utils, "prepare_deepspeed_cmd_env")
+        @wrap("accelerate", utils, "prepare_deepspeed_cmd_env")
         def deepspeed(original: Any, args: Any) -> Any:
             if _enabled():
                 filters = ("deepspeed_inclusion_filter", "deepspeed_exclusion_filter")
@@ -150,7 +150,7 @@ def patch_accelerate(utils: ModuleType, start: Start) -> None:
                 args.deepspeed_multinode_launcher = "standard"  # torchrun instead of pdsh or MPI
             return original(args)
 
-        @wrap(utils, "prepare_simple_launcher_cmd_env")
+        @wrap("accelerate", utils, "prepare_simple_launcher_cmd_env")
         def simple(original: Any, args: Any) -> Any:
             if not _enabled():
                 return original(args)
@@ -198,7 +198,7 @@ def patch_deepspeed(runner: ModuleType, start: Start) -> None:
     """Patches `deepspeed.launcher.runner`, whose main() would connect to the hostfile's nodes over ssh."""
     with applying("deepspeed"):
 
-        @wrap(runner, "main")
+        @wrap("deepspeed", runner, "main")
         def main(original: Any, args: Any = None) -> Any:
             return start(_deepspeed_launch(runner, runner.parse_args(args))) if _enabled() else original(args)
 

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import deepspeed
-from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, replace, require, wrap, wrapped
+from slurm_ft.train.patches.wrapping import assign, collecting_errors, mismatch, require, wrap, wrapped
 from slurm_ft.util import private
 
 State = dict[str, Any]
@@ -64,7 +64,7 @@ def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[...,
     """Routes Trainer.fit through `fit(trainer, model, ckpt_path, original)`. `original` takes the checkpoint."""
     running: list[Any] = []
 
-    @wrap(pl.Trainer, "fit")
+    @wrap("lightning", pl.Trainer, "fit")
     def _(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if running:  # a callback may fit another model, such as a linear probe
             return original(trainer, *args, **kwargs)
@@ -84,7 +84,7 @@ def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[...,
         finally:
             running.clear()
 
-    @wrap(pl.strategies.Strategy, "setup_optimizers")
+    @wrap("lightning", pl.strategies.Strategy, "setup_optimizers")
     def setup_optimizers(original: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
         original(strategy, *args, **kwargs)
         check_optimizers(strategy.optimizers)
@@ -97,7 +97,7 @@ def routed(target: Any, name: str, wrapper: Any, owner: Any = None) -> contextli
         bound = functools.partial(original, first)
         return wrapper(bound, *args, **kwargs) if first is target else bound(*args, **kwargs)
 
-    return wrapped(owner or type(target), name, route)
+    return wrapped("lightning", owner or type(target), name, route)
 
 
 def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractContextManager[None]:
@@ -107,7 +107,10 @@ def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractC
     def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
         # Ranks may name different files, such as in directories with the time. Rank 0's is the one that is written.
         path = trainer.strategy.broadcast(str(filepath))
-        with protector.phase("checkpoint"), collecting_errors(pl.strategies.Strategy, "save_checkpoint") as errors:
+        with (
+            protector.phase("checkpoint"),
+            collecting_errors("lightning", pl.strategies.Strategy, "save_checkpoint") as errors,
+        ):
             if adapter.before_save(path):
                 original(filepath, *args, **kwargs)
         has_failed = trainer.strategy.reduce_boolean_decision(bool(errors), all=False)
@@ -130,21 +133,25 @@ def ignoring_files(pl: Any, is_ignored: Callable[[str], bool]) -> contextlib.Abs
         return exists and not is_ignored(str(filepath))
 
     owner = pl.callbacks.ModelCheckpoint
-    return wrapped(owner, "file_exists", file_exists) if hasattr(owner, "file_exists") else contextlib.nullcontext()
+    return (
+        wrapped("lightning", owner, "file_exists", file_exists)
+        if hasattr(owner, "file_exists")
+        else contextlib.nullcontext()
+    )
 
 
 def forget_checkpoint_path(trainer: Any) -> None:
     """ModelCheckpoint never deletes the checkpoint that training has resumed from, although it is one of its own."""
     connector = getattr(trainer, "_checkpoint_connector", None)
     if hasattr(connector, "_ckpt_path"):
-        replace(connector, "_ckpt_path", None)
+        assign(connector, "_ckpt_path", None)
 
 
 def remember_last_save(trainer: Any) -> None:
     """ModelCheckpoint's state omits that it has saved, so it would write last.ckpt once more when training ends."""
     for callback in trainer.checkpoint_callbacks:
         if getattr(callback, "_last_checkpoint_saved", None) == "" and getattr(callback, "last_model_path", ""):
-            replace(callback, "_last_checkpoint_saved", callback.last_model_path)
+            assign(callback, "_last_checkpoint_saved", callback.last_model_path)
 
 
 def trusting(trainer: Any, path: str) -> contextlib.AbstractContextManager[None]:
@@ -173,7 +180,11 @@ def before_batches(pl: Any, callback: Callable[[Any], None]) -> contextlib.Abstr
         return original(loader)
 
     combined = getattr(pl.utilities, "CombinedLoader", None)
-    return wrapped(combined, "__next__", next_batch) if hasattr(combined, "__next__") else contextlib.nullcontext()
+    return (
+        wrapped("lightning", combined, "__next__", next_batch)
+        if hasattr(combined, "__next__")
+        else contextlib.nullcontext()
+    )
 
 
 def complete_last_batch(pl: Any, checkpoint: State) -> None:
@@ -324,7 +335,7 @@ class Hooks:
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
         with (
-            wrapped(_fetcher_class(self._pl), "__iter__", self._start_epoch),
+            wrapped("lightning", _fetcher_class(self._pl), "__iter__", self._start_epoch),
             routed(self._trainer, "_run_stage", self._run_stage),
         ):
             yield
@@ -351,20 +362,17 @@ class Hooks:
             routed(trainer.strategy, "backward", self._backward),
             routed(epoch_loop, "advance", self._advance),
             routed(epoch_loop, "update_lr_schedulers", self._unless_replaying),
-            wrapped(_fetcher_class(self._pl), "__next__", self._fetch),
+            wrapped("lightning", _fetcher_class(self._pl), "__next__", self._fetch),
         ]
         if hasattr(trainer.fit_loop, "setup_data"):
             patches.append(routed(trainer.fit_loop, "setup_data", self._setup_data))
         if self._replay.averaging:
-            patches.append(wrapped(self._pl.callbacks.WeightAveraging, "_swap_models", self._swap))
+            patches.append(wrapped("lightning", self._pl.callbacks.WeightAveraging, "_swap_models", self._swap))
         with contextlib.ExitStack() as stack:
             for patch in patches:
                 stack.enter_context(patch)
-            try:
-                return original(*args, **kwargs)
-            except BaseException:
-                self._protector.fail()  # before Lightning's teardown moves the model
-                raise
+            # An exception must reach the protector before Lightning's teardown moves the model.
+            return self._protector.run(original, *args, **kwargs)
 
     def _setup_data(self, original: Any, *args: Any, **kwargs: Any) -> None:
         """The loop calls this before each epoch. It calls `train_dataloader()` the first time, and for a reload."""

@@ -19,9 +19,9 @@ def around_creation(module: Any, create: Callable[[Callable[[], Any]], Any]) -> 
     def wrapper(original: Any, *args: Any, **kwargs: Any) -> Any:
         return create(lambda: original(*args, **kwargs))
 
-    wrap(module, "_new_process_group_helper")(wrapper)
+    wrap("nccl_errors", module, "_new_process_group_helper")(wrapper)
     if hasattr(module.ProcessGroup, "split_group"):
-        wrap(module.ProcessGroup, "split_group")(wrapper)
+        wrap("nccl_errors", module.ProcessGroup, "split_group")(wrapper)
 
 
 def nccl_groups() -> list[Any]:

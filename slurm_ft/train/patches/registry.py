@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
-from slurm_ft.train.patches.versions import AT_RISK, UNKNOWN, describe_supported, find_version, untested_warning
+from slurm_ft.train.notices import log_warning, warn
+from slurm_ft.train.patches.versions import (
+    AT_RISK,
+    SUPPORTED_VERSIONS,
+    UNKNOWN,
+    describe_supported,
+    find_version,
+    untested_warning,
+)
 
 
 class Patch(NamedTuple):
@@ -15,7 +24,7 @@ class Patch(NamedTuple):
 
     Attributes:
         package: The package's import name.
-        target: What is patched in that package.
+        target: What is patched in that package. It names each replaced function.
         reason: What the patch does.
         without: What goes wrong without the patch.
         required: Whether a failure raises after the warning, because training must not continue without the patch.
@@ -27,8 +36,100 @@ class Patch(NamedTuple):
     without: str
     required: bool = False
 
+    @property
+    def names(self) -> list[str]:
+        return re.findall(r"\w+", self.target)
+
+
+PYTHON = "python"
+"""Stands for the standard library."""
 
 PATCHES = {
+    "audit_hook": Patch(
+        package=PYTHON,
+        target="sys.addaudithook",
+        reason="Observes which files the program opens, renames and removes, and which variables it sets.",
+        without="files are not pinned, and a restart may overwrite checkpoints",
+    ),
+    "pinned_reads": Patch(
+        package=PYTHON,
+        target="builtins.open, io.open, tokenize._builtin_open, SourceFileLoader.get_code, "
+        "multiprocessing.spawn.get_preparation_data",
+        reason="Serves pinned copies. Only in a restart, and not with `--no-pin-files`.",
+        without="a restart picks up edits",
+    ),
+    "deleted_files": Patch(
+        package=PYTHON,
+        target="os.stat, os.lstat, os.access",
+        reason="Shows a pinned file that has been deleted. Only in a restart that has such a file.",
+        without="a restart misses the file",
+    ),
+    "python_seeds": Patch(
+        package=PYTHON,
+        target="random.Random.__init__",
+        reason="Gives the program's unseeded generators the same seeds in every attempt.",
+        without="an unseeded script draws other random numbers after a restart",
+    ),
+    "locks": Patch(
+        package=PYTHON,
+        target="os.open",
+        reason="Records the lock files of torch's extension builds and of filelock.",
+        without="a restart waits forever for the lock of a killed rank",
+    ),
+    "shared_memory": Patch(
+        package=PYTHON,
+        target="multiprocessing's BaseProcess.start, register, unregister and shm_open",
+        reason="Records the rank's workers, and the shared memory and semaphores that it creates.",
+        without="a killed rank's files stay in /dev/shm",
+    ),
+    "variables": Patch(
+        package=PYTHON,
+        target="os.environ.__getitem__ and __iter__",
+        reason="Observes which variables the program reads, to confirm a guessed layout and to learn imports.",
+        without="a wrong layout is not corrected, and restarts behind a wrapper are slower",
+    ),
+    "exits": Patch(
+        package=PYTHON,
+        target="os._exit, os.execv, os.execve",
+        reason="Notices a successful end without a return. Only behind a wrapper or with a preset.",
+        without="such an end counts as a failure",
+    ),
+    "excepthook": Patch(
+        package=PYTHON,
+        target="sys.excepthook",
+        reason="Reports an uncaught exception to the agent, and starts a just-in-time checkpoint.",
+        without="a survivor may exit before it has saved",
+    ),
+    "numpy_seeds": Patch(
+        package="numpy",
+        target="numpy.random.bit_generator.randbits",
+        reason="Gives unseeded generators the same seeds in every attempt.",
+        without="an unseeded script draws other random numbers after a restart",
+    ),
+    "updates": Patch(
+        package="torch",
+        target="one global hook before optimizer steps, and with a preset one after them",
+        reason="Counts training steps.",
+        without="slurm-ft sees no progress unless the program reports it",
+    ),
+    "saves": Patch(
+        package="torch",
+        target="torch.save, safetensors.torch.serialize_file",
+        reason="Observes which checkpoints the program writes.",
+        without="a restart that starts over may overwrite the program's checkpoints",
+    ),
+    "loads": Patch(
+        package="torch",
+        target="torch.load, UntypedStorage.from_file, safetensors.torch.safe_open",
+        reason="Observes whether the program has loaded a checkpoint.",
+        without="slurm-ft cannot tell whether a restarted program resumed or started over",
+    ),
+    "replica_store": Patch(
+        package="torch",
+        target="TCPStore.__init__ and the env:// rendezvous handler",
+        reason="Has rank 0 serve the store at MASTER_PORT once the ranks need it, in place of torchrun's agent.",
+        without="a torchft Manager finds no store",
+    ),
     "ddp_teardown": Patch(
         package="torch",
         target="DistributedDataParallel.__init__",
@@ -46,12 +147,6 @@ PATCHES = {
         target="torch.utils.data._utils.signal_handling._set_worker_signal_handlers",
         reason="Keeps a data loader's workers alive where a preemption sends SIGTERM to all processes.",
         without="a rank can fail at the start of the grace time, before it has saved",
-    ),
-    "load_tracking": Patch(
-        package="torch",
-        target="torch.load",
-        reason="Records whether the program has loaded a checkpoint.",
-        without="slurm-ft cannot tell whether a restarted program resumed or started over",
     ),
     "uncompiled_hooks": Patch(
         package="torch",
@@ -71,21 +166,9 @@ PATCHES = {
         reason="Gives the GPUs' default generators the same seeds in every attempt.",
         without="an unseeded script draws other random numbers on the GPU after a restart",
     ),
-    "save_tracking": Patch(
-        package="torch",
-        target="torch.save, safetensors.torch.serialize_file",
-        reason="Checks a guessed layout before the first checkpoint, if a torchft Manager could still follow.",
-        without="unconnected replicas may write a checkpoint before the run is relaunched as one",
-    ),
-    "checkpoint_guard": Patch(
-        package="torch",
-        target="torch.save, torch.load, UntypedStorage.from_file, and their counterparts in safetensors.torch",
-        reason="Records which checkpoints the program writes, and whether a restart loads them.",
-        without="a restart that starts over may overwrite the program's checkpoints",
-    ),
     "nccl_errors": Patch(
         package="torch",
-        target="the creation of process groups",
+        target="_new_process_group_helper and ProcessGroup.split_group",
         reason="Turns off torch's handling of NCCL errors. slurm-ft ends the rank instead, once it has saved.",
         without="torch may end a survivor before it has written its just-in-time checkpoint",
     ),
@@ -156,7 +239,7 @@ PATCHES = {
     ),
     "manager_tracking": Patch(
         package="torchft",
-        target="Manager.__init__ and ProcessGroup.configure",
+        target="Manager.__init__, and ProcessGroup.configure or reconfigure",
         reason="Applies the run's timeouts, and tracks the members and connections of each quorum.",
         without="a rank waits for the process group timeout when a peer's node is lost",
     ),
@@ -237,7 +320,7 @@ PATCHES = {
     ),
     "first_error_only": Patch(
         package="torchft",
-        target="Manager._logger",
+        target="Manager._logger.exception",
         reason="Logs only the first traceback of a sync step.",
         without="a dead peer causes one traceback per parameter",
     ),
@@ -249,14 +332,14 @@ PATCHES = {
     ),
     "state_writes": Patch(
         package="torchft",
-        target="the methods that write weights in a heal or sync step",
+        target="recv_checkpoint, _apply_pending_state_dict, before_prefetch, restore_parameters and _perform_sync",
         reason="Marks the kept state as inconsistent before torchft writes to it.",
         without="a restarted rank can resume from partly written weights",
         required=True,
     ),
     "sync_retry": Patch(
         package="torchft",
-        target="the optimizer hook of DiLoCo and LocalSGD",
+        target="_step_post_hook of DiLoCo and LocalSGD, and _clear_local_parameters",
         reason="Retries a failed sync step with the locally trained weights, and lets a restarted replica heal early.",
         without="all replicas lose a sync interval when one dies during a sync step",
         required=True,
@@ -321,7 +404,7 @@ PATCHES = {
     ),
     "titan_interface": Patch(
         package="torchtitan",
-        target="torchtitan's Trainer and its components",
+        target="torchtitan's Trainer and its components, such as the optimizer's zero_grad",
         reason="Gives `titan` one interface to torchtitan 0.3 and 0.4.",
         without="`titan` cannot start",
         required=True,
@@ -353,7 +436,7 @@ PATCHES = {
     ),
     "accelerate": Patch(
         package="accelerate",
-        target="the prepare_* functions of accelerate launch",
+        target="prepare_multi_gpu_env, prepare_deepspeed_cmd_env and prepare_simple_launcher_cmd_env",
         reason="Starts the launcher's processes as ranks of the replica.",
         without="the launcher's ranks are not observed, and it cannot use spare nodes",
     ),
@@ -365,69 +448,49 @@ PATCHES = {
     ),
     "trainer": Patch(
         package="transformers",
-        target="Trainer.train and its loop",
+        target="Trainer.train. During it: call_event, training_step, get_batch_samples, get_resumed_dataloader or "
+        "skip_first_batches, _clip_grad_norm, clip_grad_norm_, _get_grad_norm, _get_learning_rate, "
+        "_save_checkpoint, save_model, _save_optimizer_and_scheduler, _load_best_model, and step of the "
+        "optimizer and the scheduler",
         reason="Reports progress, saves on request and resumes. If the loop has the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),
     "lightning": Patch(
         package="lightning",
-        target="Trainer.fit and its loops",
+        target="Trainer.fit and Strategy.setup_optimizers. During it: _run_stage, _run_sanity_check, "
+        "_call_callback_hooks, _call_lightning_module_hook, setup_data, advance, backward, optimizer_step, "
+        "update_lr_schedulers, update_train_step_metrics, save_checkpoint, load_checkpoint, file_exists, "
+        "_swap_models, and __iter__, __next__ and reset of its loaders",
         reason="Reports progress, saves on request and resumes. If the loops have the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),
     "csv_logs": Patch(
         package="lightning",
-        target="CSVLogger's ExperimentWriter",
+        target="CSVLogger.log_metrics, and its writer's log_metrics, save and _check_log_dir_exists",
         reason="Keeps the rows of earlier attempts, and writes each row at once.",
         without="a restart deletes metrics.csv",
     ),
-    "offline_resume": Patch(
+    "wandb_runs": Patch(
         package="wandb",
         target="wandb.init",
-        reason="Skips the steps that earlier attempts have logged offline.",
-        without="the curves of an offline W&B run repeat steps after a restart",
+        reason="Gives each run an ID of its own that a restart continues, and skips the steps already logged offline.",
+        without="consecutive runs share one ID, and the curves of an offline run repeat steps after a restart",
     ),
 }
 
 _checked: set[str] = set()
-_warnings: dict[str, str] = {}
-"""This process's warnings by patch or package name, including those from before a fork."""
-_forward: Callable[[str, str], None] | None = None
-
-
-def forward_warnings(callback: Callable[[str, str], None]) -> None:
-    """Calls `callback(key, text)` for each past and future warning that the run's status should show."""
-    global _forward
-    _forward = callback
-    for key, text in list(_warnings.items()):
-        callback(key, text)
-
-
-def _log(text: str) -> None:
-    # Not `warnings` or `logging`: training scripts silence those, or turn warnings into errors.
-    with contextlib.suppress(OSError, ValueError):
-        print(f"slurm-ft: warning: {text}", file=sys.stderr, flush=True)
-
-
-def warn(key: str, text: str) -> None:
-    """Writes a warning to the log and to the run's status, once per key."""
-    if key not in _warnings:
-        _warnings[key] = text
-        _log(text)
-        if _forward is not None:
-            _forward(key, text)
 
 
 def check_version(package: str) -> None:
     """Warns once if this process has imported an untested version of `package`."""
-    if package not in sys.modules or package in _checked:
+    if package not in SUPPORTED_VERSIONS or package not in sys.modules or package in _checked:
         return
     _checked.add(package)
     text = untested_warning(package, find_version(package))
     if text and package in AT_RISK:
         warn(package, text)
     elif text:  # most runs have another version of these packages, so only a failed patch is worth a status line
-        _log(text)
+        log_warning(text)
 
 
 @contextlib.contextmanager
@@ -442,10 +505,10 @@ def applying(name: str) -> Iterator[None]:
         yield
     except Exception as error:
         cause = f"{type(error).__name__}: {error}".splitlines()[0][:300]
-        warn(
-            name,
-            f"{patch.without}: the patch of {patch.target} failed with {patch.package} version "
-            f"{find_version(patch.package) or UNKNOWN} ({cause}; supported: {describe_supported(patch.package)})",
-        )
+        failure = f"{patch.without}: the patch of {patch.target.partition('. ')[0]} failed"
+        if patch.package in SUPPORTED_VERSIONS:
+            failure += f" with {patch.package} version {find_version(patch.package) or UNKNOWN}"
+            cause += f"; supported: {describe_supported(patch.package)}"
+        warn(name, f"{failure} ({cause})")
         if patch.required:
             raise

@@ -2,45 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 from collections.abc import Callable
 from typing import Any
 
-from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
 
 CALLER_DEPTH = 2
 """The frames between a wrapper and the program's call."""
 
-_audit_handlers: dict[str, list[Callable[..., None]]] = {}
 
-
-def before_audit_event(event: str, handler: Callable[..., None]) -> None:
-    """Passes the arguments of each such event of `sys.audit` to `handler`. Its errors do not reach the program.
-
-    An audit hook cannot be removed, and slows down calls such as id(). So all subscribers share this one.
-    """
-    if not _audit_handlers:
-        never_compile(_dispatch)
-        sys.addaudithook(_dispatch)
-    _audit_handlers.setdefault(event, []).append(handler)
-
-
-def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _audit_handlers:
-        for handler in _audit_handlers[event]:
-            with contextlib.suppress(Exception):
-                handler(*arguments)
-
-
+@applying("locks")
 def on_exclusive_create(callback: Callable[[int, str, str], None]) -> None:
     """Calls `callback(descriptor, path, calling module)` after os.open() has created a file with O_EXCL."""
     takes_dir_fd = os.open in os.supports_dir_fd
 
-    @wrap(os, "open")
+    @wrap("locks", os, "open")
     def open_file(original: Any, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
         descriptor = original(path, flags, *args, **kwargs)
         if flags & os.O_EXCL:
@@ -54,8 +34,9 @@ def on_exclusive_create(callback: Callable[[int, str, str], None]) -> None:
 def on_process_started(callback: Callable[[int], None]) -> None:
     """Passes the PID of each process that `multiprocessing` starts, such as a data loader worker, to `callback`."""
 
+    @applying("shared_memory")
     def patch(module: Any) -> None:
-        @wrap(module.BaseProcess, "start")
+        @wrap("shared_memory", module.BaseProcess, "start")
         def start(original: Any, process: Any) -> None:
             original(process)
             callback(process.pid)
@@ -73,20 +54,22 @@ def on_named_segments(created: Callable[[str], None], released: Callable[[str], 
     def file_name(name: str, kind: str) -> str:
         return ("sem." if kind == "semaphore" else "") + name.lstrip("/")
 
+    @applying("shared_memory")
     def patch_tracker(module: Any) -> None:
-        @wrap(module, "register")
+        @wrap("shared_memory", module, "register")
         def register(original: Any, name: str, rtype: str) -> None:
             original(name, rtype)
             if rtype == "semaphore":  # shared memory is also registered by processes that only attach to it
                 created(file_name(name, rtype))
 
-        @wrap(module, "unregister")
+        @wrap("shared_memory", module, "unregister")
         def unregister(original: Any, name: str, rtype: str) -> None:
             released(file_name(name, rtype))
             original(name, rtype)
 
+    @applying("shared_memory")
     def patch_shm_open(module: Any) -> None:
-        @wrap(module, "shm_open")
+        @wrap("shared_memory", module, "shm_open")
         def shm_open(original: Any, path: str, flags: int, *args: Any, **kwargs: Any) -> Any:
             descriptor = original(path, flags, *args, **kwargs)
             if flags & os.O_EXCL:
@@ -95,18 +78,3 @@ def on_named_segments(created: Callable[[str], None], released: Callable[[str], 
 
     after_import("multiprocessing.resource_tracker", patch_tracker)
     after_import("_posixshmem", patch_shm_open)
-
-
-def before_mkdir(callback: Callable[[Any], None]) -> None:
-    """Passes the path of each os.mkdir() to `callback`. An audit hook would slow down every other event."""
-    takes_dir_fd = os.mkdir in os.supports_dir_fd
-
-    @wrap(os, "mkdir")
-    def mkdir(original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
-        if kwargs.get("dir_fd") is None and isinstance(path, (str, bytes, os.PathLike)):
-            with contextlib.suppress(OSError):  # the working directory may be gone
-                callback(path)
-        original(path, *args, **kwargs)
-
-    if takes_dir_fd:
-        os.supports_dir_fd.add(os.mkdir)

@@ -16,7 +16,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.torch_internals import fsdp_param_groups
-from slurm_ft.train.patches.wrapping import call_before, replace, wrap
+from slurm_ft.train.patches.wrapping import replace, wrap
 
 
 @applying("ddp_teardown")
@@ -28,7 +28,7 @@ def patch_ddp_teardown(module: Any) -> None:
     object releases the GIL during destruction.
     """
 
-    @wrap(module.DistributedDataParallel, "__init__")
+    @wrap("ddp_teardown", module.DistributedDataParallel, "__init__")
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         if "process_group" in self.__dict__:  # Python frees attributes in insertion order
@@ -39,7 +39,7 @@ def patch_ddp_teardown(module: Any) -> None:
 def on_ddp_created(module: Any, callback: Callable[[Any], None]) -> None:
     """Passes each new DistributedDataParallel to `callback`. `module` is torch.nn.parallel.distributed."""
 
-    @wrap(module.DistributedDataParallel, "__init__")
+    @wrap("ddp_tracking", module.DistributedDataParallel, "__init__")
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         callback(self)
@@ -57,104 +57,31 @@ def shield_workers(module: Any) -> None:
             pass
         os._exit(0)
 
-    @wrap(module, "_set_worker_signal_handlers")
+    @wrap("worker_sigterm", module, "_set_worker_signal_handlers")
     def set_handlers(original: Any) -> None:
         original()
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         threading.Thread(target=exit_when_told, name="slurm-ft signals", daemon=True).start()
 
 
-@applying("load_tracking")
-def on_load(torch: Any, callback: Callable[[Any], None]) -> None:
-    """Passes the path or file object of each successful torch.load() to `callback`."""
+@applying("replica_store")
+def before_tcp_store(distributed: Any, callback: Callable[[int, bool], None]) -> None:
+    """Calls `callback(port, is_server)` before a TCPStore is created. `distributed` is torch.distributed."""
+    if not distributed.is_available():
+        return
 
-    @wrap(torch, "load")
-    def load(original: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        value = original(f, *args, **kwargs)
-        callback(f)
-        return value
-
-
-@applying("save_tracking")
-def with_saved_object(torch: Any, callback: Callable[[Any], None]) -> None:
-    """Passes the object of each torch.save() to `callback`, before it is written. Only the first call has an effect."""
-
-    @wrap(torch, "save")
-    def save(original: Any, obj: Any, *args: Any, **kwargs: Any) -> Any:
-        callback(obj)
-        return original(obj, *args, **kwargs)
+    @wrap("replica_store", distributed.TCPStore, "__init__")
+    def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        given = dict(zip(("host_name", "port", "world_size", "is_master"), args), **kwargs)  # noqa: B905
+        callback(given.get("port", 0), given.get("is_master", False))
+        original(self, *args, **kwargs)
 
 
-@applying("save_tracking")
-def before_save(torch: Any, callback: Callable[[], None]) -> None:
-    """Calls `callback()` before each torch.save()."""
-    call_before(torch, "save", callback)
-
-
-@applying("save_tracking")
-def before_safetensors_save(module: Any, callback: Callable[[], None]) -> None:
-    """Calls `callback()` before `module`, which is safetensors.torch, writes a file."""
-    call_before(module, "serialize_file", callback)  # preloaded modules have their own references to save_file()
-
-
-@applying("checkpoint_guard")
-def before_file_save(torch: Any, callback: Callable[[Any], None]) -> None:
-    """Passes the path or file object of each torch.save() to `callback`, before anything is written."""
-
-    @wrap(torch, "save")
-    def save(original: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        callback(f)
-        return original(obj, f, *args, **kwargs)
-
-
-@applying("checkpoint_guard")
-def before_safetensors_file(module: Any, callback: Callable[[Any], None]) -> None:
-    """Passes the path of each file that `module`, which is safetensors.torch, is about to write to `callback`."""
-
-    @wrap(module, "serialize_file")
-    def serialize_file(original: Any, *args: Any, **kwargs: Any) -> Any:
-        callback(args[1] if len(args) > 1 else kwargs.get("filename"))  # another signature must not fail the save
-        return original(*args, **kwargs)
-
-
-@applying("checkpoint_guard")
-def on_file_load(torch: Any, callback: Callable[[Any], None]) -> None:
-    """Like `on_load`, but also reports files that are mapped as a storage, which is how safetensors reads them."""
-
-    @wrap(torch, "load")
-    def load(original: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        value = original(f, *args, **kwargs)
-        callback(f)
-        return value
-
-    map_file = torch.UntypedStorage.from_file
-
-    def from_file(filename: Any, *args: Any, **kwargs: Any) -> Any:
-        storage = map_file(filename, *args, **kwargs)
-        is_part_of_load = sys._getframe(1).f_globals.get("__name__") == "torch.serialization"  # which may still fail
-        if not is_part_of_load:
-            callback(filename)
-        return storage
-
-    replace(torch.UntypedStorage, "from_file", staticmethod(from_file))
-
-
-@applying("checkpoint_guard")
-def on_safetensors_load(module: Any, callback: Callable[[Any], None]) -> None:
-    """Passes the path of each file that safetensors.torch has opened to `callback`, even if it is not mapped."""
-
-    @wrap(module, "safe_open")
-    def safe_open(original: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
-        file = original(filename, *args, **kwargs)
-        callback(filename)
-        return file
-
-
-@applying("env_rendezvous")
+@applying("replica_store")
 def before_env_rendezvous(module: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before init_process_group() uses MASTER_PORT. `module` is torch.distributed.rendezvous."""
 
-    @wrap(module._rendezvous_handlers, "env")
+    @wrap("replica_store", module._rendezvous_handlers, "env")
     def handler(original: Any, url: str, **options: Any) -> Any:
         callback()
         return original(url, **options)
@@ -168,7 +95,7 @@ def patch_env_rendezvous(module: Any) -> None:
     """
     counter = itertools.count()
 
-    @wrap(module._rendezvous_handlers, "env")
+    @wrap("env_rendezvous", module._rendezvous_handlers, "env")
     def handler(original: Any, url: str, **options: Any) -> Iterator[tuple[Any, int, int]]:
         number = next(counter)  # equal in all ranks, because they create their groups together
         for store, rank, size in original(url, **options):
@@ -183,7 +110,7 @@ def patch_file_rendezvous(module: Any) -> None:
     if suffix == ".0.1":
         return
 
-    @wrap(module._rendezvous_handlers, "file")
+    @wrap("file_rendezvous", module._rendezvous_handlers, "file")
     def handler(original: Any, url: str, **options: Any) -> Iterator[tuple[Any, int, int]]:
         parts = urllib.parse.urlsplit(url)
         yield from original(parts._replace(path=parts.path + suffix).geturl(), **options)
@@ -223,7 +150,7 @@ def set_fsdp_all_reduce_hook(modules: Iterable[Any], hook: Callable[[Any], Any])
     """Like FSDPModule.set_all_reduce_hook(), which rejects the two parameter groups of an expert-parallel layer."""
     for module in modules:
         for group in fsdp_param_groups(module):
-            replace(group, "_all_reduce_hook", hook)
+            replace("fsdp_all_reduce", group, "_all_reduce_hook", hook)
 
 
 @applying("optimizer_hook_order")
@@ -237,7 +164,7 @@ def prepend_step_post_hook(optimizer: Any, hook: Callable[..., None]) -> None:
 def on_loss_scaling(scaler_class: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` when an enabled GradScaler, or one of a subclass, scales its first loss."""
 
-    @wrap(scaler_class, "_lazy_init_scale_growth_tracker")
+    @wrap("loss_scaling", scaler_class, "_lazy_init_scale_growth_tracker")
     def initialize(original: Any, *args: Any, **kwargs: Any) -> None:
         callback()
         original(*args, **kwargs)

@@ -30,7 +30,7 @@ def substitute_classes(*subclasses: type) -> None:
     """Replaces torchft's classes with these subclasses of the same names."""
     for subclass in subclasses:
         for module in _EXPORTED_BY[subclass.__name__]:
-            replace(sys.modules[module], subclass.__name__, subclass)
+            replace("subclasses", sys.modules[module], subclass.__name__, subclass)
 
 
 @applying("manager_tracking")
@@ -41,7 +41,7 @@ def hook_manager_init(module: Any, defaults: Callable[[], Mapping[str, Any]], ca
     """
     signature = inspect.signature(module.Manager.__init__)
 
-    @wrap(module.Manager, "__init__")
+    @wrap("manager_tracking", module.Manager, "__init__")
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         omitted = signature.parameters.keys() - signature.bind_partial(self, *args, **kwargs).arguments.keys()
         original(self, *args, **kwargs, **{name: value for name, value in defaults().items() if name in omitted})
@@ -52,7 +52,7 @@ def hook_manager_init(module: Any, defaults: Callable[[], Mapping[str, Any]], ca
 @applying("manager_detection")
 def before_manager_init(module: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` when the program is about to create a Manager. `module` is torchft.manager."""
-    call_before(module.Manager, "__init__", callback)
+    call_before("manager_detection", module.Manager, "__init__", callback)
 
 
 def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
@@ -61,7 +61,7 @@ def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
         group.configure = functools.partial(wrapper, group.configure)
         return
 
-    @wrap(group, "reconfigure")  # its name after torchft 0.2.0
+    @wrap("manager_tracking", group, "reconfigure")  # its name after torchft 0.2.0
     def reconfigure(original: Any, options: Any) -> Any:
         with applying("quorum_handles"):
             if not options.handles or not all(options.handles):
@@ -72,14 +72,14 @@ def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
 @applying("store_client")
 def wrap_store_client(module: Any, wrapper: Callable[..., Any]) -> None:
     """Routes create_store_client() through `wrapper(original, ...)`. `module` is torchft.process_group."""
-    wrap(module, "create_store_client")(wrapper)
+    wrap("store_client", module, "create_store_client")(wrapper)
 
 
 @applying("timer_cleanup")
 def cancel_timers_on_error(module: Any) -> None:
     """Cancels the abort timer of a collective that raises. `module` is torchft.process_group."""
 
-    @wrap(module, "context_timeout")
+    @wrap("timer_cleanup", module, "context_timeout")
     @contextlib.contextmanager
     def context_timeout(original: Any, *args: Any, **kwargs: Any) -> Iterator[None]:
         timer = original(*args, **kwargs)
@@ -96,15 +96,15 @@ def wrap_nccl_group(module: Any, create: Callable[..., Any], abort: Callable[...
 
     The wrappers are called as `create(original, group, store, rank, size)` and `abort(original, group, errored=True)`.
     """
-    wrap(module.ProcessGroupNCCL, "_create_pg")(create)
-    wrap(module.ProcessGroupNCCL, "abort")(abort)
+    wrap("nccl_setup", module.ProcessGroupNCCL, "_create_pg")(create)
+    wrap("nccl_setup", module.ProcessGroupNCCL, "abort")(abort)
 
 
 @applying("launch_order")
 def after_quorum_request(module: Any, callback: Callable[[Any], None]) -> None:
     """Passes a Manager to `callback` after each of its start_quorum() calls. `module` is torchft.manager."""
 
-    @wrap(module.Manager, "start_quorum")
+    @wrap("launch_order", module.Manager, "start_quorum")
     def start_quorum(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         callback(self)
@@ -113,7 +113,7 @@ def after_quorum_request(module: Any, callback: Callable[[Any], None]) -> None:
 @applying("abortable_work")
 def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
     """Makes the collectives of a torchft process group return `wrapper(work)`."""
-    replace(group, "_wrap_work", lambda work, _: wrapper(work))
+    replace("abortable_work", group, "_wrap_work", lambda work, _: wrapper(work))
 
 
 @applying("progress_timeout")
@@ -125,25 +125,25 @@ def replace_timeouts(
     Each collective starts inside the context `launch()`, and `track` receives its Work.
     """
 
-    @wrap(group, "_wrap_work")
+    @wrap("progress_timeout", group, "_wrap_work")
     def wrap_work(original: Any, work: Any, options: Any) -> Any:
         track(work)
         return original(work, options) if gloo else work
 
-    @wrap(group, "_opts_hook")
+    @wrap("progress_timeout", group, "_opts_hook")
     def with_timeout(original: Any, options: Any) -> Any:
         if gloo and getattr(options, "timeout", timeout) < timedelta(0):  # negative means the group's timeout
             options.timeout = timeout
         return original(options)
 
-    replace(group, "_run_context", launch)
+    replace("progress_timeout", group, "_run_context", launch)
 
 
 @applying("http_address")
 def patch_http_address(module: Any, host: Callable[[], str]) -> None:
     """Makes HTTPTransport advertise `host()`. `module` is torchft.checkpointing.http_transport."""
 
-    @wrap(module.HTTPTransport, "address")
+    @wrap("http_address", module.HTTPTransport, "address")
     def address(original: Any, self: Any) -> str:
         url = urllib.parse.urlsplit(original(self))
         return str(url._replace(netloc=f"{host()}:{url.port}").geturl())
@@ -157,7 +157,12 @@ def stable_replica_id(seed: str) -> Iterator[None]:
             with applying("stable_replica_id"):
                 module = sys.modules["torchft.manager"]
                 stack.callback(setattr, module, "uuid", module.uuid)
-                replace(module, "uuid", SimpleNamespace(uuid4=lambda: uuid.uuid5(uuid.NAMESPACE_OID, seed)))
+                replace(
+                    "stable_replica_id",
+                    module,
+                    "uuid",
+                    SimpleNamespace(uuid4=lambda: uuid.uuid5(uuid.NAMESPACE_OID, seed)),
+                )
         yield
 
 
@@ -165,7 +170,7 @@ def stable_replica_id(seed: str) -> Iterator[None]:
 def log_first_error_only(manager: Any) -> None:
     """Suppresses a Manager's tracebacks after the first error of a sync step."""
 
-    @wrap(manager._logger, "exception")
+    @wrap("first_error_only", manager._logger, "exception")
     def exception(original: Any, msg: str) -> None:
         if manager.errored() is None:
             original(msg)
@@ -174,25 +179,25 @@ def log_first_error_only(manager: Any) -> None:
 @applying("state_writes")
 def before_heal(manager: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before a Manager receives a peer's state, which may be in place, and before it applies it."""
-    call_before(manager._checkpoint_transport, "recv_checkpoint", callback)
-    call_before(manager, "_apply_pending_state_dict", callback)
+    call_before("state_writes", manager._checkpoint_transport, "recv_checkpoint", callback)
+    call_before("state_writes", manager, "_apply_pending_state_dict", callback)
     if hasattr(manager, "before_prefetch"):
-        call_before(manager, "before_prefetch", callback)
+        call_before("state_writes", manager, "before_prefetch", callback)
 
 
 @applying("state_writes")
 def before_sync_writes(sync: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before a sync step of DiLoCo or LocalSGD writes weights. Until then it waits for peers."""
     for fragment in fragments(sync):
-        call_before(fragment.target, "restore_parameters", callback)
+        call_before("state_writes", fragment.target, "restore_parameters", callback)
     if not fragments(sync):
-        call_before(sync, "_perform_sync", callback)
+        call_before("state_writes", sync, "_perform_sync", callback)
 
 
 @applying("sync_retry")
 def set_sync_hook(sync: Any, hook: Callable[..., None]) -> None:
     """Replaces the optimizer post-step hook of a DiLoCo or LocalSGD whose context has not been entered."""
-    replace(sync, "_step_post_hook", hook)
+    replace("sync_retry", sync, "_step_post_hook", hook)
 
 
 @applying("sync_retry")
@@ -204,4 +209,4 @@ def on_local_weights_discarded(sync: Any, callback: Callable[[FragmentView, dict
         fragment.target._local_parameters = {}
 
     for fragment in fragments(sync):
-        replace(fragment.target, "_clear_local_parameters", functools.partial(clear, fragment))
+        replace("sync_retry", fragment.target, "_clear_local_parameters", functools.partial(clear, fragment))

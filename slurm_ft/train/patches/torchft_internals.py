@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.wrapping import assign
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ class _Attribute(Generic[T]):
         return value
 
     def __set__(self, view: _View, value: T) -> None:
-        replace(view.target, self._name, value)
+        assign(view.target, self._name, value)
 
 
 class ManagerView(_View):
@@ -118,7 +118,7 @@ def inner_group(group: Any) -> Any:
 
 def drop_inner_group(group: Any) -> None:
     """Drops a torchft process group's reference to the group that it wraps."""
-    replace(group, "_pg", None)
+    assign(group, "_pg", None)
 
 
 class ClientProxy:

@@ -15,7 +15,7 @@ from slurm_ft.train.patches.wrapping import wrap
 def patch_synchronous_quorum(module: Any) -> None:
     """Makes the trainer get its quorum before the forward pass. `module` is torchtitan.experiments.torchft.manager."""
 
-    @wrap(module.TorchFTManager, "__init__")
+    @wrap("synchronous_quorum", module.TorchFTManager, "__init__")
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         with applying("synchronous_quorum"):
@@ -31,7 +31,7 @@ def patch_peer_state(module: Any, make_state: Callable[..., Any]) -> None:
     collective, although some ranks of the donor may have no peer to heal.
     """
 
-    @wrap(module.TorchFTCheckpointManager, "__init__")
+    @wrap("peer_state", module.TorchFTCheckpointManager, "__init__")
     def init(original: Any, self: Any, *args: Any, **parts: Any) -> None:
         original(self, *args, **parts)
         with applying("peer_state"):
@@ -57,10 +57,10 @@ def patch_token_buffers() -> None:
         return {key: copy.copy(value) for key, value in original(self).items()}
 
     for dataset in (text_datasets.HuggingFaceTextDataset, text_datasets.ChatDataset):
-        wrap(dataset, "state_dict")(state_dict)
+        wrap("token_buffers", dataset, "state_dict")(state_dict)
 
 
 @applying("loss_reporting")
 def wrap_metrics_log(processor: Any, wrapper: Callable[..., None]) -> None:
     """Routes a MetricsProcessor's log() through `wrapper(original, ...)`."""
-    wrap(processor, "log")(wrapper)
+    wrap("loss_reporting", processor, "log")(wrapper)

@@ -15,7 +15,7 @@ import torch.distributed
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.torch import backport_set_timeout
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.wrapping import assign, replace
 
 
 class CpuDevice:
@@ -66,8 +66,8 @@ def install() -> None:
     from torchtitan.tools import utils
 
     with applying("cpu_device"):
-        replace(utils, "device_type", "cpu")
-        replace(utils, "device_module", CpuDevice())
+        assign(utils, "device_type", "cpu")
+        replace("cpu_device", utils, "device_module", CpuDevice())
 
 
 install()

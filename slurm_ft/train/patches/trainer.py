@@ -36,7 +36,7 @@ BEFORE_UPDATE = (CALL_EVENT, ITERATION, TRAINING_STEP, UPDATE)
 def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], Any]) -> None:
     """Routes Trainer.train through `train(trainer, resume_from_checkpoint, original)`."""
 
-    @wrap(module.Trainer, "train")
+    @wrap("trainer", module.Trainer, "train")
     def _(original: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         def run(checkpoint: Any) -> Any:
             if args:
@@ -77,7 +77,7 @@ def without_batches(trainer: Any) -> contextlib.AbstractContextManager[None]:
 
     if mismatch(type(trainer), "get_batch_samples", "epoch_iterator", more=True):
         return contextlib.nullcontext()
-    return wrapped(trainer, "get_batch_samples", no_batches)
+    return wrapped("trainer", trainer, "get_batch_samples", no_batches)
 
 
 def has_own_loop(module: Any, trainer: Any) -> bool:
@@ -192,7 +192,7 @@ class Hooks:
         )
         with self._during_replay, contextlib.ExitStack() as stack:
             for owner, name, wrapper in (*required, *(hook for hook in optional if hasattr(*hook[:2]))):
-                stack.enter_context(wrapped(owner, name, wrapper))
+                stack.enter_context(wrapped("trainer", owner, name, wrapper))
             try:
                 yield
             finally:
@@ -259,7 +259,7 @@ class Hooks:
             stack.callback(setattr, trainer.args, name, getattr(trainer.args, name, False))
             setattr(trainer.args, name, False)
         for owner in (trainer.optimizer, trainer.lr_scheduler):
-            stack.enter_context(wrapped(owner, "step", _skip))
+            stack.enter_context(wrapped("trainer", owner, "step", _skip))
 
     def _skip_first_batches(
         self, original: Any, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any
@@ -310,8 +310,8 @@ class Hooks:
 
         with (
             self._protector.surviving_write_errors(),
-            collecting_errors(trainer, "save_model") as errors,
-            wrapped(trainer, "_save_optimizer_and_scheduler", save_optimizer),
+            collecting_errors("trainer", trainer, "save_model") as errors,
+            wrapped("trainer", trainer, "_save_optimizer_and_scheduler", save_optimizer),
         ):
             original(*args, **kwargs)
             if errors:

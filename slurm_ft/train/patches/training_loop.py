@@ -26,17 +26,17 @@ def observe_grad_scalers(
     """Adds callbacks to all GradScalers, even disabled ones. The first gets the scaler, the others the optimizer."""
     for scaler_class in (torch.amp.GradScaler, ShardedGradScaler):
 
-        @wrap(scaler_class, "scale")
+        @wrap("grad_scaler", scaler_class, "scale")
         def scale(original: Any, self: Any, outputs: Any) -> Any:
             before_scale(self)
             return original(self, outputs)
 
-        @wrap(scaler_class, "unscale_")
+        @wrap("grad_scaler", scaler_class, "unscale_")
         def unscale(original: Any, self: Any, optimizer: Any) -> None:
             before_unscale(optimizer)
             original(self, optimizer)
 
-    @wrap(torch.amp.GradScaler, "step")
+    @wrap("grad_scaler", torch.amp.GradScaler, "step")
     def step(original: Any, self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(self, optimizer, *args, **kwargs)
         after_step(optimizer)
@@ -47,7 +47,7 @@ def observe_grad_scalers(
 def route_loaders(sampler_class: type[Any]) -> None:
     """Makes a DataLoader with workers and such a batch sampler iterate through the sampler's `deliver` method."""
 
-    @wrap(torch.utils.data.DataLoader, "__iter__")
+    @wrap("loader_prefetch", torch.utils.data.DataLoader, "__iter__")
     def iterate(original: Any, self: Any) -> Iterator[Any]:
         routed = self.num_workers and isinstance(self.batch_sampler, sampler_class)
         batches: Iterator[Any] = self.batch_sampler.deliver(lambda: original(self)) if routed else original(self)

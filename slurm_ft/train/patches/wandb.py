@@ -11,6 +11,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,36 +19,33 @@ from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
 
 RESUME_MODES = ("allow", "must", "auto")
+DESCRIBING = ("project", "name", "group", "job_type", "config")
+"""The arguments of wandb.init() that tell one run from another."""
 
 
-@applying("offline_resume")
-def patch_init(wandb: Any) -> None:
-    """Makes wandb.init() skip the steps of earlier attempts, and give consecutive runs of a process distinct IDs."""
+@applying("wandb_runs")
+def patch_init(wandb: Any, assigned_id: Callable[[], str], claim: Callable[[Any], str]) -> None:
+    """Makes wandb.init() skip the steps of earlier attempts. In place of `assigned_id()` it uses `claim(settings)`."""
     started: set[str] = set()
 
-    @wrap(wandb, "init")
+    @wrap("wandb_runs", wandb, "init")
     def init(original: Any, *args: Any, **kwargs: Any) -> Any:
-        assigned = _assigned_run_id()
-        with applying("offline_resume"):
-            if kwargs.get("resume_from") or kwargs.get("fork_from"):
-                if assigned:  # W&B rejects these arguments together with `resume`
-                    settings = wandb.setup().settings
-                    settings.run_id = settings.resume = None
-            elif assigned in started and not kwargs.get("id") and wandb.run is None:
-                kwargs["id"] = f"{assigned}-{len(started) + 1}"
+        with applying("wandb_runs"):
+            is_branch = kwargs.get("resume_from") or kwargs.get("fork_from")
+            given = kwargs.get("settings")
+            id_in_settings = given.get("run_id") if isinstance(given, dict) else getattr(given, "run_id", None)
+            if assigned_id() and is_branch:  # W&B rejects these arguments together with `resume`
+                settings = wandb.setup().settings
+                settings.run_id = settings.resume = None
+            elif assigned_id() and not (kwargs.get("id") or id_in_settings):
+                kwargs["id"] = claim([kwargs.get(name) for name in DESCRIBING])
         run = original(*args, **kwargs)
-        with applying("offline_resume"):
+        with applying("wandb_runs"):
             if run.id not in started:
                 started.add(run.id)
                 if run.offline and run.settings.resume in RESUME_MODES:
                     _skip_logged_steps(run)
         return run
-
-
-def _assigned_run_id() -> str:
-    """Returns the W&B run ID that slurm-ft assigned to this rank, or "" if the user chose one."""
-    run_id = os.environ.get("WANDB_RUN_ID", "")
-    return run_id if run_id.endswith(f"-{os.environ.get('SLURM_FT_REPLICA')}-{os.environ.get('RANK')}") else ""
 
 
 def _skip_logged_steps(run: Any) -> None:

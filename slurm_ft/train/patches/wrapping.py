@@ -1,4 +1,7 @@
-"""Replaces functions of other packages. A missing target raises, so that a renamed one does not go unnoticed."""
+"""Replaces functions of other packages. A missing target raises, so that a renamed one does not go unnoticed.
+
+`key` names a patch in registry.py. That entry must list the function, so that docs/patches.md does.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,8 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from slurm_ft.train.patches.registry import PATCHES
 
 
 def require(owner: Any, *names: str) -> None:
@@ -35,13 +40,23 @@ def mismatch(owner: Any, name: str, *parameters: str, more: bool = False) -> str
     return f"{label} has other parameters ({', '.join(each.name for each in named)})"
 
 
-def replace(owner: Any, name: str, value: Any) -> None:
-    """Sets an existing attribute."""
+def assign(owner: Any, name: str, value: Any) -> None:
+    """Sets an existing attribute that holds data."""
     require(owner, name)
     setattr(owner, name, value)
 
 
-def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+def replace(key: str, owner: Any, name: str, value: Any) -> None:
+    """Replaces a function. `owner` may also be a dict of functions."""
+    if name not in PATCHES[key].names:
+        raise LookupError(f"the patch {key} does not list {name}")
+    if isinstance(owner, dict):
+        owner[name] = value
+    else:
+        assign(owner, name, value)
+
+
+def wrap(key: str, owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Returns a decorator that routes calls of `owner.name` through `wrapper(original, *args, **kwargs)`.
 
     `owner` may also be a dict of functions. Applying the same wrapper again has no effect.
@@ -58,19 +73,16 @@ def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
             return wrapper(original, *args, **kwargs)
 
         vars(patched)["slurm_ft_wrappers"] = (*applied, wrapper.__qualname__)
-        if isinstance(owner, dict):
-            owner[name] = patched
-        else:
-            setattr(owner, name, patched)
+        replace(key, owner, name, patched)
 
     return decorator
 
 
 @contextlib.contextmanager
-def wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+def wrapped(key: str, owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
     """Like `wrap`, but only within the context."""
     previous = vars(owner).get(name)
-    wrap(owner, name)(wrapper)
+    wrap(key, owner, name)(wrapper)
     try:
         yield
     finally:
@@ -81,7 +93,7 @@ def wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None
 
 
 @contextlib.contextmanager
-def collecting_errors(owner: Any, name: str) -> Iterator[list[Exception]]:
+def collecting_errors(key: str, owner: Any, name: str) -> Iterator[list[Exception]]:
     """Within the context, `owner.name` adds its exceptions to the yielded list instead of raising them."""
     errors: list[Exception] = []
 
@@ -91,11 +103,11 @@ def collecting_errors(owner: Any, name: str) -> Iterator[list[Exception]]:
         except Exception as error:
             errors.append(error)
 
-    with wrapped(owner, name, collect):
+    with wrapped(key, owner, name, collect):
         yield errors
 
 
-def call_before(owner: Any, name: str, callback: Callable[[], None]) -> None:
+def call_before(key: str, owner: Any, name: str, callback: Callable[[], None]) -> None:
     """Calls `callback()` before every call of `owner.name`."""
     original = getattr(owner, name)
 
@@ -104,4 +116,4 @@ def call_before(owner: Any, name: str, callback: Callable[[], None]) -> None:
         callback()
         return original(*args, **kwargs)
 
-    setattr(owner, name, patched)
+    replace(key, owner, name, patched)

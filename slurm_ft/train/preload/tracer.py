@@ -21,7 +21,7 @@ from slurm_ft.train.patches import environ as environ_patches
 from slurm_ft.train.patches import generators
 from slurm_ft.train.patches.compiler import never_compile
 from slurm_ft.train.patches.import_hooks import AroundImports
-from slurm_ft.train.patches.resources import before_audit_event
+from slurm_ft.train.patches.observer import audit_event
 from slurm_ft.train.preload.packages import DRAWS_ONCE, NATIVE_VARIABLES, PACKAGES, is_own, is_read_natively
 from slurm_ft.train.preload.surroundings import Surroundings
 from slurm_ft.train.preload.traces import Program
@@ -91,11 +91,11 @@ class Tracer:
         for function in (AroundImports.find_spec, AroundImports.execute, self._on_read):
             never_compile(function)
         self._hook.install()
-        self._stop_reads = environ_patches.on_any_read(self._on_read)
-        before_audit_event("os.putenv", self._on_assignment)
-        before_audit_event("os.unsetenv", self._on_assignment)
-        before_audit_event("subprocess.Popen", self._on_subprocess)
-        phase.on_first_update.append(self._store)
+        environ_patches.before_read.subscribe(self._on_read)
+        audit_event("os.putenv").subscribe(self._on_assignment)
+        audit_event("os.unsetenv").subscribe(self._on_assignment)
+        audit_event("subprocess.Popen").subscribe(self._on_subprocess)
+        phase.first_update.subscribe(self._store)
 
     @contextlib.contextmanager
     def _import(self, name: str) -> Iterator[None]:
@@ -170,8 +170,8 @@ class Tracer:
         self._assignments.clear()
         self._has_torch = "torch" in sys.modules
 
-    def _on_read(self, name: str, caller: FrameType) -> None:
-        if not self._is_tracing or caller.f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
+    def _on_read(self, name: str) -> None:
+        if environ_patches.find_caller().f_code.co_filename.startswith(f"{OWN_PACKAGE}/"):  # hooks always run
             return
         if self._is_importing:
             self._trace.variables[name] = self._environ.get(name)
@@ -207,7 +207,7 @@ class Tracer:
         if self._is_tracing:
             self._is_tracing = False
             self._hook.remove()
-            self._stop_reads()
+            environ_patches.unsubscribe(self._on_read)
             self._call = None
             del self._surroundings
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import release
 from slurm_ft.train.presets.journal import FINISHED, UNFINISHED, Journal, Start
 from slurm_ft.train.presets.watcher import Watcher

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from slurm_ft.core.preset import Preset
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name

@@ -6,25 +6,24 @@ them behind every launcher and wrapper script.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shlex
 import sys
 import time
-from collections import Counter
 from collections.abc import Sequence
-from types import ModuleType
 from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core.preset import Preset, find_checkpoint
-from slurm_ft.train.patches import exits, resources
-from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.presets import arguments, ending, files, resume
 from slurm_ft.train.presets.activity import Activity
 from slurm_ft.train.presets.journal import Journal, Start
 from slurm_ft.train.presets.watcher import Watcher, describe_protection
-from slurm_ft.train.runtime import attachment, checkpoint_guard, progress, protection, refusal, volatile
+from slurm_ft.train.runtime import checkpoint_guard, progress, protection, refusal, volatile
+from slurm_ft.train.runtime.ending import succeeded
 from slurm_ft.train.world.processes import digest
 
 OWN_FOLDERS = ("preset", "preserved", "holdings", "secret")
@@ -127,7 +126,7 @@ class _Hooks:
         self._rank = int(os.environ["RANK"])
         self._surroundings = os.path.join(os.getcwd(), ""), os.path.join(os.environ[env.RUN], "")
         self._own_folders = tuple(os.path.join(os.environ[env.RUN], name, "") for name in OWN_FOLDERS)
-        self._steps: Counter[int] = Counter()
+        self._reported_steps = 0
         self._updates = 0
         self._activity = Activity(self._on_pause)
 
@@ -137,30 +136,29 @@ class _Hooks:
         return self._own_watcher if os.getpid() == self._pid else None
 
     def install(self) -> None:
-        checkpoint_guard.on_save.append(self._before_save)
-        resources.before_audit_event("open", self._before_open)
+        observer.before_save.subscribe(self._before_save)
+        observer.before_write.subscribe(self._before_open)
         if self._watcher:
-            checkpoint_guard.on_load.append(self._watcher.on_read)
-            resources.before_audit_event("os.mkdir", self._before_mkdir)
-            resources.before_audit_event("os.rename", self._before_rename)
-        after_import("torch.optim.optimizer", self._watch_optimizers)
-        progress.on_reported_step.append(lambda: self._count_step(progress))
-        attachment.on_success.append(self._end)
+            observer.before_read.subscribe(self._on_read)
+            observer.after_load.subscribe(self._on_read)
+            observer.after_map.subscribe(self._on_read)
+            observer.before_rename.subscribe(self._before_rename)
+            observer.audit_event("os.mkdir").subscribe(self._before_mkdir)
+        observer.after_update.subscribe(self._on_step)
+        progress.step_reported.subscribe(self._on_reported_step)
+        succeeded.subscribe(self._end)
         exits.before_direct_exit(self._end)
 
     # Steps
 
-    def _watch_optimizers(self, module: ModuleType) -> None:
-        def after_step(optimizer: Any, args: Any, kwargs: Any) -> None:
-            if not module.torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
-                self._count_step(optimizer)
+    def _on_reported_step(self, step: int) -> None:
+        if step:
+            self._reported_steps += 1
+            self._on_step(self._reported_steps)
 
-        module.register_optimizer_step_post_hook(after_step)
-
-    def _count_step(self, source: object) -> None:
-        """A training step may call several optimizers."""
-        self._steps[id(source)] += 1
-        if self._steps[id(source)] <= self._updates or os.getpid() != self._pid:
+    def _on_step(self, steps: int) -> None:
+        """Follows an optimizer's step or a report. Whichever of the two has counted more `steps` decides."""
+        if steps <= self._updates or os.getpid() != self._pid:
             return
         if not self._updates:
             self._activity.start()
@@ -217,21 +215,22 @@ class _Hooks:
             files.unshare(path)
         return True
 
-    def _before_save(self, path: str, in_place: bool) -> None:
-        if not self._before_write(path, is_state=True, in_place=in_place) and self._watcher:
-            self._watcher.on_stray_save(path)
+    def _before_save(self, file: Any, saved: Any) -> None:
+        path = observer.path_of(file)
+        with contextlib.suppress(OSError):
+            if path and not self._before_write(path, is_state=True, in_place=observer.is_path(file)) and self._watcher:
+                self._watcher.on_stray_save(path)
 
-    def _before_open(self, file: Any, mode: Any, flags: int) -> None:
-        if isinstance(file, int):
-            return
+    def _before_open(self, path: str, flags: int) -> None:
         if flags & (os.O_TRUNC | os.O_EXCL):
-            is_state = checkpoint_guard.is_checkpoint_name(os.fsdecode(file))
-            self._before_write(file, is_state, in_place=bool(flags & os.O_TRUNC))
-        elif self._watcher and flags & os.O_ACCMODE == os.O_RDONLY:
-            self._watcher.on_read(os.fsdecode(file))
+            self._before_write(path, checkpoint_guard.is_checkpoint_name(path), in_place=bool(flags & os.O_TRUNC))
+
+    def _on_read(self, file: Any, *_: object) -> None:
+        if self._watcher and (path := observer.path_of(file)):
+            self._watcher.on_read(path)
 
     def _before_mkdir(self, folder: Any, mode: int, dir_fd: int) -> None:
         self._before_write(folder, is_state=False, is_mkdir=True)
 
-    def _before_rename(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
-        self._before_write(target, is_state=checkpoint_guard.is_checkpoint_name(os.fsdecode(target)))
+    def _before_rename(self, source: str, target: str) -> None:
+        self._before_write(target, is_state=checkpoint_guard.is_checkpoint_name(target))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from slurm_ft.core.preset import NUMBERS, Preset
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import CheckpointFiles
 from slurm_ft.train.presets.journal import DISCARDED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint

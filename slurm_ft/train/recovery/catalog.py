@@ -19,7 +19,7 @@ from slurm_ft.keeper.remote import Holdings, RemoteKeepers
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.journal import Training, current_attempt
 from slurm_ft.train.runtime import collectives
@@ -167,9 +167,9 @@ class Catalog:
             self._forget(holdings, {name for manifest in older for name in manifest.folders})
 
 
-def set_aside(path: Path, parent: Path | None = None) -> Path:
+def set_aside(path: Path) -> Path:
     """Moves a file or directory to where no search for checkpoints finds it. Returns its new path."""
-    target = (parent or path.parent) / SET_ASIDE / f"{path.name}.{secrets.token_hex(3)}"
+    target = path.parent / SET_ASIDE / f"{path.name}.{secrets.token_hex(3)}"
     target.parent.mkdir(exist_ok=True)
     return path.rename(target)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import collectives

@@ -15,7 +15,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.run_folder.jit_files import SPARE_FOLDER, TRAINING_NOTES
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.identity import Identity, Known, recognize, resembles
 from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.session import session_id

@@ -24,13 +24,13 @@ from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.loop_recovery import LoopRecovery
 from slurm_ft.train.recovery.memory import selection
-from slurm_ft.train.recovery.memory.handover import Handover
 from slurm_ft.train.recovery.memory.live_store import LiveStore
+from slurm_ft.train.recovery.memory.moving import MovingState
 from slurm_ft.train.recovery.memory.schedule import MAX_BLOCKED, AgreedSchedule, Cost, SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
 from slurm_ft.train.recovery.resume import Resume
-from slurm_ft.train.runtime import attachment, collectives, protection
+from slurm_ft.train.runtime import collectives, ending, protection
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.codec import UnsupportedValue
@@ -110,7 +110,7 @@ class Kept:
         self._recovery: LoopRecovery | None = None
         if training is not None and owner is None:  # an adapter does this part by itself
             self._recovery = LoopRecovery(training, self._resume, sources, jit, self._epochs)
-            attachment.on_success.append(self._finish)
+            ending.succeeded.subscribe(self._finish)
         self.is_from_neighbor = False
         """Whether the restored snapshot has come from another node."""
         self.in_flight: Callable[[], bool] = bool
@@ -118,7 +118,7 @@ class Kept:
         self._client: KeeperClient | None = None
         self._live: LiveStore | None = None
         self._snapshots: SnapshotStore | None = None
-        self._handover = Handover(environ)
+        self._move = MovingState(environ)
         self._reasons: list[str] = []
         self._has_checked_room = jit is not None
         self._must_stay = False  # the final state is not in storage
@@ -146,7 +146,7 @@ class Kept:
             self._live = LiveStore(self._client, f"{entry}.{LIVE}", *common)
         if SNAPSHOT in modes:
             self._snapshots = SnapshotStore(self._client, f"{entry}.{SNAPSHOT}", *common, self._schedule)
-            self._handover.open()
+            self._move.open()
 
     def _drop_predecessor(self, name: str) -> None:
         """Frees the memory of the previous training of this name, which was kept in case its script failed later."""
@@ -396,12 +396,12 @@ class Kept:
             self._recovery.after_update(step)
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
         consistent = not torn and not self.in_flight()
-        move = self._handover.due(step) if consistent and not pending else ""
+        move = self._move.due(step) if consistent and not pending else ""
         is_due = consistent and not pending and self._is_snapshot_due(step, snapshot or bool(move))
         if self.active and consistent:
             self._commit(step, pending, is_due)
         if move:
-            self._handover.complete(move, step, self._snapshots)
+            self._move.complete(move, step, self._snapshots)
 
     def _is_snapshot_due(self, step: int, is_forced: bool) -> bool:
         """Call it once per training step. With an agreed schedule it is a collective."""
@@ -466,7 +466,7 @@ class Kept:
         recovery = self._recovery
         self._recovery = None
         if recovery is not None and self._training is not None:
-            attachment.on_success.remove(self._finish)
+            ending.succeeded.unsubscribe(self._finish)
             if is_finished:
                 recovery.finish(self.count, self.keep_final)
             else:
@@ -488,7 +488,7 @@ class Kept:
         stores = [store for store in (self._live, self._snapshots) if store is not None]
         self._live = self._snapshots = None
         protection.withdraw(self.owner)
-        self._handover.close()
+        self._move.close()
         for store in stores:
             try:
                 store.close()

@@ -7,8 +7,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.recovery import directories
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
@@ -16,7 +15,7 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Resume
 from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import collectives, dated_directories
+from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
@@ -34,7 +33,6 @@ class LoopRecovery:
         self._jit = jit
         self._own_checkpoints = ScriptCheckpoints(training, sources, jit, epochs) if jit else None
         self._step_state = StepState(sources, None) if jit is None and parallelism.is_sharded(sources) else None
-        self._directories = dict(dated_directories.latest)
         self.resumed: Candidate | None = None
         self._settings = _optimizer_settings(sources)
         self._has_seen_data = False
@@ -55,12 +53,9 @@ class LoopRecovery:
         return self._own_checkpoints is not None and self._own_checkpoints.restore(step)
 
     def after_restore(self, has_own_checkpoint: bool) -> None:
-        """A collective."""
         if has_own_checkpoint:  # the script may have built its optimizer from the values in it
             self._settings = {}
-        if self.resumed is None:  # a loop that starts over leaves its first directory alone
-            self._training.note(outputs={})
-        directories.keep_first(self._training, self._directories)
+        self._training.add_places("")
 
     def check_data(self, loader: Iterable[Any]) -> None:
         """Precedes each epoch. It is no collective, so rank 0 checks alone."""

@@ -39,7 +39,7 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
         protection.update(resumes=True)
         saver.register(str(every), keep)
         saver.callback = save
-        progress.at_step = saver.at_step
+        progress.step_reported.subscribe(saver.at_step)
 
 
 def save_requested() -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 
 from slurm_ft.train.recovery.flushing import flush_checkpoint
 from slurm_ft.train.runtime import progress
+from slurm_ft.util.files import absolute
 
 MAX_ERROR_LENGTH = 2000
 """Error messages are cut to this many characters. They may contain a traceback from each rank."""
@@ -97,10 +98,6 @@ class PendingCheckpoint:
                 final=self.final,
                 **fields,
             )
-
-
-def absolute(path: str) -> str:
-    return os.path.abspath(path) if path and "://" not in path else path
 
 
 def describe(failure: BaseException) -> str:

@@ -16,17 +16,18 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.disk import Checkpoints
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.recovery.pending_checkpoint import absolute
 from slurm_ft.train.runtime import collectives, protection, refusal
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.world import phase
+from slurm_ft.util.files import absolute
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
@@ -177,6 +178,7 @@ class Resume:
         """Follows the verification. Tells the log and the agent where the state has come from."""
         if resumed is None:
             return
+        phase.note_start()
         protection.note_resume()
         if collectives.replica().rank == 0:
             print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.util.capacity import available_memory, free_bytes
 from slurm_ft.util.units import format_bytes

@@ -12,7 +12,6 @@ import contextlib
 import json
 import math
 import os
-import sys
 import traceback
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -20,9 +19,12 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import interval
-from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, absolute, describe
-from slurm_ft.train.runtime import attachment, managers, pause, progress, protection, sigterm
+from slurm_ft.train.patches import observer
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
+from slurm_ft.train.runtime import managers, pause, progress, protection, sigterm
+from slurm_ft.train.runtime.rendezvous import replica_store
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step
+from slurm_ft.util.files import absolute
 
 DEFAULT_INTERVAL = "30m"
 NOT_FINITE = "the training state is not finite (NaN or infinity)"
@@ -130,8 +132,7 @@ class Saver:
 
     def _diverged(self) -> bool:
         """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
-        weights = sys.modules.get("slurm_ft.train.runtime.weights")
-        if optimizers := list(getattr(weights, "optimizers", ())):
+        if optimizers := list(observer.counter.optimizers):
             from slurm_ft.train.state.finite import all_finite
 
             with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators
@@ -298,18 +299,6 @@ def interval_steps(default: str = "") -> int | None:
 def _has_keep_saves_option() -> bool:
     keep = _option("keep")
     return keep is not None and keep >= 0
-
-
-def replica_store() -> Any:
-    """Returns a client of the replica's store, or None if the program does not use torch."""
-    torch = sys.modules.get("torch.distributed")
-    if torch is None or not os.environ.get("MASTER_PORT"):
-        return None
-    for callback in attachment.before_store_use:  # the program has yet to rendezvous, or has used another port
-        callback()
-    with contextlib.suppress(Exception):
-        return torch.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
-    return None
 
 
 _saver: Saver | None = None

@@ -6,16 +6,15 @@ collective is possible. Under DDP it needs none, because it can ask for the rank
 
 from __future__ import annotations
 
-import contextlib
 import pickle
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 
-from slurm_ft.train.patches import torch as torch_patches
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.disk import Checkpoints, Record
 from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.recovery.journal import Training
@@ -28,7 +27,6 @@ from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
 
 MAX_DEPTH = 4
-_listeners: list[Callable[[Any], None]] = []
 
 
 class ScriptCheckpoints:
@@ -45,13 +43,11 @@ class ScriptCheckpoints:
         self._unverified: Record | None = None
         self._epochs = epochs
         if self._is_writer:
-            torch_patches.with_saved_object(torch, _notify)
-            _listeners.append(self._before_save)
+            observer.before_save.subscribe(self._before_save)
 
     def close(self) -> None:
         self._requests.close()
-        with contextlib.suppress(ValueError):
-            _listeners.remove(self._before_save)
+        observer.before_save.unsubscribe(self._before_save)
 
     def _fingerprint(self) -> fingerprint.Fingerprint:
         return fingerprint.of_rank(fingerprint.named_tensors(self._sources.modules, self._sources.optimizers))
@@ -62,10 +58,11 @@ class ScriptCheckpoints:
 
     # Saving
 
-    def _before_save(self, saved: Any) -> None:
+    def _before_save(self, file: Any, saved: Any) -> None:
         """Runs before each torch.save(), so that no complete checkpoint lacks its record."""
         commit = self._jit.last_commit()
-        if commit is None:
+        is_training_thread = threading.current_thread() is threading.main_thread()  # any other may be at another step
+        if commit is None or saved is None or not is_training_thread:
             return
         trained = (p for optimizer in self._sources.optimizers for p in parameters_of(optimizer) if p.requires_grad)
         may_be_checkpoint = 2 * _count_elements(saved, MAX_DEPTH) >= sum(p.numel() for p in trained)
@@ -157,12 +154,6 @@ class ScriptCheckpoints:
 
 def _name(step: int) -> str:
     return f"step:{step}"
-
-
-def _notify(saved: Any) -> None:
-    if threading.current_thread() is threading.main_thread():  # any other may be at another step than the training
-        for listener in _listeners:
-            listener(saved)
 
 
 def _count_elements(value: Any, depth: int) -> int:

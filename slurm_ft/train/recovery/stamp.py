@@ -16,7 +16,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.runtime.collectives import ReplicaGroup

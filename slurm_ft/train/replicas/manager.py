@@ -40,7 +40,8 @@ from slurm_ft.train.replicas.healing.transport import PeerTransport
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.reductions import Reductions
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
-from slurm_ft.train.runtime import pause, protection, utilization
+from slurm_ft.train.replicas.watching import watch_own_manager
+from slurm_ft.train.runtime import automatic, pause, protection, rendezvous, utilization
 from slurm_ft.train.runtime.address import own_address, state_address, url_host
 from slurm_ft.train.runtime.progress import report_phase, report_vote_error
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -166,6 +167,9 @@ class Manager(ManagerBase):
     checks_gradients = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        if not automatic.has_hooks():
+            watch_own_manager()
+            rendezvous.serve()
         self.heals = 0
         self.syncs = 0
         self.committed = False

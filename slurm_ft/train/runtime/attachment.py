@@ -9,18 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, MutableMapping
+from collections.abc import MutableMapping
 
 PORT_OFFSET = 100
 """Even, because Linux gives bind(0) every second port, and beyond the ports of a script's successive launchers."""
 
 wrapped = False
 """Whether another program has started this process. Otherwise the agent or a launcher has."""
-before_store_use: list[Callable[[], None]] = []
-"""Called before slurm-ft connects to the replica's store, which a wrapped rank 0 serves only on demand."""
-on_success: list[Callable[[], None]] = []
-"""Called by the bootstrap when the program has succeeded."""
-_is_rank = False
+_is_rank = True
 _error_file_is_stale = False
 
 
@@ -68,17 +64,15 @@ def remove_stale_error_file() -> None:
             os.unlink(os.environ["TORCHELASTIC_ERROR_FILE"])
 
 
-def mark_port_taken() -> None:
-    """Tells the processes that this one starts that it uses MASTER_PORT itself, as `trl sft` does before torchrun."""
-    if "SLURM_FT_ATTACH" in os.environ:
-        os.environ["SLURM_FT_PORT_TAKEN"] = os.environ.get("MASTER_PORT", "")
-
-
 def on_rendezvous() -> None:
-    """Notes that this process joins the other ranks, which will wait for it."""
+    """Notes that this process joins the other ranks, which will wait for it.
+
+    The processes that it starts learn that it uses MASTER_PORT itself, as `trl sft` does before torchrun.
+    """
     global _is_rank
     _is_rank = True
-    mark_port_taken()
+    if "SLURM_FT_ATTACH" in os.environ:
+        os.environ["SLURM_FT_PORT_TAKEN"] = os.environ.get("MASTER_PORT", "")
 
 
 def avoid_taken_port(environ: MutableMapping[str, str]) -> None:

@@ -6,10 +6,26 @@ import os
 
 from slurm_ft.train.runtime import progress
 
-replica_size = 0
+replica_size = int(os.environ.get("WORLD_SIZE") or 1)
 """WORLD_SIZE as the agent set it. Lightning changes the variable when it starts processes of its own."""
 script_keeps_state = False
 """Whether the script has called `keep`."""
+
+
+def note_replica_size() -> None:
+    """Precedes the program. A zygote may have imported this module with another WORLD_SIZE."""
+    global replica_size
+    replica_size = int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def note_keep() -> None:
+    global script_keeps_state
+    script_keeps_state = True
+
+
+def has_hooks() -> bool:
+    """Returns False with --no-hooks. The script's own calls must then set up what they need."""
+    return os.environ.get("SLURM_FT_HOOKS") != "0"
 
 
 def enabled() -> bool:

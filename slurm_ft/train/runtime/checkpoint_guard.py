@@ -11,9 +11,6 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import sys
-import time
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,10 +18,8 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.preserved import STARTED_OVER, Link
-from slurm_ft.train.patches import resources
-from slurm_ft.train.patches import torch as torch_patches
-from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import attachment, protection
 from slurm_ft.train.runtime.weights import STEPS
 from slurm_ft.util import private
@@ -36,11 +31,8 @@ MIN_STEP_SHARE = 0.5
 MIN_SIZE_SHARE = 0.1
 """A program has resumed only if it loads a file that is this recent and this large, compared with the others. An early
 file may be a cache, and a small one a history of losses."""
-
-on_save: list[Callable[[str, bool], None]] = []
-"""Called before each save of torch or safetensors, with the path and whether the file has yet to be opened."""
-on_load: list[Callable[[str], None]] = []
-"""Called with the path after each load of torch or safetensors, in a run with a preset."""
+MAX_OTHER_FILES = 1000
+"""Limits the memory of a program that writes a file for each sample."""
 
 
 class CheckpointGuard:
@@ -52,12 +44,11 @@ class CheckpointGuard:
         self._rank = rank
         self._report = report
         self.on_resume: Callable[[Any], None] = lambda file: None
-        self._since = time.time()
-        self._optimizer_steps: Counter[int] = Counter()
         self._steps = 0
         self._earlier_steps = 0  # of the attempts that this one continues
         self._written: dict[str, int] = {}  # the steps at which each path was last recorded
-        self._watches_files = False
+        self._other_files: dict[str, bool] = {}  # those written last, and whether they are recorded
+        self._folders: set[str] = set()  # of the recorded checkpoints
         self._opened: Link | None = None
         self._has_resumed = False
         self._guarded: dict[tuple[int, int], Link] = {}
@@ -80,30 +71,22 @@ class CheckpointGuard:
 
     # Hooks
 
-    def before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if sys.modules["torch"].compiler.is_compiling():  # stay out of torch.compile's trace
-            return
+    def before_update(self, optimizer: Any, step: int) -> None:
         is_first = not self._steps
-        self._optimizer_steps[id(optimizer)] += 1
-        self._steps = max(self._steps, self._optimizer_steps[id(optimizer)])
+        self._steps = step
         if self._steps > STEPS:
             return
         with contextlib.suppress(OSError):
             self._decide(is_final=self._steps == STEPS)
             if is_first:
-                self._since = time.time()
+                self._other_files.clear()
             if is_first and self._written:
                 preserved.current_series(self._run, self._replica).record(self._rank, trained=True)
         if not protection.restores_state():
             self._watch_files()
 
-    def before_save(self, file: Any) -> None:
-        """Precedes torch.save() or a write of safetensors."""
-        path = _path_of(file)
-        for listener in on_save:
-            with contextlib.suppress(OSError):
-                if path is not None:
-                    listener(path, isinstance(file, (str, bytes, os.PathLike)))
+    def before_save(self, file: Any, saved: Any = None) -> None:
+        path = observer.path_of(file)
         if path is None or not _may_write_checkpoints():
             return
         self._watch_files()
@@ -111,17 +94,14 @@ class CheckpointGuard:
             if not self._undecided_steps:  # a program without an optimizer shows no other sign of training
                 self._decide(is_final=True)
             self._record(path)
-        if isinstance(file, (str, bytes, os.PathLike)):
+        if observer.is_path(file):
             with contextlib.suppress(OSError):
                 self._protect(path, in_place=True)
 
     def after_load(self, file: Any) -> None:
         """Follows a successful load. One from a buffer is attributed to the checkpoint that was opened last."""
-        path = _path_of(file)
-        for listener in on_load:
-            if path is not None:
-                listener(path)
-        if self._undecided is None or _is_loader_worker():
+        path = observer.path_of(file)
+        if self._undecided is None or observer.is_loader_worker():
             return
         with contextlib.suppress(OSError):
             link = self._opened if path is None else self._source_of(path)
@@ -133,44 +113,45 @@ class CheckpointGuard:
                     self._undecided.drop_links()
 
     def _watch_files(self) -> None:
-        if not self._watches_files:
-            self._watches_files = True
-            resources.before_audit_event("open", self._before_open)
-            resources.before_audit_event("os.rename", self._before_rename)
-            resources.before_audit_event("os.remove", self._before_remove)
+        observer.before_write.subscribe(self._before_write)
+        observer.before_read.subscribe(self._before_read)
+        observer.before_rename.subscribe(self._before_rename)
+        observer.before_remove.subscribe(self._before_remove)
 
-    def _before_open(self, file: Any, mode: Any, flags: int) -> None:
-        is_write = flags & (os.O_TRUNC | os.O_EXCL)
-        path = _path_of(file) if is_write or self._undecided else None
-        if path is None:
-            return
-        if is_write:
+    def _before_write(self, path: str, flags: int) -> None:
+        if flags & (os.O_TRUNC | os.O_EXCL):
             with contextlib.suppress(OSError):
                 if is_checkpoint_name(path):
                     self._record(path)
-            if flags & os.O_TRUNC:
-                self._protect(path, in_place=True)
-        elif is_checkpoint_name(path) and flags & os.O_ACCMODE == os.O_RDONLY:
+                else:
+                    self._note_other_file(path)
+        if flags & os.O_TRUNC:
+            self._protect(path, in_place=True)
+
+    def _before_read(self, path: str, is_raw: bool) -> None:
+        if self._undecided and is_checkpoint_name(path):
             self._opened = self._source_of(path) or self._opened
             if os.path.splitext(path)[1] in OTHER_SUFFIXES:
                 self.after_load(path)
 
-    def _before_rename(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
-        old = os.path.realpath(_path_in(source, source_fd))
-        new = _path_in(target, target_fd)
+    def _before_rename(self, source: str, new: str) -> None:
+        old = os.path.realpath(source)
         if any(new == link.kept for link in self._guarded.values() if not link.is_linked):  # by `_protect`
             return
         with contextlib.suppress(OSError):
             if os.path.isdir(old):
                 for path in [path for path in list(self._written) if path.startswith(f"{old}/")]:
                     self._record(new + path.removeprefix(old))
+                for path in [path for path in list(self._other_files) if path.startswith(f"{old}/")]:
+                    self._note_other_file(new + path.removeprefix(old))
             elif old in self._written or is_checkpoint_name(new):
                 self._record(new)
+            else:
+                self._note_other_file(new)
         self._protect(new, in_place=False)
 
-    def _before_remove(self, file: Any, dir_fd: int) -> None:
-        if self._guarded:
-            self._protect(_path_in(file, dir_fd), in_place=False)
+    def _before_remove(self, path: str) -> None:
+        self._protect(path, in_place=False)
 
     # What the hooks do
 
@@ -195,7 +176,24 @@ class CheckpointGuard:
             self._decide(is_final=True)
         steps = self._earlier_steps + self._steps
         series = preserved.current_series(self._run, self._replica)
-        series.record(self._rank, path=path, steps=steps, trained=self._steps > 0, since=self._since)
+        series.record(self._rank, path=path, steps=steps, trained=self._steps > 0)
+        self._folders.add(os.path.dirname(path))
+        for other in list(self._other_files):
+            self._record_if_beside(other)
+
+    def _note_other_file(self, path: str) -> None:
+        """A file such as a configuration belongs to the checkpoints in its folder, which may follow later."""
+        path = os.path.realpath(path)
+        self._other_files.setdefault(path, False)
+        self._record_if_beside(path)
+        if len(self._other_files) > MAX_OTHER_FILES:
+            self._other_files.pop(next(iter(self._other_files)), None)
+
+    def _record_if_beside(self, path: str) -> None:
+        if self._other_files.get(path) is False and os.path.dirname(path) in self._folders:
+            self._other_files[path] = True
+            series = preserved.current_series(self._run, self._replica)
+            series.record(self._rank, path=path, steps=None, trained=self._steps > 0)
 
     def _protect(self, path: str, in_place: bool) -> None:
         """Makes sure that destroying `path` destroys no preserved file. An empty file may take its place."""
@@ -268,23 +266,8 @@ def is_checkpoint_name(path: str) -> bool:
     return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
 
 
-def _path_of(file: Any) -> str | None:
-    """Returns the path of a path or file object, or None for a buffer or a descriptor."""
-    name = file if isinstance(file, os.PathLike) else getattr(file, "name", file)
-    return os.fsdecode(name) if isinstance(name, (str, bytes, os.PathLike)) else None
-
-
-def _path_in(name: Any, dir_fd: int) -> str:
-    return os.path.join("" if dir_fd < 0 else f"/proc/self/fd/{dir_fd}", os.fsdecode(name))
-
-
-def _is_loader_worker() -> bool:
-    get_worker_info = getattr(sys.modules.get("torch.utils.data"), "get_worker_info", None)
-    return get_worker_info is not None and get_worker_info() is not None
-
-
 def _may_write_checkpoints() -> bool:
-    return not protection.restores_state() and not _is_loader_worker()
+    return not protection.restores_state() and not observer.is_loader_worker()
 
 
 def watch(on_resume: Callable[[Any], None]) -> None:
@@ -298,13 +281,8 @@ def watch(on_resume: Callable[[Any], None]) -> None:
         warn("not_preserved", f"cannot keep the program's checkpoints from a restart that starts over: {error}")
         return
     guard.on_resume = on_resume
-
-    def watch_optimizers(module: Any) -> None:
-        module.register_optimizer_step_pre_hook(guard.before_optimizer_step)
-
-    after_import("torch.optim.optimizer", watch_optimizers)
-    after_import("torch", lambda module: torch_patches.before_file_save(module, guard.before_save))
-    after_import("safetensors.torch", lambda module: torch_patches.before_safetensors_file(module, guard.before_save))
-    if guard.is_undecided or os.environ.get(env.PRESET):
-        after_import("torch", lambda module: torch_patches.on_file_load(module, guard.after_load))
-        after_import("safetensors.torch", lambda module: torch_patches.on_safetensors_load(module, guard.after_load))
+    observer.before_update.subscribe(guard.before_update)
+    observer.before_save.subscribe(guard.before_save)
+    if guard.is_undecided:
+        observer.after_load.subscribe(guard.after_load)
+        observer.after_map.subscribe(guard.after_load)

@@ -113,14 +113,17 @@ def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.P
         environment["MASTER_PORT"] = str(int(environment["MASTER_PORT"]) + PORT_OFFSET)
     worker = launch.worker(environment)
     environment = dict(worker.environment)
-    if needs_launcher_hook(worker.argv):  # a console script or a shell, with --no-python
+    hooks = environment.get(env.HOOKS) != "0"
+    if not hooks:  # in place of the bootstrap, the hook lets it import slurm_ft
+        environment = with_launcher_hook(environment)
+    elif needs_launcher_hook(worker.argv):  # a console script or a shell, with --no-python
         environment = {**with_launcher_hook(environment), env.ATTACH: rank_identity(environment)}
     with contextlib.ExitStack() as stack:
         log = None
         with contextlib.suppress(OSError):
             log = None if redirected else stack.enter_context(open(rank["log"], "ab"))
         prepare = die_with_parent(os.getpid(), cpus=() if worker.prefix else rank["cpus"])
-        argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable)]
+        argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable, hooks)]
         return subprocess.Popen(
             argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare
         )

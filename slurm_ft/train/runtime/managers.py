@@ -6,6 +6,7 @@ import weakref
 from typing import Any
 
 _managers: weakref.WeakSet[Any] = weakref.WeakSet()
+replicated_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def add(manager: Any) -> None:

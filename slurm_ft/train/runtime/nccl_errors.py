@@ -24,16 +24,17 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from slurm_ft.train.events import Event
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import process_groups
-from slurm_ft.train.patches.registry import warn
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MODES_THAT_END_THE_PROCESS = ("1", "3")
 POLL_INTERVAL = 0.25
 DESCRIPTIONS = {"TIMEOUT": "a collective has timed out"}
 
-on_failure: Callable[[], None] | None = None
-"""Saves the rank's state before it ends. It may take any time."""
+failed: Event[Callable[[], None]] = Event()
+"""Its subscribers save the rank's state before it ends. They may take any time."""
 
 _watched: weakref.WeakSet[Any] = weakref.WeakSet()
 _poller: threading.Thread | None = None
@@ -48,7 +49,7 @@ def install(module: Any) -> None:
 
 
 def has_failed() -> bool:
-    """Returns whether a group has failed. The rank then ends as soon as `on_failure` has returned."""
+    """Returns whether a group has failed. The rank then ends as soon as it has saved."""
     return _failed.is_set()
 
 
@@ -162,8 +163,7 @@ def _end_rank(error: str) -> None:
     _failed.set()
     dumped_at = time.monotonic() + int(_setting("WAIT_TIMEOUT_DUMP_MILSEC") or 15_000) / 1000
     try:
-        if on_failure is not None:
-            on_failure()
+        failed.emit()
     finally:
         time.sleep(max(0.0, dumped_at - time.monotonic()))
         cause = DESCRIPTIONS.get(error, "a peer or the network has failed")

@@ -13,6 +13,7 @@ Like hooks.py, this module needs only the standard library.
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import importlib.util
 import json
 import logging
@@ -25,6 +26,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
+
+from slurm_ft.train.events import Event
+from slurm_ft.train.notices import forward_warnings
 
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
@@ -63,6 +67,7 @@ class Channel:
         self._socket: socket.socket | None = None
         self._on_training: list[Callable[[], None]] = []
         with contextlib.suppress(OSError):
+            faulthandler.register(STACKS_SIGNAL, 2, all_threads=True)  # the agent sends it to each connected rank
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
             connection.connect("\0" + name.removeprefix("@"))
             self._socket = connection
@@ -138,14 +143,10 @@ def _faults() -> Any:
 
 
 _channel: Channel | None = None
-at_step: Callable[[int], None] | None = None
-"""A callback that `report(step)` runs in the training thread. `on_save` sets it."""
-on_step: Callable[[], None] | None = None
-"""Follows each reported training step and each commit. protection.py sets it."""
-on_reported_step: list[Callable[[], None]] = []
-"""Called when the program reports that it has completed a step."""
-on_crash: Callable[[], None] | None = None
-"""Starts a just-in-time checkpoint after an uncaught exception."""
+step_completed: Event[Callable[[], None]] = Event()
+"""Follows each new training step that the program reports, and each commit."""
+step_reported: Event[Callable[[int], None]] = Event()
+"""Follows each call of `report` with a step, in the training thread."""
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
 
@@ -155,13 +156,14 @@ def channel() -> Channel | None:
     global _channel
     name = os.environ.get("SLURM_FT_SOCKET")
     if _channel is None and name:
-        _channel = Channel(name)
+        _channel = connected = Channel(name)
+        forward_warnings(lambda key, text: connected.send("warning", key=key, text=text))
     return _channel
 
 
 def _forget_after_fork() -> None:
-    global _channel, at_step, on_step, on_crash
-    _channel = at_step = on_step = on_crash = None
+    global _channel
+    _channel = None
     os.environ.pop("SLURM_FT_SOCKET", None)
 
 
@@ -196,12 +198,10 @@ def report(
             if value is not None:
                 latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
         agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
-        for callback in on_reported_step if step is not None and latest["step"] else ():
-            callback()
-        if on_step is not None and latest.get("step") not in (previous_step, 0):
-            on_step()
-        if at_step is not None and step is not None:
-            at_step(step)
+        if latest.get("step") not in (previous_step, 0):
+            step_completed.emit()
+        if step is not None:
+            step_reported.emit(step)
 
 
 def report_phase(phase: str, source: str | None = None, step: int | None = None, donor: str | None = None) -> None:
@@ -263,8 +263,8 @@ class TorchftHandler(logging.Handler):
         elif record.name == "torchft_commits":
             committed = bool(fields.get("commit_result"))
             self._channel.send("commit", step=fields.get("step"), committed=committed, **common)
-            if committed and on_step is not None:
-                on_step()
+            if committed:
+                step_completed.emit()
         else:
             self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], **common)
 

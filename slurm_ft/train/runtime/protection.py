@@ -6,16 +6,14 @@ a training is being set up never shows. Like hooks.py, this module needs only th
 
 from __future__ import annotations
 
-import inspect
 import math
 import sys
 import time
-from collections import Counter
+import traceback
 from collections.abc import Hashable
-from types import ModuleType
 from typing import Any, NamedTuple
 
-from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import progress
 
 SETTLING_STEPS = 3
@@ -24,6 +22,8 @@ WARM_UP_STEPS = 50
 """Optimizer steps that a program can take before it creates its front end, such as a torchft Manager."""
 WARM_UP_SECONDS = 120.0
 """Limits that warm-up if steps are slow. It counts from SETTLING_STEPS on, and so excludes compilation."""
+TUNERS = ("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")
+"""Their trials precede the training."""
 
 
 class Protection(NamedTuple):
@@ -76,7 +76,8 @@ class Reporter:
 
     def _restart_count(self) -> None:
         self._reported_steps = 0
-        self._optimizer_steps: Counter[int] = Counter()
+        self._first_step: int | None = None  # as the observer counts
+        self._completed_updates = 0
         self._warm_up_ends = math.inf
         self._settled = False
 
@@ -106,15 +107,14 @@ class Reporter:
             self._reported_steps += 1
             self._report()
 
-    def before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if sys.modules["torch"].compiler.is_compiling() or self._is_current:  # stay out of torch.compile's trace
-            return
-        if self._has_front_end or not _is_tuning():
-            self._optimizer_steps[id(optimizer)] += 1
+    def before_update(self, optimizer: Any, step: int) -> None:
+        if not self._is_current and (self._has_front_end or not is_called_by(TUNERS)):
+            self._first_step = self._first_step or step
+            self._completed_updates = step - self._first_step
             self._report()
 
     def _report(self) -> None:
-        steps = max(self._reported_steps, max(self._optimizer_steps.values(), default=0) - 1)
+        steps = max(self._reported_steps, self._completed_updates)
         if steps >= SETTLING_STEPS and not self._settled:
             self._settled = self._has_front_end or self._reported_steps >= SETTLING_STEPS or self._is_warm(steps)
         may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
@@ -135,14 +135,9 @@ class Reporter:
         return steps > WARM_UP_STEPS or now > self._warm_up_ends
 
 
-def _is_tuning() -> bool:
-    """Returns whether one of Lightning's tuners makes this step. Their trials precede the training."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if str(frame.f_globals.get("__name__")).startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")):
-            return True
-        frame = frame.f_back
-    return False
+def is_called_by(modules: tuple[str, ...]) -> bool:
+    """Returns whether a module whose name starts with one of these is on the stack."""
+    return any(str(frame.f_globals.get("__name__")).startswith(modules) for frame, _ in traceback.walk_stack(None))
 
 
 def _world_size() -> int:
@@ -151,6 +146,7 @@ def _world_size() -> int:
 
 
 _reporter = Reporter()
+progress.step_completed.subscribe(_reporter.on_step)  # also in a rank without hooks
 
 
 def update(owner: Hashable = None, **fields: Any) -> None:
@@ -178,10 +174,5 @@ def restores_state() -> bool:
 
 
 def watch() -> None:
-    """Starts to count training steps."""
-
-    def watch_optimizers(module: ModuleType) -> None:
-        module.register_optimizer_step_pre_hook(_reporter.before_optimizer_step)
-
-    progress.on_step = _reporter.on_step
-    after_import("torch.optim.optimizer", watch_optimizers)
+    """Also counts the training steps that the program does not report."""
+    observer.before_update.subscribe(_reporter.before_update)

@@ -15,10 +15,6 @@ from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.train.runtime import progress
 
 
-def describe_refusal(cause: str, hint: str) -> str:
-    return f"cannot continue the training: {cause}; {hint}"
-
-
 def refuse(cause: str, hint: str) -> NoReturn:
     """Ends this rank and its replica. Any thread of any rank may call it; one rank is enough.
 
@@ -26,7 +22,7 @@ def refuse(cause: str, hint: str) -> NoReturn:
     the process stops itself until it is killed with the rest of the replica. If it exited, a wrapper script could go on
     to its next command, and the other ranks would fail with errors that hide the cause.
     """
-    message = describe_refusal(cause, hint)
+    message = f"cannot continue the training: {cause}; {hint}"
     try:
         with contextlib.suppress(OSError, ValueError):  # the log may be on a full disk, or closed
             print(f"slurm-ft: {message}", file=sys.stderr, flush=True)

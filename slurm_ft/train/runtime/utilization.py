@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.connections import open_connections
 
 REPORT_INTERVAL = 1.0
@@ -174,21 +175,20 @@ def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: f
     return {endpoints: share for endpoints, share in shares.items() if sizes[endpoints] > threshold}
 
 
-def watch(report: Callable[..., None], module: Any) -> None:
-    """Starts reporting utilization and step counts from an optimizer hook. `module` is torch.optim.optimizer."""
+def watch(report: Callable[..., None]) -> None:
+    """Starts to report the utilization and the number of optimizer steps."""
     global meter
     meter = rank_meter = Meter(report)
     count = 0
     sent = float("-inf")
 
-    def step(*_: Any) -> None:
+    def before_update(optimizer: Any, step: int) -> None:
         nonlocal count, sent
-        if not module.torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
-            rank_meter.on_optimizer_step()
-            count += 1
-            if time.monotonic() - sent >= STEPS_INTERVAL:
-                report("optimizer_steps", count=count)
-                count = 0
-            sent = time.monotonic()
+        rank_meter.on_optimizer_step()
+        count += 1
+        if time.monotonic() - sent >= STEPS_INTERVAL:
+            report("optimizer_steps", count=count)
+            count = 0
+        sent = time.monotonic()
 
-    module.register_optimizer_step_pre_hook(step)
+    observer.before_update.subscribe(before_update)

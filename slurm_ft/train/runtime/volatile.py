@@ -23,13 +23,6 @@ NUMBER = re.compile(r"(?<![\d.])\d{4,}(?:\.\d+)?(?!\d)")
 YEAR = 365 * 24 * 3600
 
 
-def has_time_of_day(name: str) -> bool:
-    """Returns whether a file name has a time with seconds. A date alone may be shared with other runs."""
-    return bool(re.search(rf"{CLOCK}|(?<!\d)20\d\d-?[01]\d-?[0-3]\d[-_T]?[0-2]\d[0-5]\d[0-5]\d", name)) or any(
-        map(_is_time, NUMBER.findall(name))
-    )
-
-
 def _is_time(number: str) -> bool:
     return any(abs(float(number) / unit - time.time()) < YEAR for unit in (1, 1e3, 1e6, 1e9))
 

@@ -19,11 +19,13 @@ import functools
 import logging
 import os
 import random
+import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
 
 MAX_OVERHEAD = 0.0005
@@ -34,7 +36,7 @@ SUMS = 8
 FOLD = 1021
 """The period of the sign pattern. It is a prime, so it does not line up with matrix rows."""
 STEPS = 3
-"""Steps of one optimizer after which the program counts as training. torch takes one itself to initialize state."""
+"""Training steps after which the program counts as training. torch takes one itself to initialize state."""
 
 Report = Callable[..., None]
 
@@ -133,7 +135,6 @@ class WeightMonitor(logging.Handler):
         super().__init__(logging.INFO)
         self._report = report
         self._ranks = int(os.environ.get("WORLD_SIZE", "1"))
-        self._steps: dict[int, int] = {}
         self._training = False
         self._vote: Vote | None = None
         self._enabled = True
@@ -149,21 +150,21 @@ class WeightMonitor(logging.Handler):
             if fields["commit_result"]:
                 self._vote = Vote(int(fields["quorum_id"]), int(fields["step"]))
 
-    def watch_optimizers(self, module: Any) -> None:
-        """Registers the hooks. `module` is torch.optim.optimizer."""
-        self._torch = module.torch
-        module.register_optimizer_step_pre_hook(self._before_step)
+    def watch(self) -> None:
+        observer.before_update.subscribe(self.before_update)
         logging.getLogger("torchft_commits").addHandler(self)
 
-    def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if self._torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
-            return
+    @property
+    def _torch(self) -> Any:
+        return sys.modules["torch"]
+
+    def before_update(self, optimizer: Any, step: int) -> None:
         vote = self._vote
         self._vote = None
         try:
-            optimizers.add(optimizer)
-            if not self._training:
-                self._count(optimizer)
+            if step >= STEPS and not self._training:
+                self._training = True
+                self._report("stepped", world=self._group_size())
             if self._pending:
                 self._fetch(*self._pending)
             elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
@@ -171,13 +172,6 @@ class WeightMonitor(logging.Handler):
         except Exception:  # an unsupported tensor type disables fingerprints and must not stop training
             self._enabled = False
             self._pending = None
-
-    def _count(self, optimizer: Any) -> None:
-        """Reports once that the program is training, with the size of its default process group."""
-        self._steps[id(optimizer)] = self._steps.get(id(optimizer), 0) + 1
-        if self._steps[id(optimizer)] == STEPS:
-            self._training = True
-            self._report("stepped", world=self._group_size())
 
     def _group_size(self) -> int:
         group = self._torch.distributed
@@ -231,7 +225,8 @@ class WeightMonitor(logging.Handler):
 
 def add_ddp(wrapper: Any) -> None:
     """Records a DistributedDataParallel, which keeps its parameters equal across ranks."""
-    _ddp_wrappers.append(weakref.ref(wrapper))
+    if wrapper not in live_ddp_wrappers():
+        _ddp_wrappers.append(weakref.ref(wrapper))
 
 
 def live_ddp_wrappers() -> list[Any]:
@@ -240,5 +235,3 @@ def live_ddp_wrappers() -> list[Any]:
 
 
 _ddp_wrappers: list[weakref.ref[Any]] = []
-optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The optimizers that have stepped in this process. saver.py checks their parameters for NaN."""

@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import data_loader
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.rng import load_random_states, random_states

@@ -23,6 +23,9 @@ def find_sources(
     tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
 ) -> TrainingState:
     """Returns the sources of a training, including the state that its wrappers hold."""
+    for part in (part for module in modules for part in module.modules()):
+        if isinstance(part, torch.nn.parallel.DistributedDataParallel):  # a rank without hooks has not seen it yet
+            weights.add_ddp(part)
     parts = dict(extra)
     inner = []
     engines = [module for module in modules if deepspeed.is_engine(module) and module.optimizer is not None]

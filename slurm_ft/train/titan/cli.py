@@ -54,7 +54,6 @@ def prepare_environment() -> None:
     if datasets := sys.modules.get("datasets"):  # imported before this process was forked
         reload_settings(datasets)
     os.environ.setdefault("RUST_LOG", "warn")  # torchft's servers write several lines per step otherwise
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores of a node
     single_process = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     if "RANK" not in os.environ and "WORLD_SIZE" not in os.environ:
         for name, value in single_process.items():

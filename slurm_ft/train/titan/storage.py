@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate

@@ -4,9 +4,8 @@ start.py        the bootstrap's entry point
 processes.py    recognizes a process of a rank's command in later attempts
 phase.py        tells a training's start-up from its steps
 seeds.py        seeds the process
-pins.py         the copies and digests in the run folder
+pins.py         the copies and their list in the run folder
 recording.py    pins the files that a process reads, and notes those that it writes
 replaying.py    serves the copies to a restarted process
-commands.py     finds the files that a command line or a shell script uses
 locations.py    tells the user's own files from all others
 """

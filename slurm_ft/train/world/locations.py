@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
+import glob
 import os
 import re
 import sys
 from collections.abc import Mapping
-from typing import Any
 
 from slurm_ft import env
 
@@ -20,17 +20,17 @@ ENVIRONMENT = tuple(
 )
 NODE_STATE = ("/proc/", "/sys/", "/dev/", "/etc/", "/run/")
 SYSTEM = ("/usr/", "/opt/", "/var/", "/lib/", "/lib64/")
-"""These belong to the system, unless the working directory is in one of them, as in many container images."""
+"""These belong to the system, unless the project is in one of them, as in many container images."""
 CACHE_VARIABLES = (
     "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_HOME", "XDG_CACHE_HOME",
     "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR",
 )  # fmt: skip
 INSTALLED = re.compile(r"/(site-packages|dist-packages|conda-meta|etc/conda|etc/profile\.d)/|/bin/activate$")
 CACHE_FOLDER = re.compile(r"(^|[/_-])cache/|(^|/)torchinductor_[^/]*/")
-"""Outside the working directory, such a folder is shared with other jobs. A script may choose it in its own code."""
+"""Outside the project, such a folder is shared with other jobs. A script may choose it in its own code."""
 CONFIG_SUFFIXES = (
     ".yaml", ".yml", ".json", ".json5", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".config", ".gin", ".xml",
-    ".pbtxt", ".prototxt",
+    ".pbtxt", ".prototxt", ".env",
 )  # fmt: skip
 USER_SUFFIXES = (".py", ".sh", *(suffix for suffix in CONFIG_SUFFIXES if suffix != ".json"))
 """Ranks read no such file of slurm-ft's in the run folder."""
@@ -50,41 +50,47 @@ def is_config(path: str) -> bool:
 
 
 class Locations:
-    """The directories of a rank with these variables."""
+    """The directories of a rank with these variables. `script` is its program, if that is a file."""
 
-    def __init__(self, environ: Mapping[str, str]) -> None:
-        self._workdir = os.path.join(environ[env.WORKDIR], "")
+    def __init__(self, environ: Mapping[str, str], script: str = "") -> None:
+        workdir = os.path.join(environ[env.WORKDIR], "")
         private = [os.path.dirname(environ[env.PINNED]), *filter(None, map(environ.get, CACHE_VARIABLES))]
         folders = [os.path.join(os.path.abspath(folder), "") for folder in private]
-        self._excluded = tuple(
-            folder for folder in (*folders, *ENVIRONMENT, *NODE_STATE) if not self._workdir.startswith(folder)
-        )
+        self._excluded = tuple(each for each in (*folders, *ENVIRONMENT, *NODE_STATE) if not workdir.startswith(each))
+        self.script = os.path.abspath(script) if os.path.isfile(script) else ""
+        scripts = (self.script, os.path.realpath(self.script)) if self.script else ()
+        self._projects = (*(os.path.join(os.path.dirname(path), "") for path in scripts), workdir)
         run = environ[env.RUN]
         self._run_folders = os.path.join(os.path.abspath(run), ""), os.path.join(os.path.realpath(run), "")
-        self._resolve = functools.lru_cache(maxsize=1024)(os.path.realpath)
 
-    def is_below_workdir(self, path: str) -> bool:
-        return path.startswith(self._workdir)
+    def is_code(self, path: str) -> bool:
+        return is_module(path) or path == self.script
 
-    def own_path(self, file: Any) -> str:
-        """Returns the absolute path of one of the user's own files, or '' for any other argument of `open`."""
-        if not isinstance(file, (str, bytes, os.PathLike)):
-            return ""
-        path = os.path.abspath(os.fsdecode(file))
-        if is_installed(path) or path.startswith(self._excluded):
-            return ""
-        if not self.is_below_workdir(path):  # it may be, behind a link such as /home -> /lustre/home
-            directory, name = os.path.split(path)
-            path = os.path.join(self._resolve(directory), name)
-        is_below = self.is_below_workdir(path)
-        if is_installed(path) or path.startswith(self._excluded) or (path.startswith(SYSTEM) and not is_below):
-            return ""
-        relative = os.path.relpath(path, self._workdir)
+    def is_in_project(self, path: str) -> bool:
+        """Returns whether a path is below the working directory or beside the script."""
+        return path.startswith(self._projects)
+
+    def is_own(self, path: str) -> bool:
+        """Returns whether an absolute path is one of the user's own files. It looks only at the name."""
+        if is_installed(path) or path.startswith(self._excluded) or self._is_record(path):
+            return False
+        project = max((each for each in self._projects if path.startswith(each)), key=len, default="")
+        relative = os.path.relpath(path, project or self._projects[-1])
         # Hidden files hold caches and credentials, which must stay current.
         is_hidden = any(part.startswith(".") and not part.startswith(("..", ".env")) for part in relative.split("/"))
-        is_cached = not is_below and CACHE_FOLDER.search(relative)
-        return "" if is_hidden or is_cached or self._is_record(path) else path
+        is_shared = path.startswith(SYSTEM) or CACHE_FOLDER.search(relative) or _is_in_target_directory(path)
+        return not is_hidden and bool(project or not is_shared)
 
     def _is_record(self, path: str) -> bool:
         """Returns whether this may be one of slurm-ft's files, such as saved.json. No rank sees the head write it."""
         return path.startswith(self._run_folders) and not path.endswith(USER_SUFFIXES)
+
+
+def _is_in_target_directory(path: str) -> bool:
+    """Returns whether a file is part of a package that `pip install --target` has put on sys.path."""
+    return any(path.startswith(f"{entry}/") and _has_distributions(entry) for entry in sys.path if entry)
+
+
+@functools.cache
+def _has_distributions(directory: str) -> bool:
+    return bool(glob.glob(f"{glob.escape(directory)}/*.dist-info"))

@@ -3,35 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
-from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.events import Event
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import progress
 
 is_training = False
 """True from the first update of a training until its end."""
-on_first_update: list[Callable[[], None]] = []
+has_started = False
+"""True once the first training of this process has started or resumed."""
+first_update: Event[Callable[[], None]] = Event()
+"""Precedes the first update of each training."""
 
 
 def watch() -> None:
     """Observes the updates of torch's optimizers, and the steps that the program reports."""
-    after_import("torch.optim.optimizer", _watch_optimizers)
-    progress.on_reported_step.append(note_update)
+    observer.before_update.subscribe(lambda optimizer, step: note_update())
+    progress.step_reported.subscribe(lambda step: note_update() if step else None)
 
 
-def _watch_optimizers(module: Any) -> None:
-    def before_step(optimizer: Any, args: Any, kwargs: Any) -> None:
-        if not module.torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
-            note_update()
-
-    module.register_optimizer_step_pre_hook(before_step)
+def note_start() -> None:
+    global has_started
+    has_started = True
 
 
 def note_update() -> None:
     global is_training
-    is_training = True
-    while on_first_update:
-        on_first_update.pop()()
+    if not is_training:
+        is_training = True
+        note_start()
+        first_update.emit()
 
 
 def training_has_ended() -> None:

@@ -1,43 +1,74 @@
-"""The copies and digests of the files that one process has read. All ranks share them, and the first writer wins.
+"""The files that one process has read during its start-up, and copies of those that are pinned. All ranks share them.
 
 The folder SLURM_FT_PINNED belongs to one submission:
 
     started                     its time is the start of the submission, by the file system's clock
     prologues/<job's start>     the seconds for which a later job's script ran before the head; its time is their end
     written/<path's digest>     the run has written or deleted this file or directory
-    read/<path's digest>        Python has read this config file
     preload.json                what the zygotes import
     imports/                    what the processes behind wrappers have imported (train/preload/traces.py)
     preloaded/<path's digest>   a zygote imports this pinned module
-    <process>/first.<replica>   the first attempt in which this replica ran the process
+    <process>/reads/<replica>.<attempt>.<rank>    a `Read` on each line
     <process>/copies/<path>     a copy
-    <process>/digests/<path's digest>    the digest of a file that cannot be pinned
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
+import functools
 import json
+import math
 import os
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.train.world.locations import is_module
 from slurm_ft.train.world.processes import digest
+from slurm_ft.util import private
+from slurm_ft.util.json_lines import append_line, read_lines
 
 MAX_COPY_BYTES = 1 << 20
-MAX_DIGEST_BYTES = 64 << 20
-"""A larger file is data, and the fingerprint of the training covers it."""
-HINT = (
-    "undo the edit or accept it, and submit the run again with the same --run-dir, which resumes from the last "
-    "checkpoint on disk; --no-pin-files accepts all edits"
-)
+MAX_READS = 16
+"""A start-up that reads a file more often polls it, and would wait forever with a copy."""
+SHELL_SUFFIXES = (".sh", ".bash", ".sbatch", ".slurm")
 
 
-def read_file(path: str, limit: int = MAX_DIGEST_BYTES) -> bytes | None:
+class Read(NamedTuple):
+    """What is known of a file that a process has read.
+
+    Attributes:
+        path: Its absolute path.
+        stamp: Its size and modification time at that moment, or [] if it is meant to change.
+        is_pinned: Whether a restart gets a copy. Otherwise it only gets a warning if the file has changed.
+        times: How often the start-up has read it. 0 if it is only named on the command line.
+        target: The real path of a config file.
+    """
+
+    path: str
+    stamp: list[int]
+    is_pinned: bool = False
+    times: int = 1
+    target: str = ""
+
+    @property
+    def has_copy(self) -> bool:
+        """A link such as `latest` that now leads elsewhere means another file, and not an edit."""
+        return self.is_pinned and (not self.target or self.target == os.path.realpath(self.path))
+
+
+def stamp_of(path: str) -> list[int]:
+    """Returns [] unless this is a regular file."""
+    with contextlib.suppress(OSError, ValueError):
+        status = os.stat(path)
+        if stat.S_ISREG(status.st_mode):
+            return [status.st_size, status.st_mtime_ns]
+    return []
+
+
+def read_file(path: str, limit: float = math.inf) -> bytes | None:
     """Returns the content of a regular file, or None if there is no such file or it is larger than `limit`."""
     try:
         status = os.stat(path)
@@ -90,31 +121,69 @@ def pin_preload(root: Path, scan: Callable[[], Sequence[str]]) -> tuple[str, ...
 
 
 class Pins:
-    """The files of the process `identity`. All paths are absolute. Methods raise OSError if the file system fails.
-
-    Attributes:
-        is_restart: Whether this replica has run the process in an earlier attempt.
-    """
+    """The files of the process `identity`. All paths are absolute. Methods raise OSError if the file system fails."""
 
     def __init__(self, environ: Mapping[str, str], identity: str) -> None:
         self._root = environ[env.PINNED]
-        self._started = os.stat(os.path.join(self._root, "started")).st_mtime_ns
         self._copies = os.path.join(self._root, identity, "copies")
-        self._digests = os.path.join(self._root, identity, "digests")
-        self._first = os.path.join(self._root, identity, f"first.{environ[env.REPLICA]}")
-        self._attempt = environ[env.ATTEMPT].encode()
-        first_attempt = read_file(self._first)
-        self._has_begun = first_attempt is not None
-        self.is_restart = first_attempt not in (None, self._attempt)
+        self._lists = Path(self._root, identity, "reads")
+        self._attempt = f"{environ[env.REPLICA]}.{environ[env.ATTEMPT]}."
+        self._written: set[str] = set()
+        self._own_list = self._lists / f"{self._attempt}{environ.get('RANK')}"
+
+    @functools.cached_property
+    def _started(self) -> int:
+        return os.stat(os.path.join(self._root, "started")).st_mtime_ns
 
     def is_recent(self, path: str) -> bool:
         """Returns whether a file has been created or changed since the submission started."""
         return max(os.stat(path).st_ctime_ns, os.lstat(path).st_ctime_ns) > self._started
 
-    def _begin(self) -> None:
-        if not self._has_begun:
-            create_file(self._first, self._attempt)
-            self._has_begun = True
+    # What the process has read
+
+    def claim(self) -> bool:
+        """Returns True in the first rank that runs this process."""
+        try:
+            os.mkdir(self._lists.parent, private.FOLDER_MODE)
+        except FileExistsError:
+            return False
+        return True
+
+    def add(self, read: Read) -> None:
+        append_line(self._own_list, **read._asdict())
+
+    def earlier_reads(self) -> dict[str, Read]:
+        """Returns what other attempts have read, by path. A file stays pinned only if every read has left it so."""
+        lists = sorted(self._lists.glob("*"))
+        # Earlier releases have only the copies, and a file `first.<replica>`.
+        unlisted = _files_below(self._copies) if any(self._lists.parent.glob("first.*")) else ()
+        paths = (copy[len(self._copies) :] for copy in unlisted)
+        reads = {path: Read(path, [0, 0], is_pinned=True, times=MAX_READS) for path in paths}
+        for line in (line for file in lists if not file.name.startswith(self._attempt) for line in read_lines(file)):
+            read = Read(**line)
+            first = reads.get(read.path, read)
+            if not first.times:  # only the command line has named it so far
+                first = read
+            elif not read.times:
+                continue
+            is_pinned = first.is_pinned and read.is_pinned
+            reads[read.path] = read._replace(is_pinned=is_pinned, times=max(first.times, read.times))
+        return reads
+
+    def describe_changes(self, reads: Iterable[Read]) -> dict[str, str]:
+        """Returns a warning, by key, for each file without a copy that somebody other than the run has changed."""
+        changed = (read.path for read in reads if read.stamp and self.has_changed(read) and not read.has_copy)
+        consequence = "it is not pinned, so this restart reads it as it is now"
+        return {f"changed {path}": f"{path} has changed since the first attempt: {consequence}" for path in changed}
+
+    def has_changed(self, read: Read) -> bool:
+        """Returns whether somebody other than the run has changed or deleted the file. Most calls cost one stat()."""
+        stamp = stamp_of(read.path)
+        if stamp == read.stamp:
+            return False
+        is_local_to_node = stamp and not is_module(read.path) and not self.is_recent(read.path)
+        is_same = read.is_pinned and read_file(self.copy_path(read.path)) == read_file(read.path, MAX_COPY_BYTES)
+        return not (is_local_to_node or is_same or self.is_written(read.path))
 
     # What the whole run has done to a file
 
@@ -122,8 +191,9 @@ class Pins:
         return os.path.join(self._root, kind, digest(path))
 
     def note_written(self, path: str) -> None:
-        for name in {path, os.path.realpath(path)}:  # the reader may use another name than the writer
+        for name in {path, os.path.realpath(path)} - self._written:  # the reader may use another name than the writer
             create_file(self._marker("written", name))
+            self._written.add(name)
 
     def is_written(self, path: str) -> bool:
         names = {Path(path), Path(os.path.realpath(path))}
@@ -141,9 +211,6 @@ class Pins:
                     return True
         return False
 
-    def note_read(self, path: str) -> None:
-        create_file(self._marker("read", path))
-
     def note_preloaded(self, path: str) -> None:
         if os.path.exists(self.copy_path(path)):
             create_file(self._marker("preloaded", path), json.dumps([path, self.copy_path(path)]).encode())
@@ -153,42 +220,25 @@ class Pins:
     def copy_path(self, path: str) -> str:
         return self._copies + path
 
-    def copied(self) -> list[str]:
-        """Returns the files that have a copy."""
-        return [copy[len(self._copies) :] for copy in _files_below(self._copies)]
-
     def add_copy(self, path: str, content: bytes) -> None:
-        self._begin()
         create_file(self.copy_path(path), content)
 
-    def is_edited(self, path: str) -> bool:
-        """Returns whether a file has a copy, and somebody other than the run has changed or deleted the file."""
-        copy = read_file(self.copy_path(path))
-        return copy is not None and copy != read_file(path, MAX_COPY_BYTES) and not self.is_written(path)
+    def keep_overwritten(self, path: str, content: bytes) -> str:
+        """Stores the content of a file where a resubmission does not delete it. Returns that place."""
+        backup = os.path.join(os.path.dirname(self._root), "overwritten", self._own_list.name + path)
+        create_file(backup, content)
+        return backup
 
-    # Digests
 
-    def add_digest(self, path: str, why: str, until_read: bool = False) -> None:
-        """Records a file that cannot be pinned, and `why`. With `until_read`, only while Python has not read it."""
-        self._begin()
-        file = os.path.join(self._digests, digest(path, until_read))
-        if not os.path.exists(file) and (content := read_file(path)) is not None:
-            record = {"path": path, "sha256": hashlib.sha256(content).hexdigest(), "why": why, "until_read": until_read}
-            create_file(file, json.dumps(record).encode())
+def check_command(command: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Notes the shell scripts that a rank's command names. In a restart, returns warnings for those that have changed.
 
-    def find_change(self, path: str = "") -> str:
-        """Describes a change to a file that has only a digest, or returns ''. Looks at `path`, or else at all."""
-        for file in [os.path.join(self._digests, digest(path, False))] if path else _files_below(self._digests):
-            with contextlib.suppress(ValueError):  # there is no digest, or a crash of its node has left it empty
-                record = json.loads(read_file(file) or b"")
-                is_void = record["until_read"] and os.path.exists(self._marker("read", record["path"]))
-                if not is_void and self._differs(record["path"], record["sha256"]):
-                    return f"{record['path']} has changed since the first attempt, and {record['why']}"
-        return ""
-
-    def _differs(self, path: str, sha256: str) -> bool:
-        if not os.path.exists(path):  # a program that needs it reports that, and a cache is rebuilt
-            return False
-        if not self.is_recent(path):  # a node-local file may differ between nodes
-            return False
-        return hashlib.sha256(read_file(path) or b"").hexdigest() != sha256 and not self.is_written(path)
+    A shell reads them, so they cannot be pinned.
+    """
+    pins = Pins(environ, "command")
+    reads = pins.earlier_reads()
+    for word in () if reads else " ".join(command).split():
+        path = os.path.abspath(os.path.join(environ[env.WORKDIR], word.strip("'\";")))
+        if not is_module(path) and (path.endswith(SHELL_SUFFIXES) or word in command[:2]):
+            pins.add(Read(path, stamp_of(path)))
+    return pins.describe_changes(reads.values())

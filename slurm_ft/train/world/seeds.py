@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from types import FrameType, ModuleType
 
 from slurm_ft import env
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import generators
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.world import phase
 from slurm_ft.train.world.locations import is_installed
@@ -117,7 +117,7 @@ def _is_protected(process: Process) -> bool:
 
 
 def _observe(log: ProcessLog, command: Sequence[str]) -> None:
-    phase.on_first_update.append(lambda: log.mark(UPDATED))
+    phase.first_update.subscribe(lambda: log.mark(UPDATED))
     source = b""
     if os.path.isfile(command[0]):  # a pipe can be read only once
         with contextlib.suppress(OSError), open(command[0], "rb") as script:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
+from collections import ChainMap
 from collections.abc import Sequence
 
 from slurm_ft import env
 from slurm_ft.node.rank_command import BOOTSTRAP
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.files import run_in_spawned_children
-from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.runtime import attachment
+from slurm_ft.train.runtime import ending
 from slurm_ft.train.world import phase, seeds
 from slurm_ft.train.world.locations import Locations
 from slurm_ft.train.world.pins import Pins
 from slurm_ft.train.world.processes import FINISHED, STORAGE_TIMEOUT, ProcessLog
-from slurm_ft.train.world.recording import Recorder
+from slurm_ft.train.world.recording import ReadRecorder, record_writes
 from slurm_ft.train.world.replaying import Replayer
 from slurm_ft.util.storage import retry
 
@@ -22,7 +23,7 @@ IN_SPAWNED_CHILD = """
 import runpy
 runpy.run_path({bootstrap!r})["find_own_package"]()
 from slurm_ft.train.world.start import replay_in_child
-replay_in_child({identity!r})
+replay_in_child({identity!r}, {script!r}, {has_started})
 """
 
 
@@ -32,7 +33,7 @@ def install(command: Sequence[str]) -> str:
         return ""
     try:
         log = ProcessLog(command)
-        attachment.on_success.append(lambda: log.mark(FINISHED))
+        ending.succeeded.subscribe(lambda: log.mark(FINISHED))
         phase.watch()
         seeds.install(log, command)
         if os.environ.get(env.PINNED):
@@ -44,17 +45,26 @@ def install(command: Sequence[str]) -> str:
 
 
 def _pin_files(identity: str, command: Sequence[str]) -> None:
-    pins = retry(Pins, os.environ, identity, timeout=STORAGE_TIMEOUT)
-    locations = Locations(os.environ)
-    if not pins.is_restart:
-        Recorder(pins, locations, lambda path: None).install(command)
-        return
-    replayer = retry(Replayer, pins, locations, timeout=STORAGE_TIMEOUT)
-    Recorder(pins, locations, replayer.check_direct_read).install(command)
-    replayer.install()
-    run_in_spawned_children(IN_SPAWNED_CHILD.format(bootstrap=BOOTSTRAP, identity=identity))
+    """Rank 0 records the reads for all. Another rank does so only for a process that rank 0 has not started yet."""
+    pins = Pins(os.environ, identity)
+    locations = Locations(os.environ, command[0])
+    earlier = {} if os.environ[env.ATTEMPT] == "1" else retry(pins.earlier_reads, timeout=STORAGE_TIMEOUT)
+    is_first_rank = os.environ.get("RANK") == "0"
+    for key, text in pins.describe_changes(earlier.values() if is_first_rank else ()).items():
+        warn(key, text)
+    if earlier:
+        retry(Replayer, pins, locations, earlier, timeout=STORAGE_TIMEOUT).install()
+        names = {"bootstrap": BOOTSTRAP, "identity": identity, "script": locations.script}
+        run_in_spawned_children(lambda: IN_SPAWNED_CHILD.format(**names, has_started=phase.has_started))
+    recorder = ReadRecorder(pins, locations, earlier)
+    if retry(pins.claim, timeout=STORAGE_TIMEOUT) or (is_first_rank and os.environ[env.REPLICA] == "0"):
+        recorder.install(command)
+    record_writes(pins, locations, ChainMap(recorder.reads, earlier))
 
 
-def replay_in_child(identity: str) -> None:
+def replay_in_child(identity: str, script: str, has_started: bool) -> None:
     """Serves the parent's copies to a process that multiprocessing has spawned, which imports the script again."""
-    Replayer(Pins(os.environ, identity), Locations(os.environ)).redirect()
+    pins = Pins(os.environ, identity)
+    if has_started:
+        phase.note_start()
+    Replayer(pins, Locations(os.environ, script), pins.earlier_reads()).install()

@@ -12,16 +12,16 @@ import pytest
 
 from slurm_ft.agent.leftovers import AttemptId, release, release_for_other_nodes
 from slurm_ft.agent.shared_memory import SharedMemory
-from slurm_ft.run_folder.holdings import Holdings
+from slurm_ft.run_folder.holdings import RankHoldings
 
 PRELUDE = """
 import multiprocessing, os, signal
 from pathlib import Path
-from slurm_ft.train.runtime import attachment, holdings
+from slurm_ft.train.runtime import ending, holdings
 holdings.watch()
 
-def take(name):
-    os.close(os.open(name, os.O_CREAT | os.O_EXCL))
+def take(name, module="torch.utils.file_baton"):
+    os.close(eval("os.open(name, os.O_CREAT | os.O_EXCL)", {"__name__": module, "os": os, "name": name}))
 """
 
 
@@ -50,8 +50,9 @@ def files(folder):
 def test_only_locks_that_the_rank_still_held_are_removed(tmp_path, killed_rank):
     (tmp_path / "foreign.lock").touch()
     killed_rank("""
-for name in ("lock", "lock_gemm", "released.lock", "replaced.lock", "flocked.lock", "block.bin"):
+for name in ("lock", "lock_gemm", "released.lock", "replaced.lock", "flocked.lock"):
     take(name)
+take("claim.lock", module="__main__")
 os.remove("released.lock")
 try:
     take("foreign.lock")
@@ -66,7 +67,7 @@ except FileExistsError:
         fcntl.flock(held, fcntl.LOCK_EX)
         done = release(attempt(tmp_path), SharedMemory())
     assert done == [f"removed the stale lock {tmp_path / name}" for name in ("lock", "lock_gemm")]
-    assert files(tmp_path) == ["block.bin", "flocked.lock", "foreign.lock", "released.lock", "replaced.lock"]
+    assert files(tmp_path) == ["claim.lock", "flocked.lock", "foreign.lock", "released.lock", "replaced.lock"]
     assert files(tmp_path / "run/holdings/0") == []
 
 
@@ -79,7 +80,7 @@ def test_another_node_removes_a_soft_lock_of_a_lost_node(tmp_path, killed_rank):
 
 
 def test_a_lock_that_a_successful_program_leaves_stays(tmp_path, killed_rank):
-    killed_rank("take('prepared.lock'); attachment.on_success[-1]()")
+    killed_rank("take('prepared.lock'); ending.succeeded.emit()")
     release(attempt(tmp_path), SharedMemory())
     assert files(tmp_path) == ["prepared.lock"]
 
@@ -115,21 +116,19 @@ def test_the_files_of_a_worker_that_is_still_dying_are_removed(tmp_path, monkeyp
         path.touch()
         monkeypatch.setattr("time.sleep", lambda seconds: (worker.kill(), worker.wait()))
         memory = SharedMemory()
-        holdings = Holdings(tmp_path, 1, "n1")
+        holdings = RankHoldings(tmp_path, 1, "n1")
         holdings.pids.add(worker.pid)
         memory.add_holdings(holdings)
         worker.kill()
     assert memory.remove() == [str(path)]
 
 
-@pytest.mark.parametrize(("staged_before", "access"), [(True, mmap.ACCESS_WRITE), (False, mmap.ACCESS_READ)])
-def test_a_data_set_that_a_rank_has_mapped_stays(staged_before, access):
-    path = Path(f"/dev/shm/slurm-ft-test-data-{os.getpid()}")
-    if staged_before:
-        path.write_bytes(b"rows")
+@pytest.mark.parametrize("name", ["tokens-{}", "nccl-data-{}"])
+def test_a_data_set_that_a_rank_has_mapped_stays(name):
+    path = Path("/dev/shm", name.format(os.getpid()))
     memory = SharedMemory()
     path.write_bytes(b"rows")
-    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0, access=access):
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0):
         memory.scan([os.getpid()])
     assert memory.remove() == []
     path.unlink()

@@ -11,7 +11,7 @@ import pytest
 from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.controller.checkpoints import retention
 from slurm_ft.controller.checkpoints.collector import Collector
-from slurm_ft.controller.checkpoints.retention import Catalog, delete, expired
+from slurm_ft.controller.checkpoints.retention import CheckpointIndex, delete, expired
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
@@ -154,7 +154,7 @@ def test_polling_ranks_agree_on_steps_and_on_divergence(monkeypatch):
     store = Store()
     saves = {0: [], 1: []}
     savers = [Saver(rank, 2, lambda: store) for rank in saves]
-    monkeypatch.setattr("slurm_ft.train.runtime.weights.optimizers", ())
+    monkeypatch.setattr("slurm_ft.train.patches.observer.counter.optimizers", ())
     for step in range(103, 135):
         for rank, saver in enumerate(savers):
             saver.every_steps = 10
@@ -177,7 +177,7 @@ def test_slow_write_of_an_earlier_step_does_not_become_the_resume_point():
 
 
 def test_leftovers_of_a_killed_writer_are_deleted_but_not_a_checkpoint_it_was_to_replace(tmp_path):
-    catalog = Catalog(RunPaths(tmp_path), RunState, lambda: 2, pytest.fail)
+    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: 2, pytest.fail)
     for name, files in (("partial", []), ("pretrained", [".metadata"])):
         begun = written(tmp_path / name, "__0_0.distcp", *files)
         catalog.observe(Event(begun.since, Kind.CHECKPOINT_STARTED, 0, {"files": begun.files}))
@@ -245,7 +245,7 @@ def test_titans_checkpoints_are_deleted_from_the_ranks_reports(tmp_path, monkeyp
         written(folder, "rank-0.pt", "notes.txt")
         if step not in (3, 5):
             pending.finish(folder)
-    catalog = Catalog(RunPaths(tmp_path), RunState, lambda: keep, pytest.fail)
+    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: keep, pytest.fail)
     for event in cluster.events:
         catalog.observe(event)
     asyncio.run(catalog.close())

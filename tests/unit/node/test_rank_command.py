@@ -41,7 +41,9 @@ PYTHON = "/opt/venv/bin/python"
     ],
 )
 def test_python_programs_are_wrapped_in_the_bootstrap(command: str, expected: str) -> None:
-    assert list(rank_argv(shlex.split(command), PYTHON, "B")) == shlex.split(expected)
+    assert list(rank_argv(shlex.split(command), PYTHON)) == [
+        BOOTSTRAP if x == "B" else x for x in shlex.split(expected)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,7 @@ def test_python_programs_are_wrapped_in_the_bootstrap(command: str, expected: st
      "python --check-hash-based-pycs always x.py", "python2 x.py", "x.py"],
 )  # fmt: skip
 def test_other_commands_are_unchanged(command: str) -> None:
-    assert list(rank_argv(shlex.split(command), PYTHON, "B")) == shlex.split(command)
+    assert list(rank_argv(shlex.split(command), PYTHON)) == shlex.split(command)
 
 
 def test_titan_expands_only_as_the_first_argument() -> None:
@@ -71,9 +73,9 @@ arguments = st.text(st.characters(exclude_characters="\0", exclude_categories=["
 
 @given(st.lists(arguments, min_size=1).map(tuple))
 def test_arguments_are_preserved(command: tuple[str, ...]) -> None:
-    argv = list(rank_argv(command, PYTHON, "\0"))
-    without = [arg for arg in argv if arg != "\0"]
-    assert argv.count("\0") <= 1
+    argv = list(rank_argv(command, PYTHON))
+    without = [arg for arg in argv if arg != BOOTSTRAP]
+    assert argv.count(BOOTSTRAP) <= 1
     assert tuple(without) in (split_program_flag(command), expand_titan(command, PYTHON))
 
 

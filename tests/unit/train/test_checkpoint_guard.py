@@ -1,4 +1,4 @@
-"""A program that starts over cannot destroy its checkpoints. Each attempt is a process, with a stand-in for torch."""
+"""A program that starts over cannot destroy its checkpoints. Each attempt is a process."""
 
 import errno
 import os
@@ -13,17 +13,15 @@ import pytest
 from slurm_ft.run_folder import preserved
 
 PRELUDE = """
-import os, pickle, shutil, sys
+import itertools, os, pickle, shutil, sys
 from pathlib import Path
-from types import SimpleNamespace
 from slurm_ft.train.runtime import checkpoint_guard, protection
 
 guard = checkpoint_guard.CheckpointGuard(sys.argv[1], "0", "0", lambda key, text: print(text))
-sys.modules["torch"] = SimpleNamespace(compiler=SimpleNamespace(is_compiling=lambda: False))
 
-def train(steps):
+def train(steps, numbers=itertools.count(1)):
     for _ in range(steps):
-        guard.before_optimizer_step(guard, (), {})
+        guard.before_update(guard, next(numbers))
 
 def save(path, content):
     os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -77,13 +75,13 @@ def test_a_checkpoint_survives_an_attempt_that_starts_over(program, monkeypatch,
     assert f"copy {program.run}/preserved/0/1/files/" in warning and "after 30 optimizer steps" in warning
 
 
-def test_files_beside_a_checkpoint_survive_the_deletion_of_their_folder(program):
-    program.attempt(
-        "train(30); save('out/model.pt', '30'); import time; time.sleep(0.02); open('out/info', 'w').write('i')"
-    )
+def test_own_files_beside_a_checkpoint_survive_the_deletion_of_their_folder(program):
+    writes = "open('out/before', 'w').write('b'); save('out/model.pt', '30'); open('out/info', 'w').write('i')"
+    program.attempt(f"os.mkdir('out'); train(30); {writes}")
+    (program.folder / "out/foreign").write_text("another job's")
     program.attempt("os.system('rm -r out')")
     assert program.attempt("train(3)") != ""
-    assert program.kept() == ["30", "i"]
+    assert program.kept() == ["30", "b", "i"]
 
 
 def test_a_program_that_resumes_leaves_no_links(program):

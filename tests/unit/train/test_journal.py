@@ -6,8 +6,8 @@ import uuid
 
 import pytest
 
+from slurm_ft.train import notices
 from slurm_ft.train.adapters import resume_marker
-from slurm_ft.train.patches import registry
 from slurm_ft.train.recovery import identity, journal
 from slurm_ft.train.runtime.volatile import mask
 
@@ -39,7 +39,7 @@ class Run:
 def run(monkeypatch, tmp_path):
     monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path / "jit"))
     monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
-    monkeypatch.setattr(registry, "_warnings", {})
+    monkeypatch.setattr(notices, "_warnings", {})
     run = Run(monkeypatch)
     run.restart()
     return run
@@ -174,7 +174,7 @@ def test_resubmission_with_another_seed_and_directory_is_another_training(run):
     run.train("seed1", seed=1, argv=["--seed=1"], finishes=False)
     run.restart(by_user=True)
     assert run.train("seed2", seed=2, argv=["--seed=2"]) == 1
-    assert "another_training" in registry._warnings
+    assert "another_training" in notices._warnings
 
 
 def test_restart_that_picks_up_edits_is_still_automatic(run, monkeypatch):

@@ -6,11 +6,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.patches.torch import on_load
+from slurm_ft.train.events import Event
+from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.load_tracker import LoadTracker
 
 
-def test_reports_the_newest_loaded_file(tmp_path):
+@pytest.fixture
+def on_load(monkeypatch):
+    def subscribe(torch, callback):
+        monkeypatch.setattr(observer, "after_load", Event(lambda: observer._hook_torch_load(torch)))
+        observer.after_load.subscribe(callback)
+
+    return subscribe
+
+
+def test_reports_the_newest_loaded_file(tmp_path, on_load):
     torch = SimpleNamespace(load=lambda f, weights_only=True: (f, weights_only))
     tracker = LoadTracker()
     on_load(torch, tracker.record)
@@ -25,7 +35,7 @@ def test_reports_the_newest_loaded_file(tmp_path):
     assert tracker.fields() == {"loaded": True, "saved": 2000.0}
 
 
-def test_failed_load_does_not_count():
+def test_failed_load_does_not_count(on_load):
     torch = SimpleNamespace(load=os.stat)
     tracker = LoadTracker()
     on_load(torch, tracker.record)

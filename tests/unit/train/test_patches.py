@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 import slurm_ft.train
+from slurm_ft.train import notices
 from slurm_ft.train.adapters import ADAPTERS
-from slurm_ft.train.patches import registry, status_page, torch, torchft, versions
+from slurm_ft.train.patches import observer, registry, status_page, torch, torchft, versions, wrapping
 
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/**/*.py"))
@@ -24,13 +25,37 @@ PRIVATE_IN_PATCHES = set(
 
 @pytest.fixture(autouse=True)
 def forget_warnings(monkeypatch):
-    for name, value in {"_checked": set(), "_warnings": {}, "_forward": None}.items():
-        monkeypatch.setattr(registry, name, value)
+    monkeypatch.setattr(registry, "_checked", set())
+    monkeypatch.setattr(notices, "_warnings", {})
+    monkeypatch.setattr(notices, "_forward", None)
 
 
 def test_registry_lists_exactly_the_applied_patches():
-    assert set(re.findall(r'applying\("(\w+)"\)', PATCH_SOURCE)) | set(ADAPTERS.values()) == set(registry.PATCHES)
-    assert {patch.package for patch in registry.PATCHES.values()} == set(versions.SUPPORTED_VERSIONS)
+    keys = re.findall(r'(?<![.\w])(?:applying|wrap|replace)\("(\w+)"', PATCH_SOURCE)
+    assert {*keys, *ADAPTERS.values()} == set(registry.PATCHES)
+    assert {patch.package for patch in registry.PATCHES.values()} == {*versions.SUPPORTED_VERSIONS, "python", "numpy"}
+
+
+def test_registry_names_each_replaced_function():
+    """`replace` checks that too, but CI does not run the patches for all versions."""
+    calls = [
+        node
+        for file in TRAIN.glob("patches/**/*.py")
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("wrap", "wrapped", "replace", "call_before")
+    ]
+    literals = [(key, name) for key, _, name, *_ in (call.args for call in calls) if isinstance(name, ast.Constant)]
+    assert len(literals) > 50
+    assert [name.value for key, name in literals if name.value not in registry.PATCHES[key.value].names] == []
+    with pytest.raises(LookupError, match="does not list getcwd"):
+        wrapping.replace("exits", SimpleNamespace(getcwd=print), "getcwd", print)
+
+
+@pytest.mark.parametrize(("calls", "steps"), [("aaa", "123"), ("abab", "1122"), ("ddgddg", "122344"), ("aabb", "1223")])
+def test_a_training_step_may_call_several_optimizers(calls, steps):
+    counter = observer.StepCounter()
+    optimizers = {name: type(name, (), {})() for name in calls}
+    assert "".join(str(counter.count(optimizers[name])) for name in calls) == steps
 
 
 def test_failed_patch_warns_once_with_the_consequence(capsys):
@@ -53,7 +78,7 @@ def test_required_patch_raises_if_its_target_was_renamed(capsys):
 def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(__version__=version))
     for _ in range(2):
-        torch.on_load(SimpleNamespace(load=print), print)
+        torch.shield_workers(SimpleNamespace(_set_worker_signal_handlers=print))
     assert capsys.readouterr().err.count(f"torch version {version} is untested") == warnings
 
 
@@ -72,7 +97,7 @@ def test_unknown_status_page_warns(capsys, page):
 def test_warnings_of_the_zygote_are_forwarded_by_the_rank():
     torch.patch_env_rendezvous(SimpleNamespace())
     forwarded = {}
-    registry.forward_warnings(forwarded.__setitem__)
+    notices.forward_warnings(forwarded.__setitem__)
     assert registry.PATCHES["env_rendezvous"].without in forwarded["env_rendezvous"]
 
 

@@ -1,6 +1,6 @@
 """When a rank describes its protection, and when that description is final."""
 
-import sys
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -16,13 +16,12 @@ def rank(monkeypatch):
     channel = SimpleNamespace(send=lambda kind, **fields: sent.append(fields))
     monkeypatch.setattr(progress, "channel", lambda: channel)
     monkeypatch.setattr(protection, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    torch = SimpleNamespace(compiler=SimpleNamespace(is_compiling=lambda: False))
-    monkeypatch.setattr(protection, "sys", SimpleNamespace(modules={"torch": torch}))
+    steps = itertools.count(1)
 
     def step(count, seconds=0.0):
         for _ in range(count):
             clock.now += seconds
-            reporter.before_optimizer_step(sys, (), {})
+            reporter.before_update(None, next(steps))
         return [(fields["states"][0]["jit"], fields["settled"]) for fields in sent]
 
     return SimpleNamespace(reporter=reporter, step=step)

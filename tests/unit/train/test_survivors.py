@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.train.patches import registry
+from slurm_ft.train import notices
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime.connections import shut_down
 from tests.waiting import wait_until
@@ -229,7 +229,7 @@ def test_explicit_timeouts_override_defaults(make, peer, monkeypatch) -> None:
 
 
 def test_unsupported_manager_warns_once_and_works(make, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(registry, "_warnings", {})
+    monkeypatch.setattr(notices, "_warnings", {})
     for _ in range(2):
         assert make(None)._timeout == timedelta(seconds=90)
     assert make.reports == []

@@ -36,10 +36,10 @@ class SplitStep:
         self._batches: list[Any] = []
         self._continuing = False
         with applying("split_step"):
-            wrap(trainer, "forward_backward_step")(self._forward_backward)
-            wrap(trainer.optimizers, "zero_grad")(self._unless_continuing)
+            wrap("split_step", trainer, "forward_backward_step")(self._forward_backward)
+            wrap("split_step", trainer.optimizers, "zero_grad")(self._unless_continuing)
             if hasattr(trainer.metrics_processor, "reset"):
-                wrap(trainer.metrics_processor, "reset")(self._unless_continuing)
+                wrap("split_step", trainer.metrics_processor, "reset")(self._unless_continuing)
 
     def _forward_backward(self, original: Any, **batch: Any) -> Any:
         self._continuing = False

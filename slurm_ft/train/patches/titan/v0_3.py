@@ -91,7 +91,7 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
     """Returns `config` with torchtitan's command-line options applied."""
     parser = ConfigManager()
     with applying("config_parser"):
-        replace(parser, "_load_config", lambda args: (config, args))
+        replace("config_parser", parser, "_load_config", lambda args: (config, args))
     return parser.parse_args(arguments)
 
 

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.ddp import GradientOrder, allows_uneven_inputs
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.recovery import room
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.catalog import Catalog

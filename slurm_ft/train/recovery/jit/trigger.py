@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import keeper_request, nccl_errors, progress, sigterm
+from slurm_ft.train.runtime import automatic, ending, keeper_request, nccl_errors, progress, sigterm
 
 Writer = Callable[[Callable[[], None], bool], "tuple[int, int] | None"]
 """Takes a progress callback and whether to stop training for good. Returns the step and size, or None if there is
@@ -30,9 +30,11 @@ def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
     _writers.append(writer)
     _early_writers[writer] = early
     progress.COMMANDS["early_jit"] = lambda _: _write_early()
-    nccl_errors.on_failure = write_now
+    nccl_errors.failed.subscribe(write_now)
     progress.COMMANDS["jit"] = _on_command
-    progress.on_crash = threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start
+    ending.crashed.subscribe(_write_in_background)
+    if not automatic.has_hooks():
+        ending.watch_uncaught_exceptions()
     sigterm.delay_for(write_now)
     _send("armed")
 
@@ -42,8 +44,8 @@ def disarm(writer: Writer) -> None:
         _writers.remove(writer)
         del _early_writers[writer]
         if not _writers:
-            nccl_errors.on_failure = None
-            progress.on_crash = None
+            nccl_errors.failed.unsubscribe(write_now)
+            ending.crashed.unsubscribe(_write_in_background)
             sigterm.stop_delaying()
             _send("off")
 
@@ -52,6 +54,10 @@ def _on_command(command: Mapping[str, Any]) -> None:
     if command.get("to_storage"):
         keeper_request.forget_lasting_keeper()
     write_now()
+
+
+def _write_in_background() -> None:
+    threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start()
 
 
 def write_now() -> None:

@@ -25,7 +25,7 @@ from typing import Any
 import torch
 
 from slurm_ft.keeper.memory_format import COPIES, DIVERGED, RING_SIZE
-from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
 from slurm_ft.train.state.codec import UnsupportedValue, encode
 from slurm_ft.train.state.errors import InvalidState

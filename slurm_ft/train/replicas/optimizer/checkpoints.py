@@ -37,7 +37,7 @@ from slurm_ft.util import private
 _write_numbers = itertools.count()
 
 
-class Checkpoints:
+class OptimizerCheckpoints:
     """A checkpoint has the keys `model`, `optimizer`, `extra`, `torchft` and, except in early releases, `loop` and a
     stamp. All ranks of the replica call each method together."""
 

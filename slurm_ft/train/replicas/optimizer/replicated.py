@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import os
 import warnings
-import weakref
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
@@ -31,26 +30,25 @@ from torch.nn.parallel import DistributedDataParallel
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
-from slurm_ft.train.recovery.pending_checkpoint import absolute
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.replicas.optimizer.checkpoints import Checkpoints
+from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
+from slurm_ft.train.runtime import managers
 from slurm_ft.train.runtime.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
+from slurm_ft.util.files import absolute
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
 """The process group class that connects the replicas, by device type."""
 LOOP_KEY = "slurm_ft"
 """The key of the step, data position and loss scale in `state_dict()`. torch's optimizers ignore it."""
-
-_instances: weakref.WeakSet[ReplicatedOptimizer] = weakref.WeakSet()
 
 
 class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
@@ -86,8 +84,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
         self.model = model
         self.sync = SyncStep(manager, state)
-        self._checkpoints = Checkpoints(manager, state)
-        _instances.add(self)
+        self._checkpoints = OptimizerCheckpoints(manager, state)
+        managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
     def __getattr__(self, name: str) -> Any:
@@ -245,7 +243,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
 
 def _before_scale(scaler: Any) -> None:
-    for optimizer in _instances:
+    for optimizer in managers.replicated_optimizers:
         if optimizer.sync.unscaled:  # the script skipped step(), for example because of the gradient's norm
             optimizer.sync.finish()
         if scaler.is_enabled():
@@ -267,9 +265,9 @@ def _after_scaler_step(optimizer: Any) -> None:
 
 def _check_only_instance(manager: Manager | None) -> None:
     """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
-    shares_manager = any(other.manager is manager for other in _instances)
+    shares_manager = any(other.manager is manager for other in managers.replicated_optimizers)
     # One that has voted may belong to an earlier training of this script.
-    has_unused = any(not other.manager.syncs for other in _instances)
+    has_unused = any(not other.manager.syncs for other in managers.replicated_optimizers)
     if shares_manager or (manager is None and has_unused and RankInfo.from_environ().replicas > 1):
         raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
 

@@ -1,19 +1,16 @@
-"""A restart reads the user's files as the first attempt did, or stops. Outputs and control files stay current."""
+"""A restart reads the user's files as the first attempt did, or warns. Outputs and control files stay current."""
 
 import os
 import shutil
 import stat
 import sys
 import time
-from types import SimpleNamespace
+from pathlib import Path
 
 import pytest
 
-from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.run_folder.submission import begin_submission
-from slurm_ft.train.world import replaying
-from slurm_ft.train.world.commands import pin_command, split_commands, written_files
-from slurm_ft.train.world.pins import MAX_COPY_BYTES, pin_preload
+from slurm_ft.train.world.pins import MAX_COPY_BYTES, MAX_READS, check_command, pin_preload
 from slurm_ft.train.world.recording import MAX_FILES_PER_DIRECTORY
 
 READS = """
@@ -24,12 +21,12 @@ import helper, package.part, namespace.part
 print(pickle.dumps(open).hex())
 with open("conf/a.yaml") as file:
     print(file.name, file.read())
-print(Path("conf/b").read_text() if Path("conf/b").is_file() and os.path.isdir("conf") else "missing")
+print(Path("conf/b.toml").read_text() if Path("conf/b.toml").is_file() and os.path.isdir("conf") else "missing")
 print(helper.VALUE, package.part.VALUE, namespace.part.VALUE, runpy.run_path("conf/c.py")["VALUE"])
 print(os.path.relpath(helper.__file__), os.path.relpath(__file__), inspect.getsource(helper), "old")
 """
 MODULES = ("helper.py", "package/__init__.py", "package/part.py", "namespace/part.py", "conf/c.py")
-FILES = {"train.py": READS, "conf/a.yaml": "old", "conf/b": "old", **dict.fromkeys(MODULES, "VALUE = 'old'")}
+FILES = {"train.py": READS, "conf/a.yaml": "old", "conf/b.toml": "old", **dict.fromkeys(MODULES, "VALUE = 'old'")}
 
 
 def start(project, files):
@@ -116,46 +113,46 @@ def test_edits_reach_first_attempts_and_restarts_without_pinning(project):
 
 
 WRITES = """
-import os, pathlib, subprocess, sys
-names = "opened replaced forked shell child other_rank".split()
+import os, pathlib, sys
+names = [f"{name}.json" for name in "opened replaced forked other_rank generated".split()]
 if os.environ["RANK"] == "1":
-    sys.exit(pathlib.Path("other_rank").write_text("new") and 0)
-print(*(open(name).read() for name in [*names, "binary", "generated.yaml"]), flush=True)
-if os.path.exists("removed"):
-    print(open("removed").read())
-    os.remove("removed")
-open("opened", "w").write("new")
+    sys.exit(pathlib.Path("other_rank.json").write_text("new") and 0)
+print(*(open(name).read() for name in names), flush=True)
+if os.path.exists("removed.json"):
+    print(open("removed.json").read())
+    os.remove("removed.json")
+open("opened.json", "w").write("new")
 pathlib.Path("next").write_text("new")
-os.replace("next", "replaced")
+os.replace("next", "replaced.json")
 if not os.fork():
-    pathlib.Path("forked").write_text("new")
+    pathlib.Path("forked.json").write_text("new")
     os._exit(0)
 os.wait()
-os.system("echo new > shell")
-subprocess.run(["sed", "-i", "s/old/new/", "child"])
 """
 
 
 def test_outputs_of_the_run_are_not_pinned(project):
-    names = ("opened", "replaced", "forked", "shell", "child", "other_rank", "removed")
-    start(project, {"train.py": WRITES, "binary": "\0old", **dict.fromkeys(names, "old")})
-    project.output("train.py", rank=1)
-    project.write("generated.yaml", "old")  # as by a wrapper
+    names = (f"{name}.json" for name in ("opened", "replaced", "forked", "other_rank", "removed"))
+    start(project, {"train.py": WRITES, **dict.fromkeys(names, "old")})
+    project.write("generated.json", "old")  # as by a wrapper
     project.output("train.py")
-    project.write("generated.yaml", "new")
-    project.write("binary", "new")  # as by torch.save
+    project.output("train.py", rank=1)
+    project.write("generated.json", "new")
     project.restart()
-    assert project.output("train.py") == ["new"] * 8
+    done = project.run("train.py")
+    assert (done.stdout.split(), done.stderr) == (["new"] * 5, "")
 
 
 REPLACES = """
-import os
+import os, shutil
 print(*(open(f"{name}/state.json").read() for name in ("outputs", "latest", "last")))
 for name in ("second", "next"):
     os.makedirs(name, exist_ok=True)
     open(f"{name}/state.json", "w").write("new")
 open(os.path.realpath("outputs/state.json"), "w").write("new")
-os.system("ln -sfn second latest; rm -r last && mv next last")
+os.system("ln -sfn second latest")
+shutil.rmtree("last")
+os.rename("next", "last")
 """
 
 
@@ -180,12 +177,9 @@ def test_records_of_the_head_and_shared_caches_stay_current(project):
 
 
 def test_files_that_the_batch_script_generates_for_each_job_stay_current(project, monkeypatch):
-    generated = dict.fromkeys(("hostfile", "../deepspeed.json", "launcher.yaml", "helper.py"), "old")
-    names = ["hostfile", "../deepspeed.json", "helper.py", "before.yaml", "after.yaml"]
-    command = "accelerate", "launch", "--config_file", "launcher.yaml", "train.py"
-    files = {"train.py": f"for name in {names}: print(open(name).read())", **dict.fromkeys(names, "old"), **generated}
+    names = ["hosts.cfg", "../deepspeed.json", "helper.py", "before.yaml", "after.yaml"]
+    files = {"train.py": f"for name in {names}: print(open(name).read())", **dict.fromkeys(names, "old")}
     start(project, files)
-    assert not pin_command(command, project.environment(command))
     project.output("train.py")
     edit(project, files)
     job_start = int(time.time()) - 10
@@ -194,47 +188,87 @@ def test_files_that_the_batch_script_generates_for_each_job_stay_current(project
     os.utime(project.folder / "before.yaml", (job_start - 5,) * 2)
     os.utime(project.folder / "after.yaml", (job_start + 600,) * 2)
     project.restart()
-    assert not pin_command(command, project.environment(command))
     assert project.output("train.py") == ["newer", "newer", "old", "old", "old"]
 
 
-POLLS = """
-import time
+READS_AGAIN = """
+import os
 from slurm_ft.train import report
-print(open("control.json").read())
-for _ in range(50 * (open("restarted").read() == "yes")):
-    if open("flag").read() == "go":
-        print("go")
-        break
-    time.sleep(0.3)
-open("flag").close()
-report(step=1)
-print(open("control.json").read(), open("late.json").read())
+print(open("table.json").read())
+if os.environ["SLURM_FT_ATTEMPT"] != "1":
+    {between}
+    print(open("table.json").read())
+else:
+    {first_attempt}
 """
 
 
-def test_control_files_stay_current(project):
-    start(project, {"train.py": POLLS, "control.json": "old", "late.json": "old", "flag": "wait"})
-    project.output("-c", "open('restarted', 'w').write('no')")
-    assert project.output("train.py") == ["old"] * 3
-    edit(project, {"control.json": "old", "late.json": "old", "flag": "go", "restarted": "yes"})
+@pytest.mark.parametrize(
+    ("first_attempt", "between", "expected"),
+    [
+        pytest.param("open('table.json')", "pass", ["old", "old"], id="read twice in the start-up"),
+        pytest.param("pass", "pass", ["old", "newer"], id="not reached before, without a training"),
+        pytest.param("open('table.json')", "report(step=1)", ["old", "newer"], id="after the start of a training"),
+        pytest.param(f"[open('table.json') for _ in range({MAX_READS})]", "pass", ["newer"] * 2, id="polled"),
+    ],
+)
+def test_only_the_reads_of_the_first_start_up_get_a_config_copy(project, first_attempt, between, expected):
+    script = READS_AGAIN.format(first_attempt=first_attempt, between=between)
+    start(project, {"train.py": script, "table.json": "old"})
+    project.output("train.py")
+    edit(project, {"table.json": "old"})
     project.restart()
-    assert project.output("train.py") == ["old", "go", "newer", "newer"]
+    assert project.output("train.py") == expected
 
 
-def test_waiting_for_a_network_file_system_is_not_polling(monkeypatch):
-    reads = replaying.Reads()
-    monkeypatch.setattr(replaying, "time", SimpleNamespace(monotonic=lambda: 0.05 * reads.count, thread_time=float))
-    for _ in range(10):
-        reads.add()
-    assert not reads.is_polling
+def test_content_that_a_program_overwrites_from_its_copy_is_kept(project):
+    script = "import os\ntext = open('a.json').read()\nif os.path.exists('end'): open('a.json', 'w').write(text + '!')"
+    start(project, {"train.py": script, "a.json": "old"})
+    project.output("train.py")
+    edit(project, {"a.json": "old", "end": ""})
+    project.restart()
+    backup = project.run("train.py").stderr.rpartition("the newer content is kept in ")[2].strip()
+    assert Path(backup).read_text() == "newer"
+
+
+def test_files_outside_the_working_directory_are_pinned_but_no_installed_package(project):
+    script = "import helper, library, installed\nprint(helper.X, library.X, installed.X, open('../a.yaml').read(), X)"
+    modules = dict.fromkeys(("../code/helper.py", "../shared/library.py", "../target/installed.py"), "X = 'old'")
+    files = {"../code/train.py": script, "../a.yaml": "old", "../target/installed-1.dist-info/RECORD": "", **modules}
+    project.options["environment"] = {"PYTHONPATH": "../shared:../target"}
+    start(project, files)
+    project.output("../code/train.py")
+    edit(project, files)
+    project.restart()
+    assert project.output("../code/train.py") == ["old", "old", "newer", "old", "old"]
+
+
+def test_further_ranks_record_nothing(project):
+    start(project, FILES)
+    project.output("train.py")
+    before = set(project.paths.pinned.rglob("*"))
+    project.output("train.py", rank=1)
+    project.output("train.py", replica=1)
+    assert {path for path in set(project.paths.pinned.rglob("*")) - before if "imports" not in path.parts} == set()
+
+
+def test_copies_of_an_earlier_release_are_served(project):
+    files = {"train.py": "print(open('a.yaml').read(), 'old')", "a.yaml": "old"}
+    start(project, files)
+    project.output("train.py")
+    (lists,) = project.paths.pinned.glob("*/reads")
+    shutil.rmtree(lists)
+    lists.with_name("first.0").write_text("1")
+    edit(project, files)
+    project.restart()
+    assert project.output("train.py") == ["old", "old"]
 
 
 def test_data_sets_environments_and_credentials_are_not_copied(project):
     data = [f"data/{number}.json" for number in range(100)]
-    others = [".cache/token", ".netrc", "env/lib/site-packages/module.py", "large.txt"]
+    others = [".cache/token", ".netrc", "env/lib/site-packages/module.py", "large.json"]
     script = "import sys\nfor name in sys.argv[1:]: open(name).close()"
-    start(project, {"train.py": script, **dict.fromkeys(data + others, "x"), "large.txt": "x" * (MAX_COPY_BYTES + 1)})
+    start(project, {"train.py": script, **dict.fromkeys(data + others, "x"), "large.json": "x" * (MAX_COPY_BYTES + 1)})
     project.output("train.py", *others, *data)
     assert set(copies(project)) == {"train.py", *data[:MAX_FILES_PER_DIRECTORY]}
 
@@ -242,24 +276,23 @@ def test_data_sets_environments_and_credentials_are_not_copied(project):
 @pytest.mark.parametrize(
     ("name", "script", "arguments"),
     [
-        pytest.param("../outside.yaml", "open('../outside.yaml')", (), id="outside"),
+        pytest.param("../prompts.txt", "open('../prompts.txt')", (), id="no config"),
         pytest.param("large.json", "open('large.json')", (), id="large"),
         pytest.param("native.cfg", "", ("--config=native.cfg",), id="named"),
         pytest.param("raw.yaml", "import os; os.open('raw.yaml', os.O_RDONLY)", (), id="descriptor"),
     ],
 )
-def test_change_to_a_file_that_cannot_be_pinned_stops_the_restart(project, name, script, arguments):
+def test_change_to_a_file_that_cannot_be_pinned_gets_a_warning(project, name, script, arguments):
     content = "old" + " " * MAX_COPY_BYTES * (name == "large.json")
     start(project, {"train.py": f"{script}\nprint('trained')", name: content})
     project.output("train.py", *arguments)
-    project.write(name, content)
     project.restart()
-    assert project.output("train.py", *arguments) == ["trained"]
+    assert project.run("train.py", *arguments).stderr == ""
     edit(project, {name: content})
     project.restart()
     done = project.run("train.py", *arguments)
-    assert (done.returncode, done.stdout) == (EXIT_PERMANENT, "")
-    assert f"{(project.folder / name).resolve()} has changed" in done.stderr
+    assert (done.returncode, done.stdout) == (0, "trained\n")
+    assert f"{(project.folder / name).resolve()} has changed since the first attempt" in done.stderr
 
 
 COMPILES = """
@@ -278,62 +311,12 @@ def test_torch_compile_does_not_trace_the_hook(project):
     assert project.output("train.py", rank=1) == project.output(command=("env", "-i", sys.executable, "train.py"))
 
 
-WRAPPER = """
-source "$(dirname "$0")/env.sh"  # not unused.sh
-echo "export A=$RANDOM" > generated.sh; . generated.sh
-source ../conda/etc/profile.d/conda.sh; source ../venv/bin/activate
-accelerate launch --config_file launcher.yaml train.py "$1"
-python evaluate.py later.yaml
-"""
-WRAPPER_FILES = {
-    "jobs/train.sh": True, "jobs/env.sh": True, "launcher.yaml": True, "unread.yaml": True,
-    "unused.sh": False, "generated.sh": False, "train.py": False, "read.yaml": False, "later.yaml": False,
-    "../conda/etc/profile.d/conda.sh": False, "../venv/bin/activate": False,
-}  # fmt: skip
-
-
-def test_change_to_a_wrapper_stops_the_restart(project):
-    files = {**dict.fromkeys(WRAPPER_FILES, ""), "jobs/train.sh": WRAPPER}
-    command = "bash", "jobs/train.sh", "read.yaml", "unread.yaml"
+@pytest.mark.parametrize("command", [("bash", "job"), ("./job",), ("bash", "-c", "source env.sh; python a.py > log")])
+def test_change_to_a_wrapper_gets_a_warning(project, command):
+    files = dict.fromkeys(("job", "env.sh", "a.py", "log"), "old")
     start(project, files)
-    assert not pin_command(command, project.environment(command))
-    project.output("-c", "open('read.yaml')")
+    assert not check_command(command, project.environment(command))
+    edit(project, files)
     project.restart()
-    for name, stops in WRAPPER_FILES.items():
-        project.write(name, "edited")
-        assert (os.path.basename(name) in pin_command(command, project.environment(command))) == stops, name
-        project.write(name, files[name])
-
-
-@pytest.mark.parametrize(
-    ("line", "python_reads", "stops"),
-    [
-        ("cp c.yaml $OUT/", False, True),
-        ("cp c.yaml $OUT/", True, False),
-        ("LR=$(awk '/^lr:/{print $2}' c.yaml)", True, True),
-        ('CONFIG=c.yaml; LR="$(yq .lr ${CONFIG})"', False, True),
-        ("UNUSED=c.yaml", False, False),
-    ],
-)
-def test_change_to_a_config_that_the_shell_reads_stops_the_restart(project, line, python_reads, stops):
-    command = "bash", "train.sh"
-    start(project, {"train.sh": line, "c.yaml": "lr: 1"})
-    assert not pin_command(command, project.environment(command))
-    project.output("-c", "open('c.yaml')" if python_reads else "pass")
-    project.restart()
-    project.write("c.yaml", "lr: 2")
-    assert ("c.yaml" in pin_command(command, project.environment(command))) == stops
-
-
-@pytest.mark.parametrize(
-    ("text", "written"),
-    [
-        ("python a.py c.yaml 2>&1 | tee -a log", ["log"]),
-        ("for x in 1 2; do sed -i s/a/b/ c.yaml; done", ["c.yaml"]),
-        ("rm -r last/ ./ && mv a.yaml out/", ["last/", "a.yaml"]),
-        ("sed s/a/b/ c.yaml>d.yaml # > e.yaml", ["d.yaml"]),
-        ("cp c.yaml out/c.yaml && cp c.yaml . && echo 'unclosed", ["out/c.yaml"]),
-    ],
-)
-def test_files_that_a_shell_writes(text, written):
-    assert [name for words in split_commands(text) for name in written_files(words)] == written
+    (warning,) = check_command(command, project.environment(command)).values()
+    assert warning.startswith(f"{project.folder / ('env.sh' if '-c' in command else 'job')} has changed")

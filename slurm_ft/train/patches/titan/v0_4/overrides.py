@@ -61,7 +61,7 @@ def parse_overrides(config: Any, arguments: list[str]) -> Any:
         dataclasses.replace(section)  # the constructor validates
     loader = ConfigLoader()
     with applying("config_parser"):
-        replace(loader, "_load_config", lambda *_: config)
+        replace("config_parser", loader, "_load_config", lambda *_: config)
     return loader.load(["--module", "unused", "--config", "unused", *own])
 
 

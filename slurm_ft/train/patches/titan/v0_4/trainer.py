@@ -13,7 +13,7 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan.fields import component_class
-from slurm_ft.train.patches.wrapping import replace, require
+from slurm_ft.train.patches.wrapping import assign, replace, require
 
 DATA_MESH = "dp"
 ALL_PASSES_AT_ONCE = True
@@ -56,7 +56,7 @@ class _Engine(TrainingEngine):  # type: ignore[misc]
 
 
 def _of_engine(name: str) -> Any:
-    return property(lambda self: getattr(self.engine, name), lambda self, value: replace(self.engine, name, value))
+    return property(lambda self: getattr(self.engine, name), lambda self, value: assign(self.engine, name, value))
 
 
 class Trainer(StockTrainer):  # type: ignore[misc]
@@ -96,7 +96,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self.lr_schedulers = optim.lr_schedulers
         self.num_pipeline_parallel_microbatches = self.num_pp_microbatches
         with applying("titan_interface"):
-            replace(optim, "zero_grad", lambda **_: None)  # see train_step
+            replace("titan_interface", optim, "zero_grad", lambda **_: None)  # see train_step
 
     def engine_cls(self, config: Config, **arguments: Any) -> _Engine:
         self.engine = _Engine(self, config, **arguments)

@@ -9,15 +9,15 @@ from typing import Any
 
 from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
-from slurm_ft.train.recovery.saver import replica_store
 from slurm_ft.train.runtime import pause
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.runtime.rendezvous import replica_store
 from slurm_ft.train.runtime.step_agreement import agree_on_step
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.errors import InvalidState
 
-_open: weakref.WeakSet[Handover] = weakref.WeakSet()
+_open: weakref.WeakSet[MovingState] = weakref.WeakSet()
 """One for each state of this process that has snapshots. The rank pauses when all of them are copied."""
 
 
@@ -49,7 +49,7 @@ class _Agreement:
 _agreement = _Agreement()
 
 
-class Handover:
+class MovingState:
     """The part of one kept state in a move."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:

@@ -1,0 +1,33 @@
+"""Connects torchft to the rank's agent. Needs only the standard library."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.replicas import launch_order, nccl, survivors
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.timeouts import default_timeouts
+
+
+def watch_torchft(channel: progress.Channel) -> None:
+    """Reports torchft's quorums and commits to the agent, and lets the agent abort collectives with a lost replica."""
+    progress.observe_torchft(channel)
+    progress.COMMANDS["abort"] = _on_abort
+    after_import("torchft.process_group", survivors.install_store)
+    after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
+    after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))
+    after_import("torchft.manager", launch_order.install)
+
+
+def _on_abort(command: Mapping[str, Any]) -> None:
+    survivors.abort_member(str(command.get("member")))
+
+
+@functools.cache
+def watch_own_manager() -> None:
+    """Precedes a Manager that the script takes from slurm_ft.train, in a rank without hooks."""
+    if channel := progress.channel():
+        watch_torchft(channel)

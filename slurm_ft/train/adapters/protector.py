@@ -97,13 +97,21 @@ class Part(NamedTuple):
 
 
 class _Token:
-    """Shows by its finalizer when a frame is freed."""
+    """Shows by its finalizer when an exception is freed. Built-in exceptions take no weak references."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return object, ()  # whoever unpickles the exception may lack slurm-ft
 
 
 def _close_failed(protector: Protector) -> None:
     if protector in _failed:
         _failed.remove(protector)
         protector.close()
+
+
+def _close_when_freed(protector: Protector, error: BaseException) -> None:
+    token = vars(error).setdefault("slurm_ft_token", _Token())
+    weakref.finalize(token, _close_failed, protector).atexit = False
 
 
 def _is_from_collective(error: BaseException) -> bool:
@@ -540,7 +548,7 @@ class Protector:
         """Runs the framework's loop. After an exception, the state stays ready for a just-in-time checkpoint.
 
         A script that has handled the exception may need the memory for its next model. So the protector closes when
-        the traceback is freed, and with it this frame. But a rank that has lost a peer is needed as a survivor.
+        the exception is freed. But a rank that has lost a peer is needed as a survivor.
         """
         try:
             return loop(*args, **kwargs)
@@ -550,8 +558,7 @@ class Protector:
                 if self.jit:
                     self.jit.pin()
                 if not _is_from_collective(error):
-                    held_by_traceback = _Token()
-                    weakref.finalize(held_by_traceback, _close_failed, self).atexit = False
+                    _close_when_freed(self, error)
             raise
 
     def close(self) -> None:

@@ -17,15 +17,22 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.observer import audit_event
 from slurm_ft.train.runtime import volatile
 from slurm_ft.util import private
 
 
 def watch() -> None:
-    if _assigned_id():
-        # The program can still read it. But a child without the hooks would log to this rank's run.
-        os.unsetenv(env.WANDB_ID)
+    _hide_from_children()
+    for event in ("subprocess.Popen", "os.system"):  # Accelerate, for one, exports all variables again
+        audit_event(event).subscribe(_hide_from_children)
     after_import("wandb", lambda module: wandb_patches.patch_init(module, _assigned_id, claim))
+
+
+def _hide_from_children(*_: object) -> None:
+    """The program can still read the ID. But a child without the hooks would log to this rank's run."""
+    if _assigned_id():
+        os.unsetenv(env.WANDB_ID)
 
 
 def _assigned_id() -> str:

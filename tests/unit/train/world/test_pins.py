@@ -232,7 +232,10 @@ def test_content_that_a_program_overwrites_from_its_copy_is_kept(project):
 
 
 def test_files_outside_the_working_directory_are_pinned_but_no_installed_package(project):
-    script = "import helper, library, installed\nprint(helper.X, library.X, installed.X, open('../a.yaml').read(), X)"
+    script = """
+import helper, library, installed
+print(helper.X, library.X, installed.X, open("../a.yaml").read(), "old")
+"""
     modules = dict.fromkeys(("../code/helper.py", "../shared/library.py", "../target/installed.py"), "X = 'old'")
     files = {"../code/train.py": script, "../a.yaml": "old", "../target/installed-1.dist-info/RECORD": "", **modules}
     project.options["environment"] = {"PYTHONPATH": "../shared:../target"}

@@ -119,7 +119,7 @@ _OPTIONS = (
                  help="Write just-in-time checkpoints to a subfolder of DIR, which all nodes must share.  "
                       "[default: the run folder]"),
     click.option("--requeue/--no-requeue", default=True, show_default=True,
-                 help="Requeue the job and resume when it reaches its time limit."),
+                 help="Requeue the job and resume after its time limit, a preemption or the loss of nodes."),
     click.option("--zygote/--no-zygote", default=True, show_default=True,
                  help="Fork ranks from a process with preloaded imports, for faster restarts."),
     click.option("--standby", type=click.Choice(STANDBY), default="spares", show_default=True,

@@ -269,8 +269,6 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
     check_titan(spec.replica, spec.replicas)
-    if options["chain"] > 1:  # the next job in the chain resumes the run
-        spec = replace(spec, policy=replace(spec.policy, requeue=False))
 
     named = {arg: options[name] for name, arg in SBATCH.items()}
     short = short_limit_warning(options["time_limit"], warning_seconds(spec.policy))

@@ -164,12 +164,10 @@ class Supervisor:
                 self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial))
             case actions.DropAgent(replica, host):
                 self._drop_agent(self.state.replicas[replica], host)
-            case actions.SaveAndStop(code, why, within):
+            case actions.SaveAndStop(code, why, within, reason):
                 if self.state.save is None:
                     self.record(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
-                self.record(
-                    Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code, within=within, giving_up=True
-                )
+                self.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=within, giving_up=True)
             case actions.LowerQuorum():
                 self.record(Kind.QUORUM_LOWERED)
             case actions.Park(replica, why):
@@ -188,8 +186,8 @@ class Supervisor:
                     self.effects.end_step(before, grace)
             case actions.EndSave(id, outcome):
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
-            case actions.EndRun(code, why):
-                self.record(Kind.RUN_ENDED, code=code, why=why)
+            case actions.EndRun(code, why, reason):
+                self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=reason)
             case _:
                 self._perform_move(action)
 

@@ -45,6 +45,7 @@ class SaveAndStop:
     code: int
     why: str
     within: float
+    reason_code: Reason = Reason.OTHER
 
 
 @dataclass(frozen=True)
@@ -112,6 +113,7 @@ class EndRun:
 
     code: int
     why: str
+    reason_code: Reason = Reason.OTHER
 
 
 Action = (

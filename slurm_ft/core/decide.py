@@ -94,9 +94,10 @@ def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> Dec
     is_newly_given_up = bool(why_end) and not state.stop
     if is_newly_given_up and state.running and not state.training_is_finished:
         # The survivors hold updates that no checkpoint has. This becomes a stop, which later calls carry out.
-        code = run_end.failure_verdict(now, state, policy).code
-        within = max(policy.save_within, LAST_SAVE_TIMEOUT)
-        return [SaveAndStop(code, why_end, within)], {replica.id: replica.why or why_end for replica in state.replicas}
+        end = run_end.failure_verdict(now, state, policy)
+        why = end.why if end.reason_code is Reason.NODES_LOST else why_end
+        stop = SaveAndStop(end.code, why, max(policy.save_within, LAST_SAVE_TIMEOUT), end.reason_code)
+        return [stop], {replica.id: replica.why or why for replica in state.replicas}
 
     actions: list[Action] = []
     if _quorum_blocks_save(state, policy):

@@ -2,12 +2,29 @@
 
 There are two waits. While a node is *unreachable*, the ranks keep running, because they hold the training state and the
 network may recover. Once the job step is gone and no spare is left, the replica is *parked* until a node returns.
+If none does, `lacking` tells run_end.py that other nodes would cure the failure.
 """
 
 from __future__ import annotations
 
+from slurm_ft.core import known_errors
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
+
+
+def lacking(replica: Replica, state: RunState) -> list[str]:
+    """Returns the nodes that keep the replica from training because they are down or faulty.
+
+    A suspect counts only in an outage. Otherwise its launch may have failed through a mistake in the run's setup.
+    """
+    if replica.has_finished or replica.refusal:
+        return []
+    failure = replica.failure
+    has_gpu_error = failure is not None and failure.cause == known_errors.GPU and failure.attempt == replica.attempt
+    faulty = [failure.host] if failure and has_gpu_error else []
+    silent = replica.suspects if replica.outage else ()
+    unusable = {*state.removed, *state.unhealthy, *faulty, *silent}
+    return [host for host in replica.hosts if host in unusable]
 
 
 def must_drop_agent(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:

@@ -14,6 +14,7 @@ class Reason(StrEnum):
 
     USER_STOP = "user_stop"  # `slurm-ft stop` or the stop file; not a signal
     PREEMPTED = "preempted"  # Slurm gives the nodes to another job
+    NODES_LOST = "nodes_lost"  # nodes are down or faulty and no spare is left, so another job must go on
     PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
     MOVE = "move"  # the replica moves to spare nodes as planned
     RELAUNCH = "relaunch"  # the run starts again with another layout

@@ -67,8 +67,9 @@ def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy)
     cannot_restart = lacks_node or remedy.level == GIVE_UP
     if cannot_restart and not missing_nodes.may_park(now, replica, state, policy):
         if lacks_node:
-            return _give_up(replica, policy, f"{what}; no spare node is left")
-        return _give_up(replica, policy, f"{what}; restart budget exhausted after {len(replica.restarts)} restarts")
+            return _give_up(replica, state, policy, f"{what}; no spare node is left")
+        exhausted = f"restart budget exhausted after {len(replica.restarts)} restarts"
+        return _give_up(replica, state, policy, f"{what}; {exhausted}")
 
     # All that follows needs a replica without a job step, so that two attempts never run at once.
     if replica.state is not State.PENDING:
@@ -108,8 +109,9 @@ def _delay(replica: Replica, until: float, why: str) -> Delay | None:
     return Delay(replica.id, until, why) if replica.due != until else None
 
 
-def _give_up(replica: Replica, policy: Policy, why: str) -> Choice:
-    return EndStep(replica.id, State.FAILED, why, policy.kill_grace), why
+def _give_up(replica: Replica, state: RunState, policy: Policy, why: str) -> Choice:
+    reason = Reason.NODES_LOST if missing_nodes.lacking(replica, state) else Reason.OTHER
+    return EndStep(replica.id, State.FAILED, why, policy.kill_grace, reason), why
 
 
 def _unpark(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
@@ -120,7 +122,7 @@ def _unpark(now: float, replica: Replica, state: RunState, policy: Policy) -> Ch
         bad_host = returned or replica.suspects[0]
         return TakeSpare(replica.id, bad_host, spare), f"spare node {spare} replaces {bad_host}"
     if not missing_nodes.may_park(now, replica, state, policy):
-        return _give_up(replica, policy, f"{replica.why}; the missing node did not return")
+        return _give_up(replica, state, policy, f"{replica.why}; the missing node did not return")
 
     waits = f"{replica.why}; no spare node is left, so the replica waits for {', '.join(replica.suspects)}"
     active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)

@@ -6,14 +6,16 @@ all finish.
 
 from __future__ import annotations
 
-from slurm_ft.core import blame
+from slurm_ft.core import blame, missing_nodes
 from slurm_ft.core.actions import EndRun
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.timeouts import heartbeat_interval
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN
 
 PEERS_FINISHED = "other replicas finished the training"
+MAX_NAMED_NODES = 4
 
 
 def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
@@ -65,7 +67,7 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         return EndRun(EXIT_DONE, _describe_finished(state, done))
     all_refused = all(replica.refusal for replica in state.replicas)  # then a requeued job would have nothing to do
     if state.stop and not all_refused:
-        return EndRun(state.stop_code, state.stop)
+        return EndRun(state.stop_code, state.stop, state.stop_reason)
     return failure_verdict(now, state, policy)
 
 
@@ -74,7 +76,10 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     infrastructure error never gets it."""
     if refusal := _final_refusal(state):
         return EndRun(EXIT_PERMANENT, refusal)
-    if persistent := blame.persistent_failure(now, state, policy):
+    persistent = blame.persistent_failure(now, state, policy)
+    if lost := _nodes_to_blame(state, policy, is_crash_loop=bool(persistent)):
+        return EndRun(EXIT_TRY_AGAIN, _describe_lost(lost), Reason.NODES_LOST)
+    if persistent:
         is_infrastructure = bool(state.failures[-1].cause)
         return EndRun(EXIT_FAILED if is_infrastructure else EXIT_PERMANENT, persistent)
 
@@ -94,15 +99,32 @@ def _rules_out_crash_loop(replica: Replica) -> bool:
     return replica.ever_joined or bool(has_known_cause)
 
 
+def _nodes_to_blame(state: RunState, policy: Policy, is_crash_loop: bool) -> list[str]:
+    """Returns the nodes that the replicas lack, if that is why the run ends. The program's own failures return none."""
+    lacking = {replica.id: hosts for replica in state.replicas if (hosts := missing_nodes.lacking(replica, state))}
+    # Survivors that wait for a quorum may fail in any way, which says nothing about the program.
+    leaves_too_few = len(state.replicas) - len(lacking) < policy.min_replicas
+    decisive = state.failures[-1].replica if is_crash_loop else _given_up_last(state)
+    if not leaves_too_few and decisive not in lacking:
+        return []
+    return [host for hosts in lacking.values() for host in hosts]
+
+
+def _describe_lost(hosts: list[str]) -> str:
+    names = ", ".join(hosts) if len(hosts) <= MAX_NAMED_NODES else f"{len(hosts)} nodes"
+    return f"{names} failed, and no spare node is left"
+
+
+def _given_up_last(state: RunState) -> int | None:
+    """Returns the number of the replica whose failure was the last of those that were given up."""
+    failures = {replica.id: replica.failure.t for replica in state.replicas if replica.failure and replica.is_given_up}
+    return max(failures, key=lambda number: (failures[number], number), default=None)
+
+
 def _final_refusal(state: RunState) -> str:
     """Returns the refusal of the replica that was given up last, or '' if that one failed for another reason."""
-    failures = [
-        (replica.failure.t, replica.id) for replica in state.replicas if replica.failure and replica.is_given_up
-    ]
-    if not failures:
-        return ""
-    _, number = max(failures)
-    refusal = state.replicas[number].refusal
+    number = _given_up_last(state)
+    refusal = "" if number is None else state.replicas[number].refusal
     return f"replica {number} {refusal}" if refusal and len(state.replicas) > 1 else refusal
 
 

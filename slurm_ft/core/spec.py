@@ -207,7 +207,7 @@ class Policy:
             Failover takes only seconds, but a file system outage can block it for minutes while the ranks keep
             training.
         hang_after: The minimum time without progress after which a replica counts as hung. 0 disables hang detection.
-        requeue: Requeue a Slurm job that reaches its time limit or is preempted.
+        requeue: Resume in a requeued job after the time limit, a preemption or the loss of nodes.
         lighthouse: Settings of torchft's quorum server.
         on_divergence: The response to diverged weights. `note` logs a warning, `heal` restarts the replicas that differ
             from the majority so that they copy a peer's weights, and `stop` ends the run.

@@ -86,7 +86,8 @@ def _stop_requested(state: RunState, event: Event) -> RunState:
         elif not state.stop:  # an open request gets the deadline of the stop
             state = replace(state, save=replace(save, due=due))
     reason = get_reason(data)
-    overrides_requeue = state.stop_code == EXIT_TRY_AGAIN and reason is Reason.USER_STOP
+    cancels_recovery = state.stop_reason is Reason.NODES_LOST and int(data["code"]) > 128  # scancel or Ctrl-C
+    overrides_requeue = state.stop_code == EXIT_TRY_AGAIN and (reason is Reason.USER_STOP or cancels_recovery)
     follows_signal = state.stop_reason is Reason.OTHER and state.stop_code in (EXIT_TRY_AGAIN, EXIT_SIGTERM)
     explains_signal = follows_signal and reason is Reason.PREEMPTED
     if state.stop and not (overrides_requeue or explains_signal):

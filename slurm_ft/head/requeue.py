@@ -1,9 +1,10 @@
 """Decides what happens after a session: requeue the job, continue in the next job of a chain, or end.
 
-A run that exits with code 75, for a time limit or a preemption, resumes automatically. It uses the next job (link) of
-its chain, or else requeues the job if Slurm allows that and the run is making progress. A run that has finished, has
-failed permanently or was stopped by the user cancels the rest of its chain. SIGTERM has several causes, so only
-the job state CANCELLED counts as the user's doing. A job that Slurm has begun to kill is never requeued from here.
+A run that exits with code 75, for a time limit, a preemption or lost nodes, resumes automatically. It uses the next job
+(link) of its chain, or else requeues the job if Slurm allows that and the run is making progress. A run that has
+finished, has failed permanently or was stopped by the user cancels the rest of its chain. SIGTERM has several causes,
+so only the job state CANCELLED counts as the user's doing. A job that Slurm has begun to kill is never requeued from
+here.
 
 `submit --chain` lists the chain's job IDs in `chain.json`, as `links`. For commands that follow the run, `again.json`
 records that it continues in `job_id` after the job `after`, with a description in `how`.
@@ -12,7 +13,7 @@ records that it continues in `job_id` after the job `after`, with a description 
 from __future__ import annotations
 
 import contextlib
-import signal
+import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -50,6 +51,7 @@ MIN_RESUME_FRACTION = 0.5
 that saves every n training steps always resumes from at least half."""
 MAX_IDLE_SESSIONS = 2
 """The job is not requeued after this many consecutive sessions without progress."""
+RESUBMIT = "submit it again with the same --run-dir"
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,14 @@ class SessionEnding:
     def stopped(self) -> bool:
         """Whether the session ended because the user requested a stop."""
         return self.code > 128 and self.reason is Reason.USER_STOP
+
+    @property
+    def futility(self) -> str:
+        """Why another job would be of no use, or ''. A preemption is not the run's fault, however early it comes."""
+        if self.idle < MAX_IDLE_SESSIONS or self.reason is Reason.PREEMPTED:
+            return ""
+        why = f"the last {self.idle} jobs did not pass the training step reached before, and saved no checkpoint"
+        return f"no progress; {why}"
 
 
 @dataclass
@@ -158,6 +168,8 @@ def summarize_last_session(events: Iterable[Event], code: int) -> SessionEnding:
             given = get_reason(event.data)
             if given is not Reason.OTHER:  # another signal does not undo a preemption
                 reason = given
+        elif event.kind is Kind.RUN_ENDED and reason is Reason.OTHER:  # without survivors, no stop comes first
+            reason = get_reason(event.data)
         running_for = event.t - ran_since.get(event.replica, event.t)
         sessions[-1].observe(event, ran_long=not reports_progress and running_for > ASSUME_PROGRESS_AFTER)
     return SessionEnding(code, reason, _count_idle(sessions), restarts)
@@ -188,13 +200,11 @@ def plan(
         if job is not None and job.state.is_ending:
             if job.restarts > end.restarts:
                 return RequeuePlan(describe_continuation(job_id, job_id), next=job_id)
-            return RequeuePlan("not requeued: Slurm has ended the job (submit it again with the same --run-dir)")
+            return RequeuePlan(f"not requeued: Slurm has ended the job ({RESUBMIT})")
         if not may_requeue:
-            return RequeuePlan()
-        # A preemption is not the program's fault, however early it comes.
-        if end.idle >= MAX_IDLE_SESSIONS and end.reason is not Reason.PREEMPTED:
-            why = f"the last {end.idle} jobs did not pass the training step reached before, and saved no checkpoint"
-            return RequeuePlan(f"not requeued: no progress; {why}")
+            return RequeuePlan(f"not requeued: the job has --no-requeue, or is the last of its chain ({RESUBMIT})")
+        if end.futility:
+            return RequeuePlan(f"not requeued: {end.futility}")
         if job is not None and not job.requeue:
             return RequeuePlan("not requeued: Slurm does not allow it for this job (submit with --requeue)")
         return RequeuePlan(describe_continuation(job_id, job_id), requeue=True, next=job_id)
@@ -248,7 +258,7 @@ def requeue_or_end(
 ) -> RequeuePlan:
     """Requeues the job or cancels its chain, as the session's exit `code` requires. Returns what was done.
 
-    `idle` allows a requeue after sessions without progress, for programs that report none.
+    `idle` allows a requeue after sessions without progress, for programs that report none, unless nodes were lost.
     """
     client = client or SlurmClient()
     job_id = session.job_id
@@ -257,44 +267,36 @@ def requeue_or_end(
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()
     end = retry(lambda: summarize_last_session(read(paths.events), code))
-    if idle:
+    if idle and end.reason is not Reason.NODES_LOST:
         end = replace(end, idle=0)
+    if os.environ.get(env.CHAIN) and end.reason is not Reason.NODES_LOST:
+        may_requeue = False  # the length of a chain is the user's limit on the run's time
     response = client.job(name)
     job = client.with_base(response) if isinstance(response, JobView) else None
     chosen = plan(end, left, job, may_requeue, job_id)
     if chosen.cancel:
         cancelled = _cancel(paths, client, chosen.cancel)
         return replace(chosen, message=_describe_cancellation(chosen.cancel, cancelled), cancel=cancelled)
-    bad = exclusion.bad_hosts(paths)
-    exclusion.exclude(bad, left, client)
+    exclusion.exclude(paths, left, client)
     if chosen.next:  # before the requeue, which ends this process
         with contextlib.suppress(OSError):
             write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.message})
-    if chosen.requeue and (error := _requeue(client, name, bad)):
+    if chosen.requeue and (error := _requeue(paths, client, name, len(session.hosts))):
         with contextlib.suppress(OSError):
             paths.again.unlink()
-        return RequeuePlan(f"the job could not be requeued: {error}")
+        return RequeuePlan(f"the job could not be requeued: {error} ({RESUBMIT})")
     return chosen
 
 
-def _requeue(client: SlurmClient, job: str, bad_hosts: Collection[str]) -> str:
-    """Requeues this process's job and keeps it off `bad_hosts`. Returns '', or why that failed."""
+def _requeue(paths: RunPaths, client: SlurmClient, job: str, size: int) -> str:
+    """Requeues this process's job of `size` nodes, and keeps it off the bad ones. Returns '', or why that failed."""
     # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
-    with _ignoring_sigterm() if bad_hosts else contextlib.nullcontext():
-        result = _retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
-        if isinstance(result, Done):
-            exclusion.exclude(bad_hosts, [job], client)
-            return ""
+    excluded = exclusion.choose(paths, job, client, size)
+    result = _retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
+    if isinstance(result, Done):
+        exclusion.apply(excluded, job, client)
+        return ""
     return getattr(result, "reason", "") or "Slurm does not know the job"
-
-
-@contextlib.contextmanager
-def _ignoring_sigterm() -> Iterator[None]:
-    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, handler)
 
 
 def _cancel(paths: RunPaths, client: SlurmClient, jobs: tuple[str, ...]) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.alarm import WarnIn
 from slurm_ft.head.head import Head, HeadLocation, print_status
-from slurm_ft.head.requeue import continued_jobs, requeue_or_end
+from slurm_ft.head.requeue import RESUBMIT, continued_jobs, requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import staging_dir
@@ -54,10 +54,12 @@ def supervise_run(
     slack: float = 0.0,
     *,
     spec: RunSpec | None = None,
+    requeues: bool = True,
 ) -> int:
     """Supervises the run in this folder until it ends, and returns its exit code.
 
-    `spec` replaces the stored spec. See `Head` for `warn_in`, `warning_signal` and `slack`.
+    `spec` replaces the stored spec. See `Head` for `warn_in`, `warning_signal` and `slack`. Without `requeues`,
+    the caller decides whether another job follows.
 
     Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
     """
@@ -95,12 +97,12 @@ def supervise_run(
 
             check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
-        if backend.can_requeue:
-            if code == EXIT_TRY_AGAIN:  # a requeue sends SIGTERM, which would cut off the end of the job log
-                signal.signal(signal.SIGTERM, lambda number, frame: None)
+        if requeues and backend.can_requeue:
             outcome = requeue_or_end(paths, session, code, spec.policy.requeue)
             if outcome.message:
                 print_status(outcome.message)
+        elif code == EXIT_TRY_AGAIN and backend.is_one_machine:
+            print_status(f"not requeued: this is a local run ({RESUBMIT})")
         return code
     except Deposed:
         return _wait_while_deposed(paths, spec, lease)
@@ -143,6 +145,9 @@ def run_head(
     if code == EXIT_DONE:
         delete_jit_checkpoints(paths, spec)
         preserved.finish(paths.root)
+    if code == EXIT_TRY_AGAIN and backend_of(spec.cluster).can_requeue:
+        # The requeue sends SIGTERM, also to Slurm's commands. Nodes are excluded and the job log is completed after it.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     return code
 
 
@@ -191,4 +196,5 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
 
 def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:
     with contextlib.suppress(OSError):
-        paths.stop.touch()
+        if not paths.again.exists():  # otherwise the signal comes from the requeue, and would stop the next job
+            paths.stop.touch()

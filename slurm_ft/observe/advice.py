@@ -54,6 +54,8 @@ def _given_up(incidents: tuple[Incident, ...]) -> str:
     lost = next((incident for incident in incidents if incident.outcome == "given up"), None)
     if lost is None or lost.cause == REFUSED:  # a refusal has its own hint
         return ""
+    if lost.lacked_nodes:
+        return f"replica {lost.replica} lacked a node: with --spares, it would have continued in the same job"
     same = [incident for incident in incidents if incident.replica == lost.replica]
     program_error = lost.cause.startswith("exit ")  # even if it made progress between the failures
     if len({incident.cause for incident in same}) == 1 and (

@@ -76,6 +76,7 @@ class Incident:
         survivor_commits: Sync steps that the other replicas committed during the incident, summed over them.
         survivor_lost: Training steps that each other replica had to discard.
         closed: When the replica committed again, as a Unix time. Infinity if it has not.
+        lacked_nodes: Whether the replica was given up because a node was down or faulty, and no spare was left.
     """
 
     replica: int
@@ -98,6 +99,7 @@ class Incident:
     survivor_commits: int = 0
     survivor_lost: dict[int, int] = field(default_factory=dict)
     closed: float = math.inf
+    lacked_nodes: bool = False
     _may_retry: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
@@ -240,6 +242,8 @@ class IncidentTracker:
         if current.failure is not None and current.failure is not previous.failure:
             self._begin(event, current, after)
         elif current.state in FINAL and previous.state not in FINAL:
+            if incident is not None:
+                incident.lacked_nodes = current.is_given_up and current.reason_code is Reason.NODES_LOST
             self._close(event.replica, *_outcome_of(current))
 
     def _votes(self, votes: Sequence[Vote], event: Event) -> None:

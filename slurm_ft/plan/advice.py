@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from statistics import median
+from statistics import mean, median
 from typing import NamedTuple
 
 from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload
@@ -18,7 +18,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.node.affinity import CPUS_PER_RANK
 from slurm_ft.observe.text import elapsed, plural
 from slurm_ft.plan.rates import Rates
-from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, Simulation
+from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, simulate_run
 
 MAX_REPLICAS = 512
 """The most replicas that the Lighthouse supports. Their quorum takes about half of the heartbeat timeout."""
@@ -112,6 +112,11 @@ class Plan:
         return sum(outcome.ended is not None for outcome in self.outcomes)
 
     @property
+    def requeues(self) -> float:
+        """How often a simulated run was requeued for lack of nodes, on average."""
+        return mean(outcome.requeues for outcome in self.outcomes)
+
+    @property
     def submit(self) -> str:
         """The `slurm-ft submit` command for this plan, without the program."""
         s = self.setting
@@ -180,7 +185,7 @@ def plan(inputs: PlanInputs) -> Plan:
 def simulate(setting: Setting, limit: int = RUNS) -> tuple[Outcome, ...]:
     expected = setting.hosts * setting.seconds * sum(setting.rates.values())
     runs = max(min(limit, MIN_RUNS), min(limit, int(FAILURES / max(1.0, expected))))
-    return tuple(Simulation(setting, seed).run() for seed in range(runs))
+    return tuple(simulate_run(setting, seed) for seed in range(runs))
 
 
 def format_duration(seconds: float) -> str:
@@ -262,14 +267,7 @@ def _spares(inputs: PlanInputs, nodes: int) -> tuple[int, int, str]:
     chances = [_poisson(rate * inputs.seconds * (part + 0.5) / 12) for part in range(12)]
     best = max(counts, key=lambda replicas: _training_fraction(inputs, nodes, replicas, chances))
     spares = inputs.hosts - best * nodes
-    minimum = _min_replicas(inputs, best)
-    if spares == 0 and minimum == best and rate > 0:
-        raise UsageError(
-            f"with no spare node and {plural(best, 'replica')} required, the first node failure ends the"
-            f" run, after {format_duration(1 / rate)} on average",
-            "add --spares, or lower --min-replicas",
-        )
-    return spares, minimum, _why_spares(inputs, nodes, spares, rate * inputs.seconds)
+    return spares, _min_replicas(inputs, best), _why_spares(inputs, nodes, spares, rate * inputs.seconds)
 
 
 def _why_spares(inputs: PlanInputs, nodes: int, spares: int, lost: float) -> str:
@@ -292,7 +290,7 @@ def _min_replicas(inputs: PlanInputs, replicas: int) -> int:
 def _why_min_replicas(inputs: PlanInputs, replicas: int, minimum: int) -> str:
     smaller = f"the batch may be {1 - minimum / replicas:.0%} smaller" if minimum < replicas else "all are needed"
     missing = "as given" if inputs.min_replicas is not None else smaller
-    return f"{missing}; the run ends with fewer replicas"
+    return f"{missing}; with fewer replicas the job is requeued"
 
 
 def _poisson(mean: float) -> list[tuple[int, float]]:

@@ -42,8 +42,10 @@ def plan_lines(plan: Plan) -> Iterator[str]:
     for name, choice in rows.items():
         yield f"  {LABELS.get(name, name):<17}  {choice.value:<{width}}  {choice.why}"
     if plan.ended:
-        why = "too few replicas were left, or they exhausted their restart budgets"
-        yield f"  {plan.ended} of {len(plan.outcomes)} runs ended early: {why}"
+        yield f"  {plan.ended} of {len(plan.outcomes)} runs ended early: their replicas exhausted the restart budgets"
+    if plan.requeues:
+        wait = format_duration(setting.recovery.restart)
+        yield f"  a run is requeued {plan.requeues:.3g} times for lack of nodes; the goodput allows {wait} for each"
     yield ""
     yield f"{plan.submit}python train.py"
 
@@ -62,6 +64,7 @@ def plan_to_json(plan: Plan) -> dict[str, Any]:
         "warnings": plan.warnings,
         "runs": len(plan.outcomes),
         "ended_early": plan.ended,
+        "requeues": plan.requeues,
         "failures": median(outcome.failures for outcome in plan.outcomes),
         "reasons": {name: choice.why for name, choice in plan.choices.items()},
         "rates": {"source": plan.inputs.rates.source, "per_host_day": _per_day(plan.inputs.rates)},

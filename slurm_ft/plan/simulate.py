@@ -19,8 +19,10 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core import run_end
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import FACTOR
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, SPARE, Replica, RunState, State
 from slurm_ft.core.timeouts import torchft_defaults
@@ -59,7 +61,8 @@ class Recovery:
         start: Starting ranks until they ask for a quorum.
         connect: Reconnecting the process group when a replica leaves or rejoins.
         peers: The measured time that each peer loses per failure. None derives it from the other values.
-        restart: Resuming after the whole run has failed: 5 to 20 minutes on Meta's clusters (arXiv:2410.21680).
+        restart: Resuming in another job, after a requeue or a failure of the whole run: 5 to 20 minutes on Meta's
+            clusters (arXiv:2410.21680).
     """
 
     process: float = 0.02
@@ -111,7 +114,8 @@ class Outcome(NamedTuple):
     """The result of a simulated run.
 
     `goodput` is a fraction, defined as in `slurm-ft report`. `missing` and `spares` count the missing replicas and
-    unused spares at the end. `ended` is the time at which the run ended early, if it did.
+    unused spares at the end. `ended` is the time at which the run ended early, if it did. `requeues`
+    counts the jobs that ended for lack of nodes.
     """
 
     goodput: float
@@ -119,10 +123,30 @@ class Outcome(NamedTuple):
     missing: int
     spares: int
     ended: float | None
+    requeues: int = 0
+
+
+def simulate_run(setting: Setting, seed: int) -> Outcome:
+    """Simulates a run through its jobs. After a lack of nodes, the next job starts with a full allocation."""
+    rng = random.Random(seed)
+    start = trained = 0.0
+    failures = 0
+    for requeues in count():
+        left = setting.seconds - start
+        simulation = Simulation(replace(setting, seconds=left), rng.getrandbits(32) if requeues else seed)
+        job = simulation.run()
+        trained += job.goodput * left
+        failures += job.failures
+        is_requeued = job.ended is not None and simulation.lacks_nodes
+        ended = None if job.ended is None or is_requeued else start + job.ended
+        start += (job.ended or 0.0) + setting.recovery.restart
+        if not is_requeued or start >= setting.seconds:
+            break
+    return Outcome(trained / setting.seconds, failures, job.missing, job.spares, ended, requeues + is_requeued)
 
 
 class Simulation:
-    """One simulated run, which serves as the Supervisor's Effects and clock.
+    """One simulated job, which serves as the Supervisor's Effects and clock.
 
     If `at` is given, a training replica fails at each of those times. Otherwise failures follow the setting's rates.
     """
@@ -164,6 +188,17 @@ class Simulation:
         spares = self._reserve + len(self._supervisor.state.spares)
         return Outcome(share * (1.0 - saves), self._failures, setting.replicas - self._running, spares, ended)
 
+    @property
+    def lacks_nodes(self) -> bool:
+        """Whether a job that has ended early is requeued."""
+        state = self._supervisor.state
+        return run_end.failure_verdict(self.now, state, self._current_policy).reason_code is Reason.NODES_LOST
+
+    @property
+    def _current_policy(self) -> Policy:
+        """Replicas that are not modeled count toward `min_replicas`."""
+        return replace(self._policy, min_replicas=max(1, self._setting.min_replicas - self._unmodeled))
+
     def _is_over(self) -> bool:
         """Returns whether the run has ended, or must end because too few replicas remain."""
         if not self._may_be_over:
@@ -190,9 +225,7 @@ class Simulation:
         self._supervisor = self._new_supervisor(self._supervisor.state.with_replica(other))
 
     def _new_supervisor(self, state: RunState) -> Supervisor:
-        """Returns a Supervisor with this state. Replicas that are not modeled count toward `min_replicas`."""
-        policy = replace(self._policy, min_replicas=max(1, self._setting.min_replicas - self._unmodeled))
-        supervisor = Supervisor(policy, self, self._recorded, lambda: self.now)
+        supervisor = Supervisor(self._current_policy, self, self._recorded, lambda: self.now)
         supervisor.state = state
         return supervisor
 

@@ -19,6 +19,7 @@ save                        create this file to request a checkpoint
 chain.json                  the run's chained jobs, written by `submit --chain`
 submitted.json              the job that will start this run, written by `submit SCRIPT`
 again.json                  how the run continues after this job, written by the head
+excluded.json               the nodes that the run has excluded from each job, written by the head
 saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
 jit/                        just-in-time checkpoints and stored snapshots (unless --jit-dir is given)
 holdings/<r>/               the lock files and shared memory that running ranks hold
@@ -58,6 +59,7 @@ class RunPaths:
         self.save = self.root / "save"
         self.chain = self.root / "chain.json"
         self.again = self.root / "again.json"
+        self.excluded = self.root / "excluded.json"
         self.submitted = self.root / "submitted.json"
         self.saved = self.root / "saved.json"
         self.jit = self.root / "jit"

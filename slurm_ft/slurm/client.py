@@ -32,9 +32,21 @@ from slurm_ft.slurm.rate_limit import parse as parse_rate_limit
 from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime, read_time
-from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, Preemption, StepView, Unknown, Unreachable
+from slurm_ft.slurm.views import (
+    AccountRow,
+    Done,
+    JobView,
+    NoAccounting,
+    NodeRequest,
+    Preemption,
+    StepView,
+    Unknown,
+    Unreachable,
+)
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # result types
+OUT_OF_SERVICE = re.compile(r"^(down|drain|fail|future|inval|unknown)|\*$", re.IGNORECASE)
+"""Matches sinfo's states of a node that gets no job until an administrator acts, or until it responds again."""
 
 
 class Choice(NamedTuple):
@@ -300,23 +312,37 @@ class SlurmClient:
             return result
         return Unreachable(result.error_line) if result.code else Done()
 
-    def exclude(self, job_id: int | str, hosts: Collection[str]) -> Done | Unreachable:
-        """Adds `hosts` to a pending job's excluded nodes, unless the job could then never start."""
-        name = _validate_id(job_id)
-        job = self._commands.execute("squeue", "--noheader", f"--jobs={name}", "--format=%D|%P|%x|%n")
+    def node_request(self, job_id: int | str, like: Collection[str]) -> NodeRequest | Unreachable:
+        """Returns which nodes a job asks for and could get. The nodes in `like` are known to suit it."""
+        selection = f"--jobs={_validate_id(job_id)}"
+        job = self._commands.execute("squeue", "--noheader", selection, "--format=%D|%P|%x|%n|%v|%f")
         if isinstance(job, Unreachable):
             return job
-        fields = re.match(r"(\d+)\|(.+)\|(.*)\|(.*)", job.out.replace("(null)", ""))
+        fields = re.match(r"(\d+)\|([^|]+)\|(.*?)\|(.*?)\|(.*?)\|(.*)", job.out.replace("(null)", ""))
         if fields is None:
             return Unreachable(job.error_line)
-        nodes = self._commands.execute("sinfo", "--noheader", "--Node", f"--partition={fields[2]}", "--format=%N")
-        if isinstance(nodes, Unreachable):
-            return nodes
-        before, required = (expand(text) if text else [] for text in fields.group(3, 4))
-        excluded = {*before, *hosts}
-        if len(set(nodes.out.split()) - excluded) < int(fields[1]) or not excluded.isdisjoint(required):
-            return Unreachable("it could not start on the other nodes")
-        setting = f"ExcNodeList={compress(sorted(excluded))}"
+        size, partition, excluded, required, reservation, constraint = fields.groups()
+        columns = "--format=%N|%T|%c %m %G" + (" %f" if constraint else "")
+        listed = self._commands.execute("sinfo", "--noheader", "--Node", f"--partition={partition}", columns)
+        if isinstance(listed, Unreachable):
+            return listed
+        nodes = re.findall(r"^([^|\s]+)\|([^|\n]+)\|(.*)$", listed.out, re.MULTILINE)
+        suitable = {hardware for host, _, hardware in nodes if host in like}
+        usable = {host for host, state, hardware in nodes if hardware in suitable and not OUT_OF_SERVICE.search(state)}
+        if reservation:
+            usable &= self._reserved(reservation)
+        return NodeRequest(int(size), _hosts(excluded), _hosts(required), frozenset(usable))
+
+    def _reserved(self, reservation: str) -> frozenset[str]:
+        """Returns the nodes of a reservation, or none if Slurm does not say."""
+        result = self._commands.execute("scontrol", "--oneliner", "show", "reservation", reservation)
+        nodes = None if isinstance(result, Unreachable) else re.search(r" Nodes=([^(\s]+)", result.out)
+        return _hosts(nodes[1] if nodes else "")
+
+    def exclude(self, job_id: int | str, hosts: Collection[str]) -> Done | Unreachable:
+        """Replaces the excluded nodes of a pending job."""
+        name = _validate_id(job_id)
+        setting = f"ExcNodeList={compress(sorted(hosts))}"
         result = self._execute_permitted(f"update job {name}", "scontrol", "update", f"JobId={name}", setting)
         if isinstance(result, Unreachable):
             return result
@@ -357,6 +383,10 @@ class SlurmClient:
         # and reports an invalid job ID (not step ID) for the other nodes.
         delivered = not result.code or result.invalid_job_id
         return Done() if delivered else Unreachable(result.error_line)
+
+
+def _hosts(hostlist: str) -> frozenset[str]:
+    return frozenset(expand(hostlist) if hostlist else ())
 
 
 def submission_candidates(text: str) -> list[SubmittedJob]:

@@ -15,7 +15,7 @@ EXPEDITE_PROBLEM = (
     "with --requeue=expedite, Slurm requeues and holds a job that exits with an error, so a failed run stays in the "
     "queue, and blocks the jobs that depend on it"
 )
-EXPEDITE_HINT = "write --requeue; with --no-kill and --spares, a failed node needs no requeue"
+EXPEDITE_HINT = "write --requeue; slurm-ft then requeues the job itself when it lacks nodes"
 
 
 def preemption_signals_all(settings: Mapping[str, str]) -> bool:

@@ -115,3 +115,13 @@ class NoAccounting:
     """Accounting is disabled or unsupported on this cluster. `reason` is sacct's error message."""
 
     reason: str
+
+
+@dataclasses.dataclass(frozen=True)
+class NodeRequest:
+    """A job's number of nodes, its --exclude and its --nodelist. `usable` are the nodes in service that suit it."""
+
+    size: int
+    excluded: frozenset[str]
+    required: frozenset[str]
+    usable: frozenset[str]

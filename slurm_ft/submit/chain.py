@@ -50,5 +50,4 @@ def record_chain(paths: RunPaths, links: list[SubmittedJob]) -> None:
     """Records the chain in the run folder, and excludes the run's known bad nodes from its jobs."""
     if len(links) > 1:
         write_json(paths.chain, {"links": [link.job_id for link in links]})
-    if bad := exclusion.bad_hosts(paths):
-        exclusion.exclude(bad, [link.job_id for link in links], SlurmClient(cluster=links[0].cluster))
+    exclusion.exclude(paths, [link.job_id for link in links], SlurmClient(cluster=links[0].cluster))

@@ -78,6 +78,14 @@ def continue_job_log(paths: RunPaths) -> Iterator[None]:
         yield
 
 
+def append_to_job_log(paths: RunPaths, line: str) -> None:
+    """Adds a line from a replacement head to the job log, if this node can open that."""
+    with contextlib.suppress(OSError, RunFolderError, KeyError, TypeError):
+        file = read_json(paths.job_log)["settings"]["events_file"]
+        with open(os.open(file, os.O_WRONLY | os.O_APPEND), "a") as log:
+            print(line, file=log)
+
+
 def _take_over(paths: RunPaths) -> _JobLog | None:
     record = read_json(paths.job_log)
     if record["session"] != _session_id(paths):

@@ -4,7 +4,8 @@ If the head's process or pod dies, its Job starts another. If its node dies, Kub
 node is registered, so an agent starts a new head, as on Slurm. A head that finds another one active waits for the run
 to end, because the Job must finish with the run's exit code.
 
-A run that ends with EXIT_TRY_AGAIN, as after a suspension, does not end its Job. The Job's next head resumes it.
+A run that ends with EXIT_TRY_AGAIN, after a suspension or lost nodes, does not end its Job. The Job's next head resumes
+it, under the conditions of a requeue.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.control.commands import clear_stop
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.head.head import HeadLocation, print_status
+from slurm_ft.head.requeue import RESUBMIT, summarize_last_session
 from slurm_ft.head.session import open_run, release_run, run_head, supervise_run
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
@@ -30,6 +33,7 @@ from slurm_ft.launch.kubernetes.launcher import hosts
 from slurm_ft.launch.kubernetes.manifests import NODE_NAME, SPEC_FILE
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.lease import RENEW
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.job_log import stream_to_job_log
@@ -66,6 +70,8 @@ def main() -> None:
         if failover:
             finish_job(Api(), run, wait=code != EXIT_TRY_AGAIN)
             return
+        if code == EXIT_TRY_AGAIN and not _may_resume(paths, spec):
+            sys.exit(code)
     except leases.Deposed:
         print_status("another head has taken over this run")
         return
@@ -75,6 +81,18 @@ def main() -> None:
     if code == EXIT_TRY_AGAIN:
         sys.exit(EXIT_REPLACE)
     sys.exit(code if code < 128 else 1)  # the Job would treat a signal's exit code as a killed pod, and restart it
+
+
+def _may_resume(paths: RunPaths, spec: RunSpec) -> bool:
+    """Returns whether the Job's next head should resume a run that has ended with EXIT_TRY_AGAIN, and logs why."""
+    end = retry(lambda: summarize_last_session(read(paths.events), EXIT_TRY_AGAIN))
+    if end.reason is not Reason.NODES_LOST:
+        return True
+    why_not = end.futility if spec.policy.requeue else "the run has --no-requeue"
+    print_status(
+        f"not resumed: {why_not} ({RESUBMIT})" if why_not else "the Job's next head resumes the run in new pods"
+    )
+    return not why_not
 
 
 def supervise_or_wait(paths: RunPaths, location: HeadLocation, spec: RunSpec) -> int:

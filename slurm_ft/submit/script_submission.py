@@ -85,11 +85,8 @@ class Submission:
 
 
 def as_chain_link(request: Submission, number: int, run_dir: str, options: tuple[str, ...]) -> Submission:
-    """Adapts `request` to be link `number` of a chain.
-
-    Later links use the first link's run folder. Requeueing is disabled, because the next link resumes the run.
-    """
-    run_args = ("--no-requeue", f"--run-dir={run_dir}") if number > 1 else ("--no-requeue",)
+    """Adapts `request` to be link `number` of a chain. Later links use the first link's run folder."""
+    run_args = (f"--run-dir={run_dir}",) if number > 1 else ()
     return replace(request, run_args=request.run_args + run_args, options=request.options + options, chain=number)
 
 

@@ -1,8 +1,8 @@
 """Finishes a submitit job when its run ends: requeues it, or writes the task results that are missing.
 
 After a time limit or preemption, the job is requeued if task 0 requests it. That follows submitit's `checkpoint`
-protocol and its `max_num_timeout`. A job that failed because it lost a node is requeued too, as Slurm would do without
-`--no-kill`. Otherwise every task gets a result, so that no caller of `job.result()` waits forever.
+protocol and its `max_num_timeout`. A run that has lost nodes needs no such request. Unless the job is requeued, every
+task gets a result, so that no caller of `job.result()` waits forever.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from pathlib import Path
 
 from submitit.core.utils import JobPaths, cloudpickle_dump, temporary_save_path
 
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Event, Kind, get_reason
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import State
-from slurm_ft.core.transitions import fold
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_FAILED, EXIT_TRY_AGAIN
 from slurm_ft.head.requeue import requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.observe.summary import exit_summary
@@ -33,25 +32,19 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
     summary = "\n".join(exit_summary(paths, code))
     if summary:
         print(summary, file=sys.stderr, flush=True)
-    if code == EXIT_TRY_AGAIN or _failed_on_lost_host(paths, code):
-        code = _requeue_or_end(paths, attempt_result(JobPaths(folder, job_id=job_id, task_id=0).result_pickle), code)
+    if code == EXIT_TRY_AGAIN and not paths.again.exists():  # a replacement head may have requeued the job
+        code = _requeue_or_end(paths, attempt_result(JobPaths(folder, job_id=job_id, task_id=0).result_pickle))
     if code != EXIT_TRY_AGAIN and not (code > 128 and _is_job_ending(job_id)):
         write_missing_results(folder, job_id, spec, summary)
     return code
 
 
-def _failed_on_lost_host(paths: RunPaths, code: int) -> bool:
-    """Returns whether the run failed because it lost nodes, and not because of its program."""
-    failed = code not in (EXIT_DONE, EXIT_TRY_AGAIN) and code < 128
-    return failed and any(r.suspects for r in fold(read(paths.events)).replicas if r.state is not State.DONE)
-
-
-def _requeue_or_end(paths: RunPaths, outcome: Path, code: int) -> int:
+def _requeue_or_end(paths: RunPaths, outcome: Path) -> int:
     """Requeues the job, unless task 0 was signaled and did not request that. Returns the job's exit code."""
     requested = requeue_marker(outcome).exists()
     if requested:
         requeue_marker(outcome).unlink()
-    elif code == EXIT_TRY_AGAIN and _was_warned(read(paths.events)):
+    elif _was_warned(read(paths.events)):
         return EXIT_FAILED
     # submitit limits requested requeues itself. Do not require progress: its functions report no training steps.
     plan = requeue_or_end(paths, Session.read(paths), EXIT_TRY_AGAIN, True, idle=requested)
@@ -66,14 +59,14 @@ def _is_job_ending(job_id: str) -> bool:
 
 
 def _was_warned(events: Iterator[Event]) -> bool:
-    """Returns whether task 0 was asked to save while the last session was stopping."""
+    """Returns whether task 0 was asked to save for the time limit or a preemption of the last session."""
     warned = stopping = False
     for event in events:
         if event.kind is Kind.RUN_STARTED:
             warned = False
             stopping = False
         elif event.kind is Kind.STOP_REQUESTED:
-            stopping = True
+            stopping = get_reason(event.data) is not Reason.NODES_LOST
         elif event.kind is Kind.SAVE_ASKED and event.replica == 0:
             warned = stopping
     return warned

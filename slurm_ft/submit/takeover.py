@@ -2,8 +2,9 @@
 
 An agent claims the lease epoch and starts this program in a new job step, or as a local process (agent/failover.py). It
 continues the first head's session and takes on two duties of the batch script. It sets a timer for the time limit,
-because Slurm signals only the batch script. It also cancels the job when the run ends. Before cancelling it waits
-briefly, because a first head that was only paused ends the job itself, with the run's exit code.
+because Slurm signals only the batch script. When the run ends, it requeues the job like the first head, or else cancels
+it. Before cancelling it waits briefly, because a first head that was only paused ends the job itself, with the run's
+exit code.
 """
 
 from __future__ import annotations
@@ -14,19 +15,17 @@ import sys
 import time
 from functools import partial
 
-from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.head.head import HeadLocation
-from slurm_ft.head.requeue import requeue_or_end, summarize_last_session
+from slurm_ft.head.head import HeadLocation, print_status
+from slurm_ft.head.requeue import requeue_or_end
 from slurm_ft.head.session import release_run, run_head
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.lease import Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.submit.job_log import continue_job_log
+from slurm_ft.submit.job_log import append_to_job_log, continue_job_log
 from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
 from slurm_ft.util.files import read_json
 from slurm_ft.util.processes import open_log
@@ -81,14 +80,14 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
             code = run_head(paths, spec, placement, lease, warn_in if backend.has_time_limit else lambda: None)
     except Deposed:
         return 0
-    release_run(paths, spec, lease, code)
-    if backend.uses_slurm:
-        requeued = False
-        try:
-            requeued = _finish_job(paths, spec, session, code)
-        finally:
-            if not requeued:
-                end_job(session.allocation.slurm_id)
+    requeued = False
+    try:
+        requeued = backend.uses_slurm and _finish_job(paths, spec, session, code)
+    finally:
+        # Only now: a deposed first head exits on the release, and its job could then no longer be requeued.
+        release_run(paths, spec, lease, code)
+        if backend.uses_slurm and not requeued:
+            end_job(session.allocation.slurm_id)
     return code
 
 
@@ -100,11 +99,10 @@ def _finish_job(paths: RunPaths, spec: RunSpec, session: Session, code: int) -> 
 
         folder = command[command.index(SUBMITIT_TASK) + 1]
         return finish_submitit_job(paths, spec, folder, session.allocation.slurm_id, code) == EXIT_TRY_AGAIN
-    # After a failover only a preempted job is requeued, but the rest of its chain may have to be cancelled.
-    is_preempted = retry(lambda: summarize_last_session(read(paths.events), code)).reason is Reason.PREEMPTED
-    outcome = requeue_or_end(paths, session, code, may_requeue=is_preempted and spec.policy.requeue)
+    outcome = requeue_or_end(paths, session, code, spec.policy.requeue)
     if outcome.message:
-        print(f"slurm-ft: {outcome.message}", file=sys.stderr, flush=True)
+        print_status(outcome.message)
+        append_to_job_log(paths, f"slurm-ft: {outcome.message}")
     return outcome.next == session.job_id
 
 

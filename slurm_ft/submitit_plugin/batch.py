@@ -41,7 +41,7 @@ def _supervise(paths: RunPaths, placement: HeadLocation, spec: RunSpec, per_node
     marker = torchft_marker(paths.root)
     if per_node is None or not marker.exists():
         open_run(paths, spec)
-        code = supervise_run(paths, placement, spec=spec)
+        code = supervise_run(paths, placement, spec=spec, requeues=False)
         if per_node is None or code not in (EXIT_DONE, EXIT_FAILED) or not marker.exists():
             return code
         shutil.rmtree(paths.root, ignore_errors=True)

@@ -62,7 +62,8 @@ class SaveDeadline:
         if state.save is None or state.save.due - now > policy.save_within / 2:
             return
         # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
-        warned = backend_of(self.spec.cluster).has_time_limit and state.stop_code == EXIT_TRY_AGAIN
+        is_signaled = state.stop_code == EXIT_TRY_AGAIN and not state.giving_up
+        warned = backend_of(self.spec.cluster).has_time_limit and is_signaled
         limit = self.limit or (0.0 if warned else math.inf)
         if preemption is not None:
             limit = preemption.grace_ends or math.inf

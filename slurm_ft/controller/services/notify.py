@@ -17,7 +17,8 @@ from datetime import UTC, datetime
 
 from slurm_ft import env
 from slurm_ft.core import notes
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Event, Kind, get_reason
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
 from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
@@ -47,7 +48,8 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
     match event.kind:
         case Kind.STEP_ENDING if data["then"] == State.FAILED:
             duplicate = replica is not None and before.replicas[replica].then is State.FAILED
-            return None if duplicate else ("given_up", f"replica {replica} will not be restarted: {data['why']}")
+            when = " in this job" if get_reason(data) is Reason.NODES_LOST else ""
+            return None if duplicate else ("given_up", f"replica {replica} will not be restarted{when}: {data['why']}")
         case Kind.HOST_REPLACED if data["bad"] != data["spare"]:
             return "spare_used", f"spare node {data['spare']} replaces {data['bad']} in replica {replica}"
         case Kind.HOST_SLOW:

@@ -113,13 +113,13 @@ class ReturnWatch:
 
     async def _find_removed(self) -> None:
         """While a replica lacks a node, asks Slurm which nodes the job still has. The others will not return."""
-        pause = FIRST_PROBE_DELAY / 2
+        pause = POLL_INTERVAL
         while self._allocation is not None:
             await asyncio.sleep(pause)
             if not any(_lacks_host(replica, self._state()) for replica in self._state().replicas):
-                pause = FIRST_PROBE_DELAY / 2
+                pause = POLL_INTERVAL  # failed launches use up a new run's budget within seconds
                 continue
-            pause = min(1.5 * pause, 3 * URGENT_MAX_BACKOFF)
+            pause = min(max(1.5 * pause, FIRST_PROBE_DELAY / 2), 3 * URGENT_MAX_BACKOFF)
             job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.slurm_id)
             state = self._state()
             if isinstance(job, JobView) and job.nodelist and not state.stop:

@@ -113,8 +113,7 @@ def prepare(
         raise UsageError(
             f"the run folder {folder} is on none of the volumes", f"choose one below {mounts[0]}, as {mounts[0] / run}"
         )
-    policy = replace(spec.policy, requeue=False)
-    spec = replace(spec, policy=policy)
+    policy = spec.policy
     install_dir = folder.parent / ".slurm-ft" / __version__
     script = "\n".join(
         [EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("launch", "kubernetes", HEAD_SCRIPT).read_text()]

@@ -11,6 +11,7 @@ from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_fa
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.replica_transitions import is_failed_jit_resume, ran_long
+from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import RANKS_RUN, Failure, Outage, Replica, RunState, State
 
 
@@ -74,7 +75,8 @@ def track_outage(before: Replica, after: Replica, event: Event, trained: bool) -
         return after
 
     outage = None if failure and _has_recovered(before, event) else before.outage
-    node_lost = agent_lost or (before.state in RANKS_RUN and after.suspects)
+    srun_lost_node = event.kind is Kind.STEP_EXITED and NODE_FAILURE.search(str(event.data.get("what", "")))
+    node_lost = agent_lost or srun_lost_node or (before.state in RANKS_RUN and after.suspects)
     is_transient = failure and (failure.launch or failure.cause in known_errors.TRANSIENT)
     # In a run that has never trained, such an error is more likely a mistake in its setup, which waiting cannot cure.
     is_outage = node_lost or (is_transient and (trained or outage))

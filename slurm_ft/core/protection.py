@@ -282,4 +282,4 @@ def _spare_advice(state: Description, setup: Setup) -> str:
     if setup.spares or trains_on:
         return ""
     remedy = f"none of --spares {setup.requested_spares} is left" if setup.requested_spares else "add --spares 1"
-    return f"without a spare node, training waits for a failed node and ends if it stays down ({remedy})"
+    return f"without a spare node, training that loses a node can only continue in another job ({remedy})"

@@ -288,10 +288,9 @@ def _launch_failed(replica: Replica, event: Event) -> Replica:
 
 
 def _step_gone(replica: Replica, event: Event) -> Replica:
-    """Handles an unexpected exit of the job step. In a multi-node replica, the nodes that srun reports as failed become
-    suspects. For a single node, the next launch shows whether it is down."""
+    """Handles an unexpected exit of the job step. The nodes that srun reports as failed become suspects."""
     failed = _step_gone_after_failure(_fail(replica, event, State.PENDING), event)
-    named = NODE_FAILURE.findall(str(event.data.get("what", ""))) if len(replica.hosts) > 1 else ()
+    named = NODE_FAILURE.findall(str(event.data.get("what", "")))
     down = (host for host in replica.hosts if host in named or host in replica.unreachable)
     return replace(failed, suspects=_distinct(*failed.suspects, *down))
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-NODE_FAILURE = re.compile(r"Node failure on ([\w.-]+)")
-"""Matches srun's error for a node that Slurm has marked as down."""
+_NO_CONTACT = r"[\w.-]+: (?:Communication connection|Socket timed out|No route to host|Connection (?:refused|timed))"
+NODE_FAILURE = re.compile(rf"(?:Node failure on |Task launch for \S+ failed on node (?={_NO_CONTACT}))([\w.-]+)")
+"""Matches srun's error for a node that Slurm has marked as down, or that it cannot reach at the launch."""
 AGENT_DIED = re.compile(r"srun: error: ([\w.-]+): task \d+: ")
 """Matches srun's error for a task that died, and captures the node of that agent."""

@@ -52,7 +52,10 @@ def choose(paths: RunPaths, job: str, client: SlurmClient, size: int = 0) -> set
     with contextlib.suppress(OSError):
         write_json(paths.excluded, {**added, job: sorted(ours | chosen)})
     excluded = chosen | users
-    return None if excluded == request.excluded else excluded
+    if excluded == request.excluded:
+        return None
+    _log(job, f"will exclude {compress(sorted(excluded)) or 'no node'}")
+    return excluded
 
 
 def apply(excluded: set[str] | None, job: str, client: SlurmClient) -> None:
@@ -63,10 +66,8 @@ def apply(excluded: set[str] | None, job: str, client: SlurmClient) -> None:
         response = client.exclude(job, excluded)
     except SlurmFTError as error:
         response = Unreachable(error.message)
-    names = compress(sorted(excluded)) or "no node"
-    _log(
-        job, f"cannot exclude {names}: {response.reason}" if isinstance(response, Unreachable) else f"excludes {names}"
-    )
+    if isinstance(response, Unreachable):
+        _log(job, f"cannot change its excluded nodes: {response.reason}")
 
 
 def _last_state(paths: RunPaths) -> RunState:

@@ -281,17 +281,20 @@ def requeue_or_end(
     if chosen.next:  # before the requeue, which ends this process
         with contextlib.suppress(OSError):
             write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.message})
-    if chosen.requeue and (error := _requeue(paths, client, name, len(session.hosts))):
+    size = len(session.hosts)
+    has_shrunk = job is not None and job.nodes < size
+    if chosen.requeue and (error := _requeue(paths, client, name, size, has_shrunk)):
         with contextlib.suppress(OSError):
             paths.again.unlink()
         return RequeuePlan(f"the job could not be requeued: {error} ({RESUBMIT})")
     return chosen
 
 
-def _requeue(paths: RunPaths, client: SlurmClient, job: str, size: int) -> str:
+def _requeue(paths: RunPaths, client: SlurmClient, job: str, size: int, has_shrunk: bool) -> str:
     """Requeues this process's job of `size` nodes, and keeps it off the bad ones. Returns '', or why that failed."""
-    # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
     excluded = exclusion.choose(paths, job, client, size)
+    if excluded is not None and client.requeue_excluding(job, excluded, has_shrunk):
+        return ""
     result = _retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
     if isinstance(result, Done):
         exclusion.apply(excluded, job, client)

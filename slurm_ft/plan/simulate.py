@@ -34,6 +34,7 @@ HOSTS = 2
 """The most nodes to model per replica. They receive the failures of all its nodes; recovery works the same way."""
 TERMINAL_EVENTS = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.STOP_REQUESTED, Kind.RUN_ENDED})
 """Events after which a replica may be permanently lost or the run may be over."""
+GPU_ERROR = "uncorrectable ECC error"
 TICK = 0.001
 """Seconds added to a wait so that rounding cannot leave the clock before the deadline."""
 
@@ -42,7 +43,7 @@ class Cause(StrEnum):
     """The cause of a failure, which determines how it is detected and recovered from."""
 
     PROCESS = "process"  # a process crashes, and can restart on the same node
-    GPU = "gpu"  # every process crashes on this node from now on
+    GPU = "gpu"  # every process reports a hardware error on this node from now on
     HOST = "host"  # the node is permanently lost
     HANG = "hang"
     RUN = "run"  # the whole run fails: power, file system or Slurm
@@ -328,8 +329,10 @@ class Simulation:
         elif cause is Cause.HANG:
             timeout = max(self._policy.hang_after, FACTOR * self._setting.step)
             self._send(timeout, Kind.RANK_FAILED, r.id, hung=True, **attempt)
+        elif cause is Cause.GPU:
+            self._faulty.add(host)
+            self._send(recovery.process, Kind.RANK_FAILED, r.id, what=GPU_ERROR, **attempt)
         else:
-            self._faulty |= {host} if cause is Cause.GPU else set()
             self._send(recovery.process, Kind.RANK_FAILED, r.id, **attempt)
 
     def _cost(self, replica: int, cause: Cause) -> None:
@@ -380,7 +383,7 @@ class Simulation:
         faulty = sorted(self._faulty.intersection(r.hosts))
         start = self._setting.recovery.start
         if faulty:
-            fields = {"attempt": r.attempt, "rank": 0, "host": faulty[0], "signal": "SIGABRT"}
+            fields = {"attempt": r.attempt, "rank": 0, "host": faulty[0], "what": GPU_ERROR}
             self._send(start, Kind.RANK_FAILED, r.id, **fields)
             return
         self._after(self._time_to_rejoin(start), partial(self._rejoin, r.id, r.attempt))

@@ -45,6 +45,7 @@ from slurm_ft.slurm.views import (
 )
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # result types
+DEFERRED_TIMEOUT = 0.5
 OUT_OF_SERVICE = re.compile(r"^(down|drain|fail|future|inval|unknown)|\*$", re.IGNORECASE)
 """Matches sinfo's states of a node that gets no job until an administrator acts, or until it responds again."""
 
@@ -272,6 +273,20 @@ class SlurmClient:
         if not result.code:
             return Done()
         return Unknown(name) if result.invalid_job_id else Unreachable(result.error_line)
+
+    def requeue_excluding(self, job_id: int | str, hosts: Collection[str], has_shrunk: bool) -> bool:
+        """Requeues this process's job and asks Slurm to replace its excluded nodes. Returns whether it is requeued.
+
+        Only a pending job can be updated, and Slurm may kill this process within milliseconds of the requeue. So one
+        scontrol sends both requests. If the job `has_shrunk`, a Slurm without accounting defers the update until the
+        job's processes have exited, and drops it after 5 s. So that answer is not awaited.
+        """
+        name = _validate_id(job_id)
+        commands = dataclasses.replace(self._commands, timeout=DEFERRED_TIMEOUT) if has_shrunk else self._commands
+        commands.execute(
+            "scontrol", stdin=f"requeue {name}\nupdate JobId={name} ExcNodeList={compress(sorted(hosts))}\n"
+        )
+        return self.is_ending(name)
 
     def note(self, job_id: int | str) -> JobNote | Unreachable:
         """Returns a job's remaining time and its comment ('' if unset)."""

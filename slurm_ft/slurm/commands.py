@@ -56,14 +56,20 @@ class Commands:
     timeout: float = TIMEOUT
 
     def execute(
-        self, program: str, *arguments: str, clustered: bool = True, extra: Mapping[str, str] | None = None
+        self,
+        program: str,
+        *arguments: str,
+        clustered: bool = True,
+        extra: Mapping[str, str] | None = None,
+        stdin: str = "",
     ) -> CommandResult | Unreachable:
         """Runs one command. Returns Unreachable if it cannot start or times out."""
         cluster = [f"--clusters={self.cluster}"] if clustered and self.cluster else []
+        source = {"input": stdin.encode()} if stdin else {"stdin": subprocess.DEVNULL}
         try:
             process = self.run(
                 [program, *cluster, *arguments],
-                stdin=subprocess.DEVNULL,
+                **source,
                 capture_output=True,
                 env={**command_environment(self.environ), **(extra or {})},
                 timeout=self.timeout,

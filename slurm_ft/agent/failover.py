@@ -24,6 +24,7 @@ from collections.abc import Callable
 
 from slurm_ft.agent.slurm_outage import SlurmOutage, log_size, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.launch.backend import HeadRequest
@@ -228,7 +229,7 @@ class HeadFailover:
             lease.renew()
 
     async def give_up(self) -> None:
-        """Ends the run and releases its allocation, after no agent has managed to start a head.
+        """Ends the run and requeues or cancels its job, after no agent has managed to start a head.
 
         Does neither if a head still renews the lease, since then only this agent is partitioned. In both cases this
         agent, whose ranks are already stopped, withdraws from the election.
@@ -272,7 +273,8 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     clock.not_before(last_timestamp(paths.events))
     started = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence, "age": 0.0}
     log.append(Event(clock(), Kind.HEAD_STARTED, None, started, claim.epoch))
-    log.append(Event(clock(), Kind.RUN_ENDED, None, {"code": EXIT_TRY_AGAIN, "why": reason}, claim.epoch))
+    ended = {"code": EXIT_TRY_AGAIN, "why": reason, "reason_code": Reason.NODES_LOST}
+    log.append(Event(clock(), Kind.RUN_ENDED, None, ended, claim.epoch))
     log.close()
     leases.Lease(paths.lease, claim).release(EXIT_TRY_AGAIN)
     backend_of(spec.cluster).release_job(paths, claim.job_id, reason, _log)

@@ -105,9 +105,15 @@ def _nodes_to_blame(state: RunState, policy: Policy, is_crash_loop: bool) -> lis
     # Survivors that wait for a quorum may fail in any way, which says nothing about the program.
     leaves_too_few = len(state.replicas) - len(lacking) < policy.min_replicas
     decisive = state.failures[-1].replica if is_crash_loop else _given_up_last(state)
-    if not leaves_too_few and decisive not in lacking:
+    if _check_fails_everywhere(state) or not (leaves_too_few or decisive in lacking):
         return []
     return [host for hosts in lacking.values() for host in hosts]
+
+
+def _check_fails_everywhere(state: RunState) -> bool:
+    """Returns whether none of a new run's several nodes has passed the health check, which is then at fault itself."""
+    has_passed = state.trained or any(replica.addresses for replica in state.replicas)
+    return bool(state.unhealthy) and not has_passed and sum(len(replica.hosts) for replica in state.replicas) > 1
 
 
 def _describe_lost(hosts: list[str]) -> str:

@@ -5,12 +5,15 @@ continues the first head's session and takes on two duties of the batch script. 
 because Slurm signals only the batch script. When the run ends, it requeues the job like the first head, or else cancels
 it. Before cancelling it waits briefly, because a first head that was only paused ends the job itself, with the run's
 exit code.
+
+Without `--epoch`, no head could be started and the agent has ended the run. Only the requeue is left to do.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import time
 from functools import partial
@@ -51,9 +54,9 @@ def end_job(job_id: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
-    parser.add_argument("--epoch", type=int, required=True)
-    parser.add_argument("--host", required=True)
-    parser.add_argument("--address", required=True, help="The address at which other nodes reach this node.")
+    parser.add_argument("--epoch", type=int)
+    parser.add_argument("--host")
+    parser.add_argument("--address", help="The address at which other nodes reach this node.")
     options = parser.parse_args()
     paths = RunPaths(options.run_dir)
     with open_log(paths.head_log) as log:  # srun's pipes close when the srun client is detached
@@ -61,10 +64,19 @@ def main() -> None:
         os.dup2(log.fileno(), 2)
     ignore_stdio_errors()
     try:
-        sys.exit(take_over(paths, options.epoch, options.host, options.address))
+        if options.epoch is None:
+            requeue_headless(paths)
+        else:
+            sys.exit(take_over(paths, options.epoch, options.host, options.address))
     except SlurmFTError as error:
         error.show()
         sys.exit(error.exit_code)
+
+
+def requeue_headless(paths: RunPaths) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # as in `run_head`
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
+    _finish_job(paths, spec, retry(Session.read, paths), EXIT_TRY_AGAIN)
 
 
 def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:

@@ -174,7 +174,7 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
 
 
 @pytest.mark.tier("long")
-def test_allocation_is_released_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
+def test_job_is_requeued_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
     srun.write_text(f'#!/bin/sh\n[ -e {tmp_path}/broken ] && exit 97\nexec /usr/bin/srun "$@"\n')
@@ -184,8 +184,9 @@ def test_allocation_is_released_when_failover_is_impossible(managed, devcluster:
     (tmp_path / "broken").touch()
     devcluster.kill_host(dead)
     try:
-        wait_until(lambda: not _queue(devcluster), SECONDS, "the job is gone")
+        wait_until(lambda: job.slurm_state().startswith("PENDING"), 2 * SECONDS, "the job is requeued")
     finally:
+        subprocess.run(["scancel", job.job_id], env=job.environ, timeout=30)
         devcluster.revive_host(dead)
     ended = job.events(Kind.RUN_ENDED)
     assert [event.data["code"] for event in ended] == [75]

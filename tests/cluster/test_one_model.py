@@ -1,9 +1,14 @@
 """However an ordinary script is started on two nodes, it trains torchrun's model, and a failure loses no update."""
 
+import contextlib
 import functools
+import os
+import re
 import shutil
+import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -11,6 +16,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read_expanded
+from tests.waiting import STARTUP, wait_until
 
 PROGRAMS = Path(__file__).with_name("programs")
 BIN = Path(sys.executable).parent
@@ -97,6 +103,55 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
     lost = Ledger(events).lost_updates.total
     assert lost.at_least == 0
     assert lost.exact or program == "loop"  # which reports no steps
+
+
+def readme_script():
+    """Returns the README's sbatch script for two nodes with one GPU each."""
+    readme = (Path(__file__).parents[2] / "README.md").read_text()
+    script = textwrap.dedent(re.search(r"    #!/bin/bash\n.*? exec .*?\n", readme, re.DOTALL)[0])
+    return re.sub(r"--nodes=\d+", "--nodes=2", re.sub(r"--gpus-per-node=\d+", "--gpus-per-node=1", script))
+
+
+@pytest.mark.parametrize("index", [1, pytest.param(0, marks=pytest.mark.tier("long"))])
+def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, index):
+    """Node 0 runs the batch script. The script writes no checkpoint, so only the survivor has the state."""
+    environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "stop"}
+    environ["OMP_NUM_THREADS"] = "1"
+    write_project(tmp_path, "trainer")
+    (tmp_path / "job.sbatch").write_text(readme_script())
+
+    def call(*argv):
+        return subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True).stdout.strip()
+
+    def events(kind):
+        return [event.data for event in read_expanded(run / "events.jsonl") if event.kind is kind]
+
+    def is_gone():
+        return not call("squeue", "--noheader", f"--jobs={job}")
+
+    job = call("sbatch", "--parsable", "job.sbatch")
+    run = tmp_path / "runs" / f"job-{job}"
+    dead = ""
+    try:
+        wait_until((tmp_path / "killed").exists, STARTUP, "step 5", is_gone)
+        dead = events(Kind.RUN_STARTED)[0]["replicas"][0][index]
+        frozen = devcluster.processes(events(Kind.RUN_STARTED)[0]["replicas"][0][1])
+        devcluster.kill_host(dead)
+        for process in frozen if index == 0 else ():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGCONT)
+        wait_until(lambda: len(events(Kind.RUN_ENDED)) == 2, 2 * STARTUP, "the second job ends", is_gone)
+        wait_until(is_gone)
+    finally:
+        call("scancel", job)
+        if dead:
+            devcluster.revive_host(dead)
+    log = (tmp_path / f"slurm-{job}.out").read_text()
+    ends = [(ended["code"], ended["reason_code"]) for ended in events(Kind.RUN_ENDED)]
+    assert ends == [(75, "nodes_lost"), (0, "other")], log
+    assert "the job is requeued" in log
+    assert [(tmp_path / f"weights.{rank}").read_bytes() for rank in (0, 1)] == [torchrun_weights("trainer")] * 2
+    assert (tmp_path / "updates").read_text().split() == [str(step) for step in range(1, 9)], log
 
 
 HIDDEN_TORCHFT = """

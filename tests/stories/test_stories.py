@@ -167,7 +167,7 @@ STORIES = {
         history="up 0; exit 0; refused 0; wait 901.0",
         because="the missing node did not return",
         effects="launch 0.1; start 0.1; launch 0.2",
-        ends=1,
+        ends=75,
     ),
     "Slurm is down when the run starts": Story(
         history="away 0; wait 2.1; up 0; done 0; exit 0",
@@ -307,11 +307,11 @@ STORIES = {
         effects="launch 0.1; start 0.1; end 0.1 grace 5; launch 0.2 with spare0; start 0.2",
         ends=None,
     ),
-    "a spare replaces a node on which the relaunch fails": Story(
+    "a spare replaces the only node of a replica as soon as Slurm reports it as failed": Story(
         replicas=2,
         spares=1,
-        history="up 0; up 1; exit 1 'srun exited with code 0: Node failure on node1'; exit 1; up 1",
-        effects="launch 0.1; launch 1.1; start 0.1; start 1.1; launch 1.2; launch 1.3 with spare0; start 1.2",
+        history="up 0; up 1; exit 1 'srun exited with code 0: Node failure on node1'; up 1",
+        effects="launch 0.1; launch 1.1; start 0.1; start 1.1; launch 1.2 with spare0; start 1.2",
         ends=None,
     ),
     "a spare replaces the node that Slurm reports as failed": Story(
@@ -406,11 +406,11 @@ STORIES = {
         effects="launch 0.1; start 0.1; clear 0.1; end 0.1 grace 5; launch 0.2 with spare0; start 0.2",
         ends=None,
     ),
-    "an unhealthy node without a spare ends in a launch failure": Story(
+    "an unhealthy node without a spare leaves the run to another job": Story(
         policy=Policy(step=Budget(1, 1800.0), backoff=0.0),
         history="unhealthy 0; exit 0; unhealthy 0; exit 0",
         effects="launch 0.1; end 0.1 grace 5; launch 0.2; end 0.2 grace 5",
-        ends=97,
+        ends=75,
         because="0 of 8 GPUs were found",
     ),
     "a spare that fails its check is not taken; the next one is": Story(

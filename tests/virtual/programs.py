@@ -14,7 +14,7 @@ from slurm_ft.core.relaunch import Origin
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.takeover import take_over
+from slurm_ft.submit.takeover import requeue_headless, take_over
 from slurm_ft.util.files import write_atomic
 from tests.virtual.kernel import Process, sleep, wait_until
 from tests.virtual.network import Network
@@ -45,8 +45,11 @@ def _options(process: Process, **defaults) -> argparse.Namespace:
 
 
 def head(process: Process) -> int:
-    options = _options(process, epoch=0)
+    options = _options(process, epoch=0, hosts="")
     paths = RunPaths(options.run_dir)
+    if not options.epoch and not options.hosts:
+        requeue_headless(paths)
+        return 0
     if options.epoch:
         return take_over(paths, options.epoch, options.host, options.address)
     return supervise_run(paths, HeadLocation(JOB, tuple(options.hosts.split(",")), process.host, process.host))

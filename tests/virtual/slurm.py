@@ -44,6 +44,7 @@ class Slurm:
         self.hosts = list(hosts)
         self.is_up = True
         self.state = "RUNNING"
+        self.may_requeue = False  # the requeued job stays in the queue
         self.grace_ends: float | None = None  # a Unix time, once the job is preempted
         self.query_delay = 0.0  # seconds until it says so
         self.steps: list[Step] = []
@@ -218,6 +219,10 @@ class Slurm:
             client.write("\n".join(f"{host}|allocated|none" for host in self.hosts))
         elif arguments == ["show", "config"]:
             client.write(f"SlurmctldParameters     = {'rl_enable' if self.has_rate_limit else '(null)'}")
+        elif arguments[0] == "requeue":
+            self._end_job("REQUEUED")
+        elif arguments[-1].startswith("--format=%D|"):  # excluded nodes are not modeled
+            return 1
         elif "--steps" in arguments:
             for step in filter(self._is_listed, self.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")
@@ -228,7 +233,8 @@ class Slurm:
             client.write(f"{self.state}|1|{self.grace_ends:.0f}|" if self.grace_ends else f"{self.state}|N/A|NONE|")
         elif f"--Format={rows.JOB_FORMAT}" in arguments:
             nodes = f"{len(self.hosts)}|{compress(self.hosts)}"
-            client.write(f"{JOB}|{JOB}|{self.state}|None|{nodes}|UNLIMITED|UNLIMITED|0|0|0:0|")
+            state = "COMPLETING" if self.state == "REQUEUED" else self.state
+            client.write(f"{JOB}|{JOB}|{state}|None|{nodes}|UNLIMITED|UNLIMITED|0|{self.may_requeue:d}|0:0|")
         else:
             assert program == "scontrol", f"the model of Slurm does not know {client.argv}"
         return 0

@@ -91,6 +91,10 @@ class SlurmBackend(Backend):
         with contextlib.suppress(SlurmFTError, OSError):
             job_id = Session.read(paths).allocation.slurm_id  # the plain ID may mean a whole job array
         log(f"{reason}; releasing job {job_id}")
+        with contextlib.suppress(OSError):  # whatever has kept the heads from starting may also break this program
+            subprocess.run([sys.executable, "-m", "slurm_ft.submit.takeover", f"--run-dir={paths.root}"], check=False)
+        if SlurmClient().is_ending(job_id):  # scancel would undo a requeue
+            return
         while isinstance(result := SlurmClient().cancel(job_id), Unreachable):
             log(f"cannot cancel job {job_id}, retrying in {CANCEL_RETRY_INTERVAL:g} s: {result.reason}")
             time.sleep(CANCEL_RETRY_INTERVAL)

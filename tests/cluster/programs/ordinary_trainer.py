@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""An ordinary Trainer script. With $KILL, its last rank dies once, after step 5."""
+"""An ordinary Trainer script. With $KILL, its last rank dies once, after step 5. With KILL=stop, it freezes instead."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ class Recorder(TrainerCallback):
         is_last_rank = args.process_index == args.world_size - 1
         if "KILL" in os.environ and is_last_rank and state.global_step == 5 and not Path("killed").exists():
             Path("killed").touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+            os.kill(os.getpid(), signal.SIGSTOP if os.environ["KILL"] == "stop" else signal.SIGKILL)
 
     def on_optimizer_step(self, args, state, control, **kwargs):
         if state.is_world_process_zero:

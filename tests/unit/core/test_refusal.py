@@ -37,7 +37,7 @@ def test_ranks_are_killed_at_once_and_the_run_ends_for_good():
     assert world.replica(0).state is State.FAILED
     assert world.supervisor.state.spares == ("spare0",)
     assert not world.supervisor.state.bad_hosts
-    assert world.recorded[-1].data == {"code": EXIT_PERMANENT, "why": WHAT}
+    assert world.recorded[-1].data == {"code": EXIT_PERMANENT, "why": WHAT, "reason_code": "other"}
 
 
 def test_same_exit_code_and_message_without_the_field_is_restarted():
@@ -64,7 +64,7 @@ def test_too_few_survivors_save_and_the_run_names_the_cause():
     fail(world, 1, refused=True)
     assert world.supervisor.state.save
     world.settle(400)
-    assert world.recorded[-1].data == {"code": EXIT_PERMANENT, "why": f"replica 1 {WHAT}"}
+    assert world.recorded[-1].data == {"code": EXIT_PERMANENT, "why": f"replica 1 {WHAT}", "reason_code": "other"}
 
 
 @pytest.mark.parametrize(("replicas", "code"), [(1, EXIT_PERMANENT), (2, EXIT_TRY_AGAIN)])

@@ -10,7 +10,7 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.spec import Policy
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import RequeuePlan, SessionEnding, wait_for_next_job, wait_for_resume
@@ -19,6 +19,7 @@ from slurm_ft.run_folder.event_log import EventLog
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SubmittedJob, Unreachable
 from slurm_ft.slurm.states import parse_states
+from slurm_ft.submit import kubernetes
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.time_limit import SLACK_SECONDS, short_limit_warning, warning_seconds
 from slurm_ft.util.files import write_json
@@ -204,9 +205,41 @@ def test_failed_requeue_removes_the_continuation_file(paths: RunPaths, monkeypat
     monkeypatch.setattr(requeue.time, "sleep", pauses.append)
     write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
     message = requeue.requeue_or_end(paths, SESSION, 75, True, Client(Unreachable("no answer"))).message  # type: ignore[arg-type]
-    assert message == "the job could not be requeued: no answer"
+    assert message.startswith("the job could not be requeued: no answer")
     assert len(pauses) == requeue.REQUEUE_TRIES - 1  # it retried
     assert not paths.again.exists()
+
+
+LOST = event(Kind.RUN_ENDED, code=75, reason_code=Reason.NODES_LOST)
+
+
+@pytest.mark.parametrize("idle", [False, True])
+def test_jobs_that_lose_nodes_without_progress_do_not_loop(paths: RunPaths, idle: bool) -> None:
+    client = Client(Done())
+    for _ in range(2):
+        write_events(paths, event(Kind.RUN_STARTED), LOST)
+        outcome = requeue.requeue_or_end(paths, SESSION, 75, True, client, idle)  # type: ignore[arg-type]
+    assert client.done == ["requeue 12"]
+    assert outcome.message.startswith("not requeued: no progress")
+
+
+@pytest.mark.parametrize(
+    ("ended", "may_requeue", "done"),
+    [(LOST, True, ["requeue 12"]), (LOST, False, []), (event(Kind.RUN_ENDED, code=75), True, [])],
+)
+def test_last_job_of_a_chain_is_requeued_only_for_lost_nodes(paths, monkeypatch, ended, may_requeue, done) -> None:
+    monkeypatch.setenv("SLURM_FT_CHAIN", "2")
+    client = Client(Done())
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED), ended)
+    requeue.requeue_or_end(paths, SESSION, 75, may_requeue, client)  # type: ignore[arg-type]
+    assert client.done == done
+
+
+@pytest.mark.parametrize(("sessions", "may_requeue", "resumes"), [(1, True, True), (2, True, False), (1, False, False)])
+def test_kubernetes_resumes_after_lost_nodes_under_the_same_conditions(paths, sessions, may_requeue, resumes) -> None:
+    write_events(paths, *[event(Kind.RUN_STARTED), LOST] * sessions)
+    spec = RunSpec("r", ReplicaSpec(("true",)), 1, policy=Policy(requeue=may_requeue))
+    assert kubernetes._may_resume(paths, spec) is resumes
 
 
 def test_idle_option_requeues_without_progress(paths: RunPaths) -> None:

@@ -16,7 +16,7 @@ from slurm_ft.cli import cli
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.plan import advice, rates, simulate
-from slurm_ft.plan.simulate import Cause, Outcome, Setting, Simulation
+from slurm_ft.plan.simulate import Cause, Outcome, Setting, Simulation, simulate_run
 from tests.histories import T0, failed_run, long_run, write_run
 
 DAY = 86_400.0
@@ -73,13 +73,18 @@ def test_scripted_node_losses_are_permanent() -> None:
     assert result.goodput == pytest.approx(1 - (60 + 32) / (8 * 80), abs=0.01)
 
 
-def test_faulty_gpu_is_replaced_after_its_restarts() -> None:
-    faulty = replace(BENCH, spares=4, seconds=4 * DAY, rates={Cause.GPU: 1 / DAY / 8})
-    patient = replace(faulty, policy=Policy(in_place=Budget(9, 3600.0), host=Budget(9, 3600.0), same_failures=9))
-    (result,) = outcomes(faulty, 1)
-    (later,) = outcomes(patient, 1)
+def test_faulty_gpu_is_replaced() -> None:
+    (result,) = outcomes(replace(BENCH, spares=4, seconds=4 * DAY, rates={Cause.GPU: 1 / DAY / 8}), 1)
     assert result.missing == 0 and result.spares < 4
-    assert 1 - later.goodput > 2 * (1 - result.goodput)
+
+
+@pytest.mark.parametrize("cause", [Cause.HOST, Cause.GPU])
+@pytest.mark.parametrize("replicas", [1, 8])
+def test_run_without_spares_pays_a_requeue_for_each_lost_node(cause: Cause, replicas: int) -> None:
+    setting = replace(BENCH, replicas=replicas, min_replicas=replicas, spares=0, seconds=20 * DAY, save_every=1.0)
+    result = simulate_run(replace(setting, rates={cause: 1 / DAY / setting.hosts}), 0)
+    assert result.ended is None and result.requeues == result.failures > 5
+    assert 1 - result.goodput == pytest.approx(result.requeues * setting.recovery.restart / setting.seconds, rel=0.1)
 
 
 def test_one_replica_of_2048_nodes_with_enough_spares_never_ends_early():
@@ -139,7 +144,6 @@ def test_checkpoint_interval_follows_young_daly() -> None:
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        (["--spares", "0", "--min-replicas", "64"], "the first node failure ends the run"),
         (["--save-rate", "0.01MB/s", "--mtbf-host", "100h"], "checkpoints would rarely finish: each takes 92.6 days"),
         (["--sync-steps", "10000"], "never sync: the interval is 11.1 h, the run only 10 h"),
         (["--sync-steps", "1000", "--mtbf-host", "1h"], "replicas would barely progress"),

@@ -72,7 +72,7 @@ def test_chain_is_handled_before_the_job_is_cancelled(monkeypatch: pytest.Monkey
     )
     monkeypatch.setattr(takeover, "end_job", calls.append)
     assert takeover.take_over(paths, 2, "node2", "127.0.0.1") == 143
-    assert calls == [("12", 143, False), "12"]
+    assert calls == [("12", 143, True), "12"]
 
 
 def test_cancel_is_retried_until_slurm_responds(monkeypatch: pytest.MonkeyPatch) -> None:

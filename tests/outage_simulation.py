@@ -100,7 +100,7 @@ class OutageSimulation(Simulation):
         self.trace(f"fault: {self.fault}")
         seconds = self._inject(self.fault, [host for r in self.state.replicas for host in r.hosts])
         if self.fault in FATAL:
-            self.expected_code = 93 if self.fault == "bug" else 1
+            self.expected_code = {"bug": 93, "endless switch": 75}.get(self.fault, 1)
         else:
             self.after(seconds, self._end_fault)
 

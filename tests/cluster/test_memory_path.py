@@ -1,4 +1,4 @@
-"""One replica on two nodes and a spare, through killed ranks and a lost node."""
+"""One replica on two nodes, through killed ranks and a lost node."""
 
 import subprocess
 from collections import Counter
@@ -44,3 +44,21 @@ def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit
     assert max(Counter(lines(tmp_path, "updates-0")).values()) <= 2
     assert not list(tmp_path.glob("reads-*"))
     assert ("at most one update" if wrapper == "fsdp" else "no update") in output
+
+
+@LONG
+@pytest.mark.parametrize("index", [0, 1])
+def test_without_a_spare_the_requeued_job_gets_the_lost_shard(devcluster, submit, tmp_path, index):  # noqa: F811
+    """Only the other node's keeper has a copy of that shard. Node 0 runs the batch script."""
+    command = "sh", "-c", 'cd "$0" && exec python "$@"', str(tmp_path), LOOP, "fsdp", "8", f"{index}:5:forward:wait"
+    job = submit("--replicas=1", "--nodes-per-replica=2", "--", *command)
+    job.wait_until((tmp_path / "fault-5").exists, 300)
+    dead = job.events(Kind.RUN_STARTED)[0].data["replicas"][0][index]
+    devcluster.kill_host(dead)
+    try:
+        job.finish(0)
+    finally:
+        devcluster.revive_host(dead)
+    assert [event.data["code"] for event in job.events(Kind.RUN_ENDED)] == [75, 0]
+    assert results(tmp_path) == undisturbed(tmp_path, "fsdp", 8)
+    assert int(lines(tmp_path, "resumes-0")[-1].split()[1]) in (3, 4)

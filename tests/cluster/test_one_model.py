@@ -109,6 +109,7 @@ def readme_script():
     """Returns the README's sbatch script for two nodes with one GPU each."""
     readme = (Path(__file__).parents[2] / "README.md").read_text()
     script = textwrap.dedent(re.search(r"    #!/bin/bash\n.*? exec .*?\n", readme, re.DOTALL)[0])
+    script = script.replace(" --exclusive", "")  # which would add the node's other GPUs
     return re.sub(r"--nodes=\d+", "--nodes=2", re.sub(r"--gpus-per-node=\d+", "--gpus-per-node=1", script))
 
 

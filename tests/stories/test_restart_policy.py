@@ -106,7 +106,7 @@ def test_a_bad_gpu_without_a_spare_leaves_the_run_to_its_next_job():
     world = training(hosts=2)
     for _ in range(3):
         fail(world, ECC)
-    assert (world.code, world.supervisor.state.bad_hosts) == (1, {"node1"})
+    assert (world.code, world.supervisor.state.bad_hosts) == (75, {"node1"})
 
 
 @pytest.mark.parametrize("resumes", [False, True])
@@ -190,7 +190,7 @@ def test_below_min_replicas_the_run_pauses_and_saves_before_it_ends(end):
     world.phase(0, "train")
     world.exit(0)
     assert [event.data["complete"] for event in world.recorded if event.kind is Kind.SAVE_ENDED] == [True]
-    assert world.code == 1
+    assert world.code == 75
 
 
 def test_survivors_wait_for_a_quorum_longer_than_a_pause_lasts():

@@ -56,7 +56,7 @@ _OPTIONS = (
     click.option("--ranks-per-node", type=int, help="Training processes per node.  "
                                                    "[default: set by srun or the launcher, else one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
-                                                                          "failed nodes."),
+                                                                          "failed nodes without a requeue."),
     click.option("--restarts-in-place", type=int, default=_DEFAULTS.in_place.restarts, show_default=True,
                  help="Maximum restarts of a replica inside its existing job step per "
                       f"{_DEFAULTS.in_place.seconds:.0f} s."),

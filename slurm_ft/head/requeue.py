@@ -97,12 +97,14 @@ class _SessionProgress:
     Attributes:
         progressed: Whether a replica reported progress, or ran for long in a program that reports none.
         saved: Whether a checkpoint was completed.
+        saved_step: The training step of the last one, if it is known.
         first_step: The first training step reported, or None.
         highest_step: The highest training step reported.
     """
 
     progressed: bool = False
     saved: bool = False
+    saved_step: int | None = None
     first_step: int | None = None
     highest_step: int = 0
 
@@ -111,19 +113,22 @@ class _SessionProgress:
             self.progressed = True
         if event.kind in SAVE_EVENTS and event.data.get("complete") is True:
             self.saved = True
+            self.saved_step = event.data.get("step")
         for step in _training_steps(event):
             if self.first_step is None:
                 self.first_step = step
             self.highest_step = max(self.highest_step, step)
 
-    def made_progress(self, before: int) -> bool:
+    def made_progress(self, before: int, saved_before: int | None) -> bool:
         """Returns whether the session advanced the run, which had reached training step `before`.
 
-        A session that starts from scratch and saves no checkpoint does not count, however far it gets.
+        A session that starts from scratch and saves no checkpoint does not count, however far it gets. Neither does
+        saving the step `saved_before` again, as a run does that always fails there.
         """
         if not self.progressed:
             return False
-        if self.saved:
+        repeats_save = self.saved_step is not None and self.saved_step == saved_before
+        if self.saved and not repeats_save:
             return True
         if not before or self.first_step is None:  # there are no steps to compare
             return True
@@ -179,8 +184,10 @@ def _count_idle(sessions: Iterable[_SessionProgress]) -> int:
     """Returns how many of the last sessions in a row made no progress."""
     idle = 0
     reached = 0
+    saved_step = None
     for session in sessions:
-        idle = 0 if session.made_progress(reached) else idle + 1
+        idle = 0 if session.made_progress(reached, saved_step) else idle + 1
+        saved_step = session.saved_step
         reached = max(reached, session.highest_step)
     return idle
 

@@ -223,6 +223,15 @@ def test_jobs_that_lose_nodes_without_progress_do_not_loop(paths: RunPaths, idle
     assert outcome.message.startswith("not requeued: no progress")
 
 
+@pytest.mark.parametrize(("steps", "idle"), [((14, 14, 14), 2), ((14, 9, 12), 0)])
+def test_saving_the_same_step_again_is_no_progress(steps: tuple[int, ...], idle: int) -> None:
+    events = []
+    for step in steps:
+        trained = event(Kind.PROGRESSED), event(Kind.PROGRESS, step=step)
+        events += [event(Kind.RUN_STARTED), *trained, event(Kind.JIT_ENDED, complete=True, step=step), LOST]
+    assert requeue.summarize_last_session(events, 75).idle == idle
+
+
 @pytest.mark.parametrize(
     ("ended", "may_requeue", "done"),
     [(LOST, True, ["requeue 12"]), (LOST, False, []), (event(Kind.RUN_ENDED, code=75), True, [])],

@@ -159,13 +159,14 @@ def test_a_checkpoint_at_a_stop_counts_as_saved():
     world.stop()
     world.take(Kind.SAVE_ENDED, id="s", complete=False, why="no rank responded")
     assert results.stop_lines(Ledger(world.recorded))[0].startswith("nothing was saved")
-    assert requeue.summarize_last_session(2 * world.recorded, 75).idle == 1
+    unsaved = list(world.recorded)
+    assert requeue.summarize_last_session(2 * unsaved, 75).idle == 1
     world.report(0, "")
     world.settle()
     ledger = Ledger(world.recorded)
     (line,) = results.stop_lines(ledger)
     assert line.startswith("just-in-time checkpoint (training step 7)")
-    assert requeue.summarize_last_session(2 * world.recorded, 75).idle == 0
+    assert requeue.summarize_last_session(unsaved + world.recorded, 75).idle == 0
     assert not ledger.checkpoints.results()
     snapshot = status.from_ledger(ledger, world.now)
     explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot)

@@ -18,7 +18,7 @@ from slurm_ft.agent.network import PORTS, free_port
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
-from slurm_ft.errors import EXIT_LAUNCH
+from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.slurm.srun import Allocation
 from slurm_ft.launch.slurm.srun_command import step_argv, step_environment
@@ -85,11 +85,11 @@ def test_rw_13_site_defaults_do_not_affect_task_cleanup() -> None:
 
 def test_rw_20_unfinished_run_exits_nonzero() -> None:
     world = World(policy=QUICK)
-    for _ in range(3):
+    while world.steps:
         # Srun exits with 0 despite the failure.
         world.exit(0, "srun exited with code 0: srun: error: Node failure on node0")
     world.settle()
-    assert world.code == EXIT_LAUNCH
+    assert world.code == EXIT_TRY_AGAIN
 
 
 def test_rw_30_logs_are_unbuffered_and_per_attempt() -> None:

@@ -163,3 +163,8 @@ def test_interrupt_sends_the_signal_that_the_batch_step_handles(programs, tmp_pa
     SlurmFTJob(tmp_path, "7")._interrupt()
     assert (tmp_path / "arguments").read_text() == "--batch --signal=USR2 7\n"
     assert build_spec({}, "python3", "/jobs").replica.save_signal == "SIGUSR1"
+
+
+def test_save_for_lost_nodes_needs_no_request_for_a_requeue() -> None:
+    stop = Event(0.0, Kind.STOP_REQUESTED, None, {"reason_code": "nodes_lost"})
+    assert not _was_warned(iter([stop, Event(0.0, Kind.SAVE_ASKED, 0, {})]))

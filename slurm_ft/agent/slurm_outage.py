@@ -12,6 +12,7 @@ from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.util.files import read_log
 
 RECOVERY_SECONDS = 120.0
 """For this long after an outage, slurmctld may respond but still refuse job steps."""
@@ -66,8 +67,5 @@ def srun_was_unanswered(log: Path, offset: int) -> bool:
 
     srun has the same wording for a slurmd that it cannot reach, but those lines do not begin with "Unable to".
     """
-    with contextlib.suppress(OSError), log.open("rb") as file:
-        file.seek(offset)
-        lines = file.read().decode(errors="replace").splitlines()
-        return any(line.startswith("srun: error: Unable to") and SLURMCTLD_UNREACHABLE.search(line) for line in lines)
-    return False
+    lines = read_log(log, offset).splitlines()
+    return any(line.startswith("srun: error: Unable to") and SLURMCTLD_UNREACHABLE.search(line) for line in lines)

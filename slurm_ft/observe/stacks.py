@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Sequence
 
 from slurm_ft.observe import logs
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_log
 
 NO_STACKS = (
     "No stack dumps found. Ranks write one when slurm-ft detects a hang or when",
@@ -24,16 +24,9 @@ def newest_stacks(paths: RunPaths, replica: int) -> list[str]:
     """Returns the latest stack dump of each of a replica's ranks, each under a heading."""
     by_rank: dict[int, list[str]] = {}
     for log in reversed([log for log in logs.available(paths) if log.replica == replica]):
-        if log.rank not in by_rank and (lines := last_stacks(_tail(log))):
+        if log.rank not in by_rank and (lines := last_stacks(read_log(log.path, -TAIL_BYTES).splitlines())):
             by_rank[log.rank] = [f"rank {log.rank}, attempt {log.attempt}:", *lines, ""]
     return [line for rank in sorted(by_rank) for line in by_rank[rank]]
-
-
-def _tail(log: logs.Log) -> list[str]:
-    with contextlib.suppress(OSError), log.path.open("rb") as file:
-        file.seek(max(0, file.seek(0, 2) - TAIL_BYTES))
-        return file.read().decode(errors="replace").splitlines()
-    return []
 
 
 def last_stacks(lines: Sequence[str]) -> list[str]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from dataclasses import replace
 
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_log
 
 LAUNCHING = "LAUNCHING"
 SRUN_MESSAGE = re.compile(
@@ -31,10 +31,5 @@ def _retry_reason(paths: RunPaths, replica: int) -> str:
     """Returns why srun is retrying to create the replica's latest job step, or "" if it is not retrying."""
     steps = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
     newest = max(steps, key=lambda path: int(path.stem.partition("_")[2] or 0), default=None)
-    with contextlib.suppress(OSError):
-        if newest is not None:
-            with newest.open("rb") as file:
-                file.seek(max(0, newest.stat().st_size - LOG_BYTES))
-                matches = SRUN_MESSAGE.findall(file.read().decode(errors="replace"))
-                return str(matches[-1]) if matches else ""
-    return ""
+    matches = SRUN_MESSAGE.findall(read_log(newest, -LOG_BYTES)) if newest else []
+    return str(matches[-1]) if matches else ""

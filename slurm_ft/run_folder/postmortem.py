@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_log
 from slurm_ft.util.truncation import truncate
 
 TAIL_BYTES = 4000
@@ -45,12 +45,7 @@ def _valid_unicode(text: str) -> str:
 
 def tail(path: Path) -> str:
     """Returns up to 20 lines from the end of a log, or '' if it is unreadable."""
-    try:
-        with open(path, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
-            return "\n".join(file.read().decode("utf-8", errors="replace").splitlines()[-20:])
-    except OSError:
-        return ""
+    return "\n".join(read_log(path, -TAIL_BYTES).splitlines()[-20:])
 
 
 def read_rank_failure(paths: RunPaths, replica: int, attempt: int, rank: int) -> tuple[str, str]:

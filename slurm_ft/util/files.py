@@ -66,6 +66,14 @@ def read_number(path: Path) -> float | None:
         return None
 
 
+def read_log(path: Path, start: int) -> str:
+    """Returns a log from byte `start` on, or '' if it is unreadable. A negative `start` counts from the end."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        file.seek(start if start >= 0 else max(0, os.fstat(file.fileno()).st_size + start))
+        return file.read().decode(errors="replace")
+    return ""
+
+
 def absolute(path: str) -> str:
     """Like os.path.abspath, but leaves URLs and the empty path alone."""
     return os.path.abspath(path) if path and "://" not in path else path

@@ -8,7 +8,6 @@ environment, and a note gives the reason.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import logging
 import os
@@ -34,6 +33,7 @@ from slurm_ft.launch.staging.mirror import broadcast_path
 from slurm_ft.launch.staging.pack import Archive
 from slurm_ft.node.rank_command import expand_titan, is_python
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_log
 
 log = logging.getLogger("slurm_ft.controller")
 
@@ -168,7 +168,7 @@ class Staging:
         self._exit = asyncio.ensure_future(holders.wait())
         while True:
             ended = self._exit.done()  # before the read, so that the holders' last lines count
-            text = await asyncio.to_thread(_read_from, log, offset)
+            text = await asyncio.to_thread(read_log, log, offset)
             results = dict(RESULT_LINE.findall(text))
             if len(results) >= len(hosts) or ended or time.monotonic() > deadline:
                 silence = f"staging ended early; see {log}" if ended else "the node did not finish unpacking in time"
@@ -217,10 +217,3 @@ async def _run(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[int, st
         out.decode(),
         lines[-1] if lines else f"{argv[0]} exited with code {process.returncode}",
     )
-
-
-def _read_from(path: Path, start: int) -> str:
-    with contextlib.suppress(OSError), open(path, "rb") as log:
-        log.seek(start)
-        return log.read().decode(errors="replace")
-    return ""

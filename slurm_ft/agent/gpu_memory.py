@@ -82,12 +82,6 @@ class GpuMemory:
         unowned = {gpu.bus_id: gpu.used - self._staying.get(gpu.bus_id, 0) for gpu in own}
         if max(unowned.values(), default=0) > gpus.IDLE_BYTES:  # spares the usual restart a run of nvidia-smi
             for holder in gpus.holders(self._root):
-                if holder.bus_id in unowned and self._is_running(holder.pid):
+                if holder.bus_id in unowned and procfs.is_running(holder.pid, self._root / "proc"):
                     unowned[holder.bus_id] -= holder.bytes + gpus.IDLE_BYTES  # its share omits the driver's tables
         return {bus_id: size for bus_id, size in unowned.items() if size > gpus.IDLE_BYTES}
-
-    def _is_running(self, pid: int) -> bool:
-        try:
-            return not procfs.stat(pid, self._root / "proc").is_zombie
-        except OSError:
-            return False

@@ -13,6 +13,7 @@ import os
 import re
 import time
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
 from slurm_ft.run_folder.holdings import RankHoldings
@@ -59,7 +60,8 @@ class SharedMemory:
         """Returns those that have exited. Workers die a moment after their rank; a PID that stays has a new owner."""
         deadline = time.monotonic() + EXIT_TIMEOUT
         living = pids
-        while (living := set(filter(self._lives, living))) and time.monotonic() < deadline:
+        is_running = partial(procfs.is_running, proc=self._proc)
+        while (living := set(filter(is_running, living))) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
         return pids - living
 
@@ -75,12 +77,6 @@ class SharedMemory:
                     os.unlink(path)
                     removed.append(path)
         return removed
-
-    def _lives(self, pid: int) -> bool:
-        try:
-            return not procfs.stat(pid, self._proc).is_zombie
-        except OSError:
-            return False
 
     def _mapped(self, pid: int) -> dict[str, int]:
         try:

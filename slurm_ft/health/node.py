@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import resource
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from slurm_ft import env
 from slurm_ft.core.memory import Workload
 from slurm_ft.health.network import has_rdma
 from slurm_ft.node import gpus
+from slurm_ft.util import procfs
 
 GIB = 1 << 30
 MIB = 1 << 20
@@ -184,7 +185,7 @@ def _mapped(root: Path) -> set[str]:
 def job_processes(requirements: NodeRequirements) -> set[int]:
     """Returns the PIDs of the current job's processes, except orphaned ranks."""
     job = requirements.environ.get("SLURM_JOB_ID", "")
-    processes = _processes(requirements.root) if job else []
+    processes = _processes(requirements.root) if job else ()
     return {
         pid
         for pid, parent, environ in processes
@@ -192,15 +193,9 @@ def job_processes(requirements: NodeRequirements) -> set[int]:
     }
 
 
-def _processes(root: Path) -> list[tuple[int, int, dict[str, str]]]:
-    """Returns (PID, parent PID, environment) for each inspectable process."""
-    processes = []
-    for process in (root / "proc").glob("[0-9]*"):
-        try:
-            text = (process / "environ").read_bytes().decode(errors="replace")
-            parent = int((process / "stat").read_text(errors="replace").rpartition(")")[2].split()[1])
-        except (OSError, ValueError, IndexError):
-            continue
-        environ = dict(item.split("=", 1) for item in text.split("\0") if "=" in item)
-        processes.append((int(process.name), parent, environ))
-    return sorted(processes, key=lambda item: item[0])
+def _processes(root: Path) -> Iterator[tuple[int, int, dict[str, str]]]:
+    """Yields (PID, parent PID, environment) for each inspectable process."""
+    proc = root / "proc"
+    for pid in sorted(int(process.name) for process in proc.glob("[0-9]*")):
+        with contextlib.suppress(OSError):
+            yield pid, procfs.stat(pid, proc).parent, procfs.environ(pid, proc)

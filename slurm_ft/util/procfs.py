@@ -63,6 +63,12 @@ def stat(pid: int, proc: Path = ROOT) -> Stat:
     )
 
 
+def is_running(pid: int, proc: Path = ROOT) -> bool:
+    with contextlib.suppress(OSError):
+        return not stat(pid, proc).is_zombie
+    return False
+
+
 def usage(pid: int, proc: Path = ROOT) -> Usage:
     fields = _stat_fields(pid, proc)
     io = dict(line.split(": ") for line in _read(pid, "io", proc).splitlines())

@@ -35,7 +35,7 @@ def gpu_host(root: Path, gpus: int = 2, used: int = 0) -> Path:
 
 
 def process(root: Path, pid: int, parent: int = 7, **environment: str) -> None:
-    write_files(root, **{f"proc/{pid}/stat": f"{pid} (python (x)) S {parent} 0"})
+    write_files(root, **{f"proc/{pid}/stat": f"{pid} (python (x)) S {parent}" + " 0" * 18})
     text = "\0".join(f"{name}={value}" for name, value in environment.items())
     write_files(root, **{f"proc/{pid}/environ": text})
 

@@ -77,12 +77,6 @@ def probe_peer(address: str, port: int, secret: str, local_address: str = "") ->
     return float(response) - (started + ended) / 2, transport
 
 
-def publish_endpoint(folder: Path, host: str, endpoint: Mapping[str, object]) -> None:
-    temporary = folder / f".{host}"
-    temporary.write_text(json.dumps(endpoint), encoding="utf-8")
-    temporary.rename(folder / host)
-
-
 def wait_for_endpoints(
     folder: Path, hosts: Sequence[str], seconds: float = VISIBILITY_TIMEOUT
 ) -> dict[str, dict[str, object]]:

@@ -27,10 +27,10 @@ from slurm_ft.health.peers import (
     VISIBILITY_TIMEOUT,
     ProbeServer,
     probe_peer,
-    publish_endpoint,
     wait_for_endpoints,
 )
 from slurm_ft.health.runner import Check, run_checks
+from slurm_ft.util.files import write_json
 
 CHUNK_CHARS = 400
 """Characters of a response per output line. Slurm splits lines longer than 1024 bytes and interleaves them with
@@ -66,7 +66,7 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
         try:
             server = ProbeServer(address, request["word"], request["transport"]) if address else None
             if server is not None:
-                publish_endpoint(folder, host, {"address": address, "port": server.port})
+                write_json(folder / host, {"address": address, "port": server.port})
         except OSError as error:
             faults.append(f"{folder.parent} cannot be written: {error}")
     extra_checks: dict[str, Check] = {"programs and libraries": partial(search_path_faults, request["folders"])}

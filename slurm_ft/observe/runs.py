@@ -38,14 +38,7 @@ def is_run(folder: Path) -> bool:
     """
     paths = RunPaths(folder)
     submitted = () if "SLURM_JOB_ID" in os.environ else (paths.submitted,)
-    return any(_is_file(path) for path in (paths.spec, paths.events, paths.state, *submitted))
-
-
-def _is_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:
-        return False
+    return any(os.path.isfile(path) for path in (paths.spec, paths.events, paths.state, *submitted))
 
 
 def _created_at(folder: Path) -> float:
@@ -168,7 +161,7 @@ def read(paths: RunPaths, now: float) -> RunReading:
     try:
         status = from_state(read_json(paths.state))
     except RunFolderError as error:
-        if not _is_file(paths.events):
+        if not os.path.isfile(paths.events):
             return RunReading(with_name(RunStatus(t=None), paths), (error.message,) if paths.state.exists() else ())
         warnings = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
         return RunReading(_from_events(ledger_of(paths), paths, now), warnings)
@@ -177,7 +170,7 @@ def read(paths: RunPaths, now: float) -> RunReading:
 
 def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Fills in each replica's reason from the event log. The final `state.json` of a run has no reasons."""
-    if status.ended is None or all(row.reason for row in status.replicas) or not _is_file(paths.events):
+    if status.ended is None or all(row.reason for row in status.replicas) or not os.path.isfile(paths.events):
         return status
     reasons = {row.id: row.reason for row in _from_events(ledger_of(paths), paths, now).replicas}
     rows = (row if row.reason else replace(row, reason=reasons.get(row.id, "")) for row in status.replicas)
@@ -207,7 +200,7 @@ def with_name(status: RunStatus, paths: RunPaths) -> RunStatus:
 def _refresh_from_log(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:
     """Prefers the event log if `state.json` is stale, as when the controller was killed between writing the two."""
     age = status.age(now)
-    if status.ended is not None or (age is not None and age <= STALE_SECONDS) or not _is_file(paths.events):
+    if status.ended is not None or (age is not None and age <= STALE_SECONDS) or not os.path.isfile(paths.events):
         return status
     with contextlib.suppress(OSError):
         if status.t is not None and paths.events.stat().st_mtime <= status.t:

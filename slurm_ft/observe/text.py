@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import re
-import signal
 import textwrap
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,6 +24,7 @@ from slurm_ft.errors import (
     UsageError,
 )
 from slurm_ft.slurm.hostlist import compress
+from slurm_ft.util.processes import signal_name
 
 NOTHING = "-"
 ELLIPSIS = "…"
@@ -200,14 +200,7 @@ def exit_meaning(code: int | None) -> str:
         return "still running"
     if code in EXIT_MEANINGS:
         return EXIT_MEANINGS[code]
-    return f"terminated by {_signal_name(code - 128)}" if 128 < code < 193 else "the program's own exit code"
-
-
-def _signal_name(number: int) -> str:  # duplicated from slurm_ft.util.processes to avoid importing asyncio
-    try:
-        return signal.Signals(number).name
-    except ValueError:
-        return f"signal {number}"
+    return f"terminated by {signal_name(code - 128)}" if 128 < code < 193 else "the program's own exit code"
 
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))

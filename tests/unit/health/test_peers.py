@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.health.peers import ProbeServer, clock_offsets, probe_peer, publish_endpoint, wait_for_endpoints
+from slurm_ft.health.peers import ProbeServer, clock_offsets, probe_peer, wait_for_endpoints
+from slurm_ft.util.files import write_json
 
 
 @given(st.lists(st.floats(-1e4, 1e4), min_size=1, max_size=9))
@@ -28,6 +29,6 @@ def test_probe_server_requires_the_secret() -> None:
 
 
 def test_unpublished_endpoints_are_omitted(tmp_path: Path) -> None:
-    publish_endpoint(tmp_path, "n1", {"port": 5})
+    write_json(tmp_path / "n1", {"port": 5})
     assert wait_for_endpoints(tmp_path, ["n1"]) == {"n1": {"port": 5}}
     assert wait_for_endpoints(tmp_path, ["n1", "n2"], 0.0) == {"n1": {"port": 5}}

@@ -72,6 +72,6 @@ class KeeperRequests:
             self._send_heartbeat()  # the controller starts the keepers in their own job step
             return
         try:
-            start_local_keeper(KeeperRequest.of(self._paths, [self._host], 1, self._spec.policy.orphan_timeout))
+            start_local_keeper(KeeperRequest(self._paths, (self._host,), 1, self._spec.policy.orphan_timeout))
         except LaunchError:
             self._start_deadline = 0.0

@@ -191,12 +191,6 @@ class KeeperRequest:
     stop_signal: ClassVar[signal.Signals] = signal.SIGHUP
     """Keepers ignore SIGTERM, which Slurm sends to all job steps before the run has saved."""
 
-    @classmethod
-    def of(
-        cls, paths: RunPaths, hosts: Sequence[str], start: int, orphan_timeout: float, copies: int = 1
-    ) -> KeeperRequest:
-        return cls(paths, tuple(hosts), start, orphan_timeout, copies)
-
     @property
     def name(self) -> str:
         return f"sft-keeper-{self.start}"

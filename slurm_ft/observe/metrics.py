@@ -11,7 +11,7 @@ import contextlib
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -37,6 +37,7 @@ class Definition(NamedTuple):
     help: str
 
 
+RECOVERY_SECONDS = "slurm_ft_recovery_seconds"
 METRICS = {
     "slurm_ft_run_info": Definition("gauge", "Always 1. The labels give the run's name, latest job ID and cluster"),
     "slurm_ft_run_well": Definition(
@@ -53,7 +54,7 @@ METRICS = {
     "slurm_ft_restarts_total": Definition(
         "counter", "Replica restarts, by restart level (label rung): in place, in a new job step or on a spare node"
     ),
-    "slurm_ft_recovery_seconds": Definition(
+    RECOVERY_SECONDS: Definition(
         "histogram", "Time from a failure to the next committed sync step, or without torchft the next training step"
     ),
     "slurm_ft_goodput_ratio": Definition(
@@ -95,7 +96,8 @@ class RunMetrics:
         with self._lock:
             self._ledger.catch_up(self._log)
             by_name: dict[str, list[Sample]] = {}
-            for metric, sample in self._samples(now):
+            for sample in self._samples(now):
+                metric = RECOVERY_SECONDS if sample.name.startswith(RECOVERY_SECONDS) else sample.name
                 labels = {"run": self._paths.root.name, **sample.labels}
                 by_name.setdefault(metric, []).append(sample._replace(labels={k: _utf8(v) for k, v in labels.items()}))
             return by_name
@@ -105,23 +107,22 @@ class RunMetrics:
         """Whether the run had ended at the last `read`."""
         return self._ledger.state.ended is not None
 
-    def _samples(self, now: float) -> Iterator[tuple[str, Sample]]:
+    def _samples(self, now: float) -> Iterator[Sample]:
         state: dict[str, Any] = {}
         with contextlib.suppress(RunFolderError):
             state = read_json(self._paths.state)
         run_status = self._read_status(now, status.from_state(state))
         alive = liveness.is_alive(self._paths, run_status, now)
-        yield from _plain(_of_run(run_status, alive))
-        yield from _plain(_of_training(run_status, self._ledger))
-        yield from _plain(_of_incidents(self._ledger.incidents.all))
-        for sample in _recoveries(self._ledger.incidents.all):
-            yield "slurm_ft_recovery_seconds", sample
-        yield from _plain(_of_goodput(self._ledger))
+        yield from _of_run(run_status, alive)
+        yield from _of_training(run_status, self._ledger)
+        yield from _of_incidents(self._ledger.incidents.all)
+        yield from _recoveries(self._ledger.incidents.all)
+        yield from _of_goodput(self._ledger)
         if self._ledger.sessions:
             hosts = self._ledger.state
-            yield from _plain([Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unhealthy.keys()))])
+            yield Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unhealthy.keys()))
         if run_status.ended is None and (ends := get_number(state, "ends")):
-            yield from _plain([Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)])
+            yield Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)
 
     def _read_status(self, now: float, state: RunStatus) -> RunStatus:
         """Returns the status from the event log, updated with the newer progress in `state.json`."""
@@ -134,10 +135,6 @@ class RunMetrics:
 def _utf8(text: str) -> str:
     """Replaces characters that UTF-8 cannot encode. Directory names may contain arbitrary bytes."""
     return text.encode("utf-8", "replace").decode()
-
-
-def _plain(samples: Iterable[Sample]) -> Iterator[tuple[str, Sample]]:
-    return ((sample.name, sample) for sample in samples)
 
 
 def is_healthy(run_status: RunStatus, alive: bool | None) -> bool:
@@ -192,14 +189,13 @@ def _of_incidents(incidents: Sequence[Incident]) -> Iterator[Sample]:
 
 
 def _recoveries(incidents: Sequence[Incident]) -> Iterator[Sample]:
-    name = "slurm_ft_recovery_seconds"
     ends = (incident.recovery_seconds for incident in incidents if incident.outcome == "healed")
     durations = [seconds for seconds in ends if seconds is not None]
     first = Counter(next(bucket for bucket in BUCKETS if seconds <= bucket) for seconds in durations)
     for bucket, count in zip(BUCKETS, accumulate(first[bucket] for bucket in BUCKETS), strict=True):
-        yield Sample(f"{name}_bucket", {"le": format_number(bucket)}, count)
-    yield Sample(f"{name}_sum", {}, math.fsum(durations))
-    yield Sample(f"{name}_count", {}, len(durations))
+        yield Sample(f"{RECOVERY_SECONDS}_bucket", {"le": format_number(bucket)}, count)
+    yield Sample(f"{RECOVERY_SECONDS}_sum", {}, math.fsum(durations))
+    yield Sample(f"{RECOVERY_SECONDS}_count", {}, len(durations))
 
 
 def _of_goodput(ledger: Ledger) -> Iterator[Sample]:

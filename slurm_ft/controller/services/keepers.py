@@ -98,7 +98,7 @@ class Keepers:
         return [host for host in (*hosts, *state.spares) if host not in state.removed]
 
     def _request(self, hosts: list[str], start: int) -> KeeperRequest:
-        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self.copies)
+        return KeeperRequest(self._paths, tuple(hosts), start, self._spec.policy.orphan_timeout, self.copies)
 
     def _launch(self, hosts: list[str]) -> None:
         self._starts += 1

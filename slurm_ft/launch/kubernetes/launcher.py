@@ -87,6 +87,6 @@ class KubernetesLauncher(Launcher):
         agent = [*request.agent_argv(), f"--host={host}"]
         keeper_argv: list[str] = []
         if self._spec.replica.keeper != "off":
-            keeper = KeeperRequest.of(request.paths, [host], 1, self._spec.policy.orphan_timeout)
+            keeper = KeeperRequest(request.paths, (host,), 1, self._spec.policy.orphan_timeout)
             keeper_argv = ["--", *keeper.agent_argv(), f"--host={host}"]
         return [sys.executable, ENTRY, str(request.log), "--", *agent, *keeper_argv]

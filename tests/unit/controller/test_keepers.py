@@ -33,7 +33,7 @@ PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e"
 
 
 def test_keeper_job_step_survives_a_node_failure() -> None:
-    request = KeeperRequest.of(RunPaths("/runs/a run"), ["n1", "n2", "n4"], 1, 900.0)
+    request = KeeperRequest(RunPaths("/runs/a run"), ("n1", "n2", "n4"), 1, 900.0)
     argv = keeper_argv(request, Allocation("4711", cpus_per_host=72, gpus_per_host=8))
     assert {"--job-name=sft-keeper-1", "--nodelist=n[1-2,4]", "--ntasks=3", "--mem=0", "--overlap"} <= set(argv)
     assert {"--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--gres=none", "--cpus-per-task=72"} <= set(argv)

@@ -104,7 +104,7 @@ def test_srun_inherits_the_cluster_but_no_options() -> None:
 
 def test_only_job_steps_that_may_use_the_fabric_get_a_vni() -> None:
     allocation = replace(ALLOCATION, options=("--network", "single_node_vni", "--gpu-bind=none"))
-    keepers = KeeperRequest.of(REQUEST.paths, ["a", "b"], 1, 1.0)
+    keepers = KeeperRequest(REQUEST.paths, ("a", "b"), 1, 1.0)
     for argv in (keeper_argv(keepers, allocation), head_argv("a", 2, allocation, []), probe_argv(allocation, "a")):
         assert [arg for arg in argv if "vni" in arg] == ["--network=no_vni"]
         assert "--gpu-bind=none" in argv

@@ -115,7 +115,7 @@ def test_configless_slurm_variables_reach_job_steps() -> None:
 
 def test_site_options_reach_every_srun(tmp_path: Path) -> None:
     allocation = Allocation("12", 4, 2, ("--gpu-bind=none",))
-    keepers = KeeperRequest.of(RunPaths(tmp_path), ("node1",), 1, 1.0)
+    keepers = KeeperRequest(RunPaths(tmp_path), ("node1",), 1, 1.0)
     for argv in (
         srun_argv(allocation, "n", ["node1"], ["true"]),
         probe_argv(allocation, "node1"),

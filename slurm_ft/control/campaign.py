@@ -29,15 +29,13 @@ Injector = Callable[[PlannedFault, int | None, int], str]
 """Injects a fault into a replica (None: the whole run) and rank. Returns an error message, or "" on success."""
 
 
-def request_injector(
-    paths: RunPaths, watch: RunWatch, wait: Wait = time.sleep, clock: Now = time.monotonic
-) -> Injector:
+def request_injector(paths: RunPaths, watch: RunWatch) -> Injector:
     """Returns an injector that sends requests to the run's controller, as `slurm-ft inject` does."""
 
     def send(fault: PlannedFault, replica: int | None, rank: int) -> str:
         request = injection_request(replica, rank, fault.kind)
         try:
-            inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT, wait, clock))
+            inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT))
         except RunFailed as error:
             return error.message
         return ""

@@ -308,15 +308,15 @@ def _scancel_id(paths: RunPaths, job: str) -> str:
     return job
 
 
-def is_head(pid: int, paths: RunPaths, proc: Path = procfs.ROOT) -> bool:
+def is_head(pid: int, paths: RunPaths) -> bool:
     """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
     claim = liveness.holder(paths)
     try:
-        argv = procfs.argv(pid, proc)
+        argv = procfs.argv(pid)
     except OSError:
         return False
     is_slurm_ft = any("slurm_ft" in arg or "slurm-ft" in arg for arg in argv)
-    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim, proc)
+    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim)
 
 
 def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:

@@ -35,7 +35,6 @@ class Step:
 
     job_id: str
     replica: int
-    number: int
     hosts: tuple[str, ...]
     launched: float
     ended: str
@@ -131,7 +130,7 @@ def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Step]
         hosts = tuple(str(host) for host in event.data.get("hosts") or ())
         ended = ends.get((job, event.replica, _number(event)), "")
         name = str(event.data.get("name") or f"sft-r{event.replica}-s{_number(event)}")
-        steps.append(Step(job, event.replica, _number(event), hosts, event.t, ended, tuple(during), None, name))
+        steps.append(Step(job, event.replica, hosts, event.t, ended, tuple(during), None, name))
     return steps
 
 

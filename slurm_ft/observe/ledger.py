@@ -36,7 +36,6 @@ class Attempt:
     replica: int
     number: int
     started: float
-    restart_level: str = ""
     first: float | None = None
     newest: float | None = None
     end: float | None = None
@@ -255,7 +254,7 @@ class Ledger:
             return None
         key = (event.replica, number)
         if event.kind is Kind.RANKS_STARTED and key not in session.attempts:
-            attempt = Attempt(event.replica, number, event.t, str(event.data.get("rung", "")))
+            attempt = Attempt(event.replica, number, event.t)
             session.attempts[key] = session.running[event.replica] = attempt
         return session.attempts.get(key)
 

@@ -26,9 +26,8 @@ class LockFile(NamedTuple):
 class RankHoldings:
     """What one rank has not released. `segments` are names in /dev/shm, and `pids` includes the rank's workers."""
 
-    def __init__(self, file: Path, attempt: int, host: str) -> None:
+    def __init__(self, file: Path, host: str) -> None:
         self.file = file
-        self.attempt = attempt
         self.host = host
         self.pids: set[int] = set()
         self.locks: dict[str, LockFile] = {}
@@ -46,7 +45,7 @@ def read_holdings(run: str, replica: int, before: int) -> list[RankHoldings]:
         with contextlib.suppress(OSError, ValueError, TypeError):  # another agent has deleted it, or it is not ours
             attempt, _, host = file.name.split(".", 2)
             if int(attempt) < before:
-                found.append(_replay(RankHoldings(file, int(attempt), host)))
+                found.append(_replay(RankHoldings(file, host)))
     return found
 
 

@@ -235,12 +235,12 @@ def _is_free(folder: Path, claim: Claim) -> bool:
     return claim.ended is not None or not claim.pid or (claim.machine == machine() and not held_here(folder, claim))
 
 
-def held_by_process(folder: Path, claim: Claim, proc: Path = procfs.ROOT) -> bool:
+def held_by_process(folder: Path, claim: Claim) -> bool:
     """Returns whether the claim's process on this machine has the lease file open. The PID alone may have been
     reused."""
     try:
         lease_file = os.stat(folder / str(claim.epoch))
-        descriptors = list((proc / str(claim.pid) / "fd").iterdir())
+        descriptors = list((procfs.ROOT / str(claim.pid) / "fd").iterdir())
     except OSError:
         return False
     for descriptor in descriptors:

@@ -51,10 +51,10 @@ def number(value: Json) -> int | NoTime:
     return int(value) if isinstance(value, str) and value.strip().isdigit() else NoTime.UNKNOWN
 
 
-def integer(value: Json, default: int = 0) -> int:
-    """Parses an integer. Returns `default` if it is unset or infinite."""
+def integer(value: Json) -> int:
+    """Parses an integer. Returns 0 if it is unset or infinite."""
     parsed = number(value)
-    return default if isinstance(parsed, NoTime) else parsed
+    return 0 if isinstance(parsed, NoTime) else parsed
 
 
 def state(value: Json) -> StateField:
@@ -148,7 +148,7 @@ def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
         nodes = row.get("nodes") or {}
         yield AccountRow(
             job_id=name,
-            step=_step(step.get("id"), str(step.get("name") or "")),
+            step=_step(step.get("id")),
             name=str(step.get("name") or ""),
             state=state(row.get("state")),
             exit_code=exit_code(row.get("exit_code")),
@@ -164,7 +164,7 @@ def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
 _NAMED_STEPS = {"-5": "batch", "-4": "extern", "-6": "interactive"}
 
 
-def _step(value: Json, name: str) -> str:
+def _step(value: Json) -> str:
     """Normalizes a step ID: `1.2`, {"step_id": 2} and 2 all become "2". IDs near 2**32 become names like "batch"."""
     if isinstance(value, Mapping):
         value = value.get("step_id", "")

@@ -92,13 +92,11 @@ class PageCache:
 class Dashboard(ThreadingHTTPServer):
     """Serves the page of one run. Raises UsageError if the port is unavailable."""
 
-    daemon_threads = True
-
     def __init__(self, paths: RunPaths, port: int = 0) -> None:
         self.token = secrets.token_urlsafe(24)
-        self.session_key = secrets.token_urlsafe(24)
+        session_key = secrets.token_urlsafe(24)
         # Cookies are not scoped by port, so each dashboard needs its own cookie name.
-        self.cookie = f"slurm-ft-{hashlib.sha256(self.token.encode()).hexdigest()[:12]}={self.session_key}"
+        self.cookie = f"slurm-ft-{hashlib.sha256(self.token.encode()).hexdigest()[:12]}={session_key}"
         self.closed = threading.Event()
         self.paths = paths
         try:

@@ -116,7 +116,7 @@ def test_the_files_of_a_worker_that_is_still_dying_are_removed(tmp_path, monkeyp
         path.touch()
         monkeypatch.setattr("time.sleep", lambda seconds: (worker.kill(), worker.wait()))
         memory = SharedMemory()
-        holdings = RankHoldings(tmp_path, 1, "n1")
+        holdings = RankHoldings(tmp_path, "n1")
         holdings.pids.add(worker.pid)
         memory.add_holdings(holdings)
         worker.kill()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -26,7 +27,18 @@ from slurm_ft.native import (
     load,
     unique_id,
 )
-from slurm_ft.node.nccl_plugins import parse_selected_network
+
+
+def parse_selected_network(log: str) -> str:
+    """Returns the network named in an NCCL_DEBUG=INFO log, such as `Socket` or `IB`, or '' if there is none.
+
+    The libfabric provider is appended if the log names one, as in `AWS Libfabric (cxi)`.
+    """
+    networks = re.findall(r"Using network (.+?)\s*$", log, re.MULTILINE)
+    provider = re.findall(r"[Ss]elected [Pp]rovider is ([\w;-]+)", log)
+    if not networks:
+        return ""
+    return f"{networks[-1]} ({provider[-1]})" if provider else str(networks[-1])
 
 
 def collectives(library: Library) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -40,15 +39,3 @@ def requested_plugins(environ: Mapping[str, str]) -> list[str]:
 def _find(name: str, folders: Iterable[str]) -> str:
     paths = [name] if "/" in name else [os.path.join(folder, name) for folder in folders]
     return next((path for path in paths if os.path.exists(path)), "")
-
-
-def parse_selected_network(log: str) -> str:
-    """Returns the network named in an NCCL_DEBUG=INFO log, such as `Socket` or `IB`, or '' if there is none.
-
-    The libfabric provider is appended if the log names one, as in `AWS Libfabric (cxi)`.
-    """
-    networks = re.findall(r"Using network (.+?)\s*$", log, re.MULTILINE)
-    provider = re.findall(r"[Ss]elected [Pp]rovider is ([\w;-]+)", log)
-    if not networks:
-        return ""
-    return f"{networks[-1]} ({provider[-1]})" if provider else str(networks[-1])

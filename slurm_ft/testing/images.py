@@ -127,13 +127,6 @@ def _bundle(folder: Path) -> Image:
     return Image("oci", str(folder))
 
 
-def oci_conf(folder: Path) -> str:
-    """Returns a Slurm oci.conf for runc, with runc's state in `folder`."""
-    commands = {"Query": "state", "Kill": "kill --all", "Delete": "delete --force", "Run": "run --bundle %b"}
-    lines = (f'RunTime{action}="runc --root={folder} {command} %n.%u.%j.%s.%t"' for action, command in commands.items())
-    return "\n".join(lines) + "\n"
-
-
 SETTINGS = """\
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]

@@ -19,6 +19,13 @@ from tests.waiting import wait_until
 __all__ = ["submit"]
 
 
+def oci_conf(folder: Path) -> str:
+    """Returns a Slurm oci.conf for runc, with runc's state in `folder`."""
+    commands = {"Query": "state", "Kill": "kill --all", "Delete": "delete --force", "Run": "run --bundle %b"}
+    lines = (f'RunTime{action}="runc --root={folder} {command} %n.%u.%j.%s.%t"' for action, command in commands.items())
+    return "\n".join(lines) + "\n"
+
+
 @pytest.fixture(params=["podman", "oci"])
 def image(request: pytest.FixtureRequest, devcluster: DevCluster, tmp_path: Path) -> Iterator[Image]:
     if why := images.unavailable_reason(request.param):
@@ -26,7 +33,7 @@ def image(request: pytest.FixtureRequest, devcluster: DevCluster, tmp_path: Path
     folder = tmp_path / "image"
     folder.mkdir()
     conf = devcluster.folder / "oci.conf"
-    conf.write_text(images.oci_conf(tmp_path / "runc"))
+    conf.write_text(oci_conf(tmp_path / "runc"))
     yield images.make(request.param, folder)
     conf.unlink()
 

@@ -1,8 +1,9 @@
 from pathlib import Path
 
 import pytest
+from gpu_parts.collectives import parse_selected_network
 
-from slurm_ft.node.nccl_plugins import network_plugins, parse_selected_network
+from slurm_ft.node.nccl_plugins import network_plugins
 
 
 def test_plugin_search_matches_nccl(tmp_path: Path) -> None:

@@ -102,7 +102,7 @@ def status(folder: Path | None) -> None:
     click.echo(f"folder {cluster.folder}")
     for role in ("munged", "slurmctld", "watcher"):
         pids = [str(process.pid) for process in cluster.processes(role) if process.role == role]
-        click.echo(f"{role} {pids[0] if pids else 'not attach_running'}")
+        click.echo(f"{role} {pids[0] if pids else 'not running'}")
     for host in cluster.hosts:
         processes = cluster.processes(host)
         daemon = next((str(process.pid) for process in processes if process.role == "slurmd"), "none")

@@ -61,7 +61,7 @@ class Script:
         self.steps = []
         self.monkeypatch.setattr(saver, "_saver", None)
         self.monkeypatch.setattr(protection, "_reporter", protection.Reporter())
-        self.monkeypatch.setattr(progress, "on_step", protection._reporter.on_step)
+        self.monkeypatch.setattr(progress.step_completed, "subscribers", (protection._reporter.on_step,))
         self.attempts += 1
         self.monkeypatch.setenv("SLURM_FT_ATTEMPT", str(self.attempts))
         torch.manual_seed(0)

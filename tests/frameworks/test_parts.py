@@ -301,7 +301,9 @@ def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
     assert checkpoint_files.trainer_step(tmp_path) is None
 
 
-def test_replicated_optimizer_gets_a_warning(capsys):
+def test_replicated_optimizer_gets_a_warning(capsys, monkeypatch):
     replicated = pytest.importorskip("slurm_ft.train.replicas.optimizer.replicated")
-    assert protector.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])
+    optimizer = object.__new__(replicated.ReplicatedOptimizer)
+    monkeypatch.setattr(protector.managers, "replicated_optimizers", [optimizer])
+    assert protector.has_replicated_optimizer("Trainer", [optimizer])
     assert "--replicas 1" in capsys.readouterr().err

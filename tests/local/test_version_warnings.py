@@ -10,7 +10,7 @@ from slurm_ft.train.patches.registry import PATCHES
 from tests.local.running import PYTHON
 
 UNTESTED = "torch version 9.0.0 is untested"
-LOST = PATCHES["load_tracking"].without
+LOST = PATCHES["loads"].without
 
 
 def install(run, package, version, source=""):

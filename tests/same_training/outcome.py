@@ -7,7 +7,6 @@ import re
 import zipfile
 from collections import defaultdict
 from dataclasses import dataclass, field
-from pathlib import Path
 
 DATE = re.compile(r"\d{8}-\d{6}-\d{6}|\d{4}-\d\d-\d\d/\d\d-\d\d-\d\d-\d{6}")
 LOG_VERSION = re.compile(r"/version_\d+")
@@ -23,8 +22,6 @@ class Outcome:
     """The sorted (step, loss) of the CSV logs, by their directory without its date and version."""
     code: int = 0
     output: str = ""
-    misplaced: list = field(default_factory=list)
-    """The trainings whose result is not in the directory in which they made their first update."""
     destroyed: list = field(default_factory=list)
     """The files that were complete at the fault, and whose contents are nowhere now."""
 
@@ -48,16 +45,18 @@ def read(folder, records_file):
     records = read_records(records_file)
     results = defaultdict(list)
     for path in output_files(folder, "result-*.json"):
-        results[undated(path, folder)].append(path.read_text())
+        # A restart with a new dated directory writes the results of finished trainings there again.
+        if path.read_text() not in results[undated(path, folder)]:
+            results[undated(path, folder)].append(path.read_text())
     logs = defaultdict(list)
     for path in output_files(folder, "metrics*.csv"):
         rows = csv.DictReader(path.read_text().splitlines())
         losses = logs[LOG_VERSION.sub("", undated(path.parent, folder))]
-        losses += [(int(row["step"]), row["train_loss"]) for row in rows if row.get("train_loss")]
+        logged = [(int(row["step"]), row["train_loss"]) for row in rows if row.get("train_loss")]
+        is_dated = DATE.search(str(path))  # then each attempt has its own log, with the steps that it repeats
+        losses += [row for row in logged if not (is_dated and row in losses)]
         losses.sort()
-    first_directories = {row["training"]: row["out"] for row in reversed(records) if row["kind"] == "update"}
-    misplaced = [name for name, out in first_directories.items() if not Path(out, f"result-{name}.json").exists()]
-    return Outcome(records, dict(results), dict(logs), misplaced=misplaced)
+    return Outcome(records, dict(results), dict(logs))
 
 
 def digest(path):

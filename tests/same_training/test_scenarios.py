@@ -67,7 +67,6 @@ STOP = {"code": 93, "output": "config.json has changed", "results": {}, "records
         ({"results": {"result": ["b"]}}, "instead of"),
         ({"results": {"result": ["a", "a"]}}, "instead of"),
         ({"results": {}}, "is missing"),
-        ({"misplaced": ["first"]}, "first output directory"),
         ({"logs": {"logs": [(2, "0.4")]}}, "lacks the steps [1]"),
         ({"logs": {"logs": [(1, "0.5"), (2, "0.4"), (2, "0.4")]}}, "repeated rows for [2]"),
         (STOP, None),

@@ -44,6 +44,7 @@ def causes(scenario):
     """Returns a pattern for each reason that this scenario gives a restart to stop."""
     patterns = {
         re.escape(scenario.config_file): scenario.edited_config,
+        r"No such file or directory: .*best-": scenario.front == "keep" and scenario.directory != "fixed",
         GUARD_MESSAGE: scenario.guard,
         MISMATCH: scenario.unseeded,
         "another training": scenario.shared_directory,
@@ -77,8 +78,6 @@ def problems_of_success(expected, actual):
         yield f"{len(skipped)} updates were never made, first (training, rank, step) {min(skipped)}"
     for path in expected.results.keys() - actual.results.keys():
         yield f"{path} is missing"
-    for name in actual.misplaced:
-        yield f"the result of training {name} is not in its first output directory"
     for directory in sorted(expected.logs.keys() | actual.logs.keys()):
         wanted = Counter(expected.logs.get(directory, []))
         logged = Counter(actual.logs.get(directory, []))

@@ -124,7 +124,7 @@ def turn_off(adapter: str, why: str, remedy: str) -> None:
 
 
 def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
-    unwrapped = [getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers]
+    unwrapped = [each for optimizer in optimizers for each in (optimizer, getattr(optimizer, "optimizer", None))]
     if not any(each is replicated for each in unwrapped for replicated in managers.replicated_optimizers):
         return False
     warn(

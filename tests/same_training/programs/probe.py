@@ -95,7 +95,7 @@ def save(*arguments, **options):
     """Fails a checkpoint when one of its files is about to be written, and others may have been."""
     if sys._getframe(1).f_globals["__name__"].startswith(SCRIPT_OR_FRAMEWORK):
         reaches("save")
-    return torch.serialization.save(*arguments, **options)
+    return TORCH_SAVE(*arguments, **options)
 
 
 if IS_ORACLE and SEEDS.exists():
@@ -105,5 +105,6 @@ if IS_ORACLE and SEEDS.exists():
     torch.set_rng_state(torch.from_numpy(torch_state))
 INITIAL_STATES = pickle.dumps((random.getstate(), numpy.random.get_state(), torch.get_rng_state().numpy()))
 register_optimizer_step_post_hook(after_update)
+TORCH_SAVE = torch.save
 torch.save = save
 gc.freeze()  # saves a second at exit

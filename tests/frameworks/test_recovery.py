@@ -76,7 +76,13 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize(
-    "program", ["keep", pytest.param("trainer", marks=pytest.mark.tier("quick")), "lightning", "trl"]
+    "program",
+    [
+        "keep",
+        pytest.param("trainer", marks=pytest.mark.tier("quick")),
+        "lightning",
+        pytest.param("trl", marks=pytest.mark.tier("long")),
+    ],
 )
 def test_failures_lose_no_update(run, program):
     output = train(run, program, VARIANTS[program])
@@ -114,7 +120,7 @@ def test_kill_on_the_emulated_gpu(run, program, personality, options):
     ("program", "recipes"),
     [
         ("keep", {wrapper: {"wrapper": wrapper, "every": 2} for wrapper in ("fsdp", "zero")}),
-        ("lightning", {"fsdp": {"kind": "Sharded"}}),
+        pytest.param("lightning", {"fsdp": {"kind": "Sharded"}}, marks=pytest.mark.tier("long")),
         ("trainer", {"fsdp": {"fsdp": True, "fsdp_config": {"version": 2}, "max_steps": 6, "save_strategy": "no"}}),
         ("keep", {f"deepspeed{n}": {"wrapper": "deepspeed", "stage": n, "every": 2} for n in (1, 2, 3)}),
     ],
@@ -143,7 +149,7 @@ def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run)
     assert "WithOwnLoop has its own training loop, so a restart uses the last ordinary checkpoint" in output
 
 
-@pytest.mark.parametrize("program", ["trainer", "lightning"])
+@pytest.mark.parametrize("program", ["trainer", pytest.param("lightning", marks=pytest.mark.tier("long"))])
 def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
     """The first recipe fails three times at one step, so it goes back to the checkpoint of step 5."""
     recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}

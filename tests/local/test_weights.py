@@ -30,6 +30,7 @@ def exit_code(run: Run) -> int:
     return run.ended()[0]
 
 
+@pytest.mark.tier("long")
 def test_outlier_among_three_replicas_is_reported_with_its_node(run: Run) -> None:
     """The script uses only torchft's classes."""
     train(run, "--stock", "--sick=2-0", options=("--replicas=3",))

@@ -42,16 +42,17 @@ class StepCounter:
 
     def __init__(self) -> None:
         self.steps = 0
-        self.optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+        # By ID, because an optimizer need not be hashable.
+        self.optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The optimizers that have stepped in this process."""
-        self._in_this_step: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._in_this_step: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def count(self, optimizer: Any) -> int:
-        if not self._in_this_step or optimizer in self._in_this_step:
+        if not self._in_this_step or id(optimizer) in self._in_this_step:
             self.steps += 1
             self._in_this_step.clear()
-        self._in_this_step.add(optimizer)
-        self.optimizers.add(optimizer)
+        self._in_this_step[id(optimizer)] = optimizer
+        self.optimizers[id(optimizer)] = optimizer
         return self.steps
 
 

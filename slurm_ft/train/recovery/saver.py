@@ -132,7 +132,7 @@ class Saver:
 
     def _diverged(self) -> bool:
         """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
-        if optimizers := list(observer.counter.optimizers):
+        if optimizers := list(observer.counter.optimizers.values()):
             from slurm_ft.train.state.finite import all_finite
 
             with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators

@@ -154,7 +154,7 @@ def test_polling_ranks_agree_on_steps_and_on_divergence(monkeypatch):
     store = Store()
     saves = {0: [], 1: []}
     savers = [Saver(rank, 2, lambda: store) for rank in saves]
-    monkeypatch.setattr("slurm_ft.train.patches.observer.counter.optimizers", ())
+    monkeypatch.setattr("slurm_ft.train.patches.observer.counter.optimizers", {})
     for step in range(103, 135):
         for rank, saver in enumerate(savers):
             saver.every_steps = 10

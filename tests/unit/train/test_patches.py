@@ -54,7 +54,7 @@ def test_registry_names_each_replaced_function():
 @pytest.mark.parametrize(("calls", "steps"), [("aaa", "123"), ("abab", "1122"), ("ddgddg", "122344"), ("aabb", "1223")])
 def test_a_training_step_may_call_several_optimizers(calls, steps):
     counter = observer.StepCounter()
-    optimizers = {name: type(name, (), {})() for name in calls}
+    optimizers = {name: type(name, (), {"__hash__": None})() for name in calls}
     assert "".join(str(counter.count(optimizers[name])) for name in calls) == steps
 
 

@@ -98,3 +98,4 @@ while manager.current_step() < options.steps and not finish:
             local(next(iter(model.parameters()))).mul_(1.5)
 print("END", [round(local(parameter).double().sum().item(), 5) for parameter in model.parameters()], flush=True)
 manager.shutdown(wait=False)
+os._exit(0)  # one of torch's threads may abort the process while Python shuts down

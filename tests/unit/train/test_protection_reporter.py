@@ -16,6 +16,7 @@ def rank(monkeypatch):
     channel = SimpleNamespace(send=lambda kind, **fields: sent.append(fields))
     monkeypatch.setattr(progress, "channel", lambda: channel)
     monkeypatch.setattr(protection, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(protection, "sys", SimpleNamespace(modules={}))  # other tests import torchft
     steps = itertools.count(1)
 
     def step(count, seconds=0.0):

@@ -12,6 +12,7 @@ RUN = "SLURM_FT_RUN"
 REPLICA = "SLURM_FT_REPLICA"
 ATTEMPT = "SLURM_FT_ATTEMPT"
 SUBMISSION = "SLURM_FT_SUBMISSION"
+GIVEN_UP_STEP = "SLURM_FT_GIVEN_UP_STEP"
 SEED = "SLURM_FT_SEED"
 WORKDIR = "SLURM_FT_WORKDIR"
 PINNED = "SLURM_FT_PINNED"
@@ -114,6 +115,7 @@ VARIABLES = (
     Variable(REPLICA, "agent", "the replica's index, from 0"),
     Variable(ATTEMPT, "agent", "the replica's attempt number: 1 at first, plus 1 for each restart"),
     Variable(SUBMISSION, "agent", "changes when you resubmit the run, but not in automatic restarts and requeues"),
+    Variable(GIVEN_UP_STEP, "agent", "the training step of a state that keeps failing, and is not resumed again"),
     Variable(SEED, "agent", "the run's seed, from which the default seeds derive; `--env` repeats another run's"),
     Variable(WORKDIR, "agent", "the directory in which the run's command starts"),
     Variable(PINNED, "agent", "the folder with the copies of your files for restarts; empty with `--no-pin-files`"),

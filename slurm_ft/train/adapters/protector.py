@@ -194,6 +194,8 @@ class Protector:
         self._logged_loss: float | None = None
         self._loss_was_finite = True
         self._protection: dict[str, Any] = {"resumes": True}
+        self.lacking: list[str] = []
+        """What training has changed and the loaded checkpoint does not have. Add to it before `verify`."""
         self.total_steps: int | None = None
         self.was_interrupted = bool(training.notes.get("interrupted"))
         """Whether an earlier attempt got SIGTERM. If its handler has told the loop to stop, that no longer holds."""

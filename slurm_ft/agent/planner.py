@@ -222,7 +222,7 @@ class Planner:
 
     @functools.cached_property
     def _submission(self) -> str:
-        return retry(read_submission, self.paths)
+        return retry(read_submission, self.paths).id
 
     @functools.cached_property
     def _seed(self) -> str:

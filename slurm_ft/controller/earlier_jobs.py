@@ -18,8 +18,8 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
-from slurm_ft.run_folder.jit_files import TRAINING_NOTES
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.recovery.journal import Entry
 from slurm_ft.util.files import read_json, write_json
 
 
@@ -55,9 +55,9 @@ def _needs_hooks_to_resume(paths: RunPaths, previous: RunSpec) -> bool:
     if previous.replica.preset.is_set:
         return bool(recorded_checkpoints(paths))
     directory = jit_directory(paths, previous)
-    for notes in map(read_json, directory.glob(f"*/*/{TRAINING_NOTES}")):
-        has_files = any(not path.startswith("step:") for _, path in notes.get("checkpoints", ()))
-        is_adapters = "directories" in notes or "output_dir" in notes.get("outputs", ())
+    for entry in filter(None, map(Entry.read, directory.glob("*/*"))):
+        has_files = any(not each.path.startswith("step:") for each in entry.checkpoints)
+        is_adapters = entry.directories is not None or "output_dir" in entry.outputs
         if has_files or (is_adapters and jit_checkpoints(directory)):
             return True
     return False

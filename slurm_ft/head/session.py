@@ -28,6 +28,7 @@ from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
+from slurm_ft.train.world.results import describe_files
 from slurm_ft.util import log_level
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
@@ -76,7 +77,7 @@ def supervise_run(
         lease = retry(_acquire, paths, spec, location)
         retry(install_spec, paths, spec)
         retry(create_seed, paths)
-        retry(_record_submission, paths, spec, location)
+        retry(_record_submission, paths, spec, location, lease.epoch)
     except OSError as error:
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
@@ -151,12 +152,14 @@ def run_head(
     return code
 
 
-def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> None:
+def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, epoch: int) -> None:
+    has_succeeded = epoch > 1 and leases.read(paths.lease, epoch - 1).ended == EXIT_DONE
+    files = describe_files(paths.pinned) if has_succeeded else None
     if backend_of(spec.cluster).restarts_head:
-        begin_submission(paths, location.job_id, [location.job_id])
+        begin_submission(paths, location.job_id, [location.job_id], spec, files)
     else:
         job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
-        begin_submission(paths, job_id, continued_jobs(paths, job_id, os.environ))
+        begin_submission(paths, job_id, continued_jobs(paths, job_id, os.environ), spec, files)
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:

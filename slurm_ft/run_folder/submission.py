@@ -2,27 +2,84 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import secrets
 import shutil
 import time
 from collections.abc import Collection
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import private
 from slurm_ft.util.files import read_json, write_json
 
+if TYPE_CHECKING:  # ranks read the submission, and import as little as they can
+    from slurm_ft.core.spec import RunSpec
 
-def begin_submission(paths: RunPaths, job_id: str, continued_jobs: Collection[str]) -> None:
-    """Records the job that starts. It keeps the submission's ID if the previous job is one of `continued_jobs`."""
-    previous = _read(paths)
-    continues = previous.get("job_id") in continued_jobs
-    submission = previous["id"] if continues else secrets.token_hex(8)
-    if continues:
+
+@dataclass(frozen=True)
+class Submission:
+    """The contents of `submission.json`. The field names are stored.
+
+    Attributes:
+        id: Stays the same in requeued jobs and in the jobs of a chain.
+        job_id: Its latest job.
+        command: A digest of its command and `--env`, or "" in an earlier release.
+        pins_files: False with `--no-pin-files`.
+        force_resume: True with `--force-resume`.
+        success: The last earlier submission that has ended with exit code 0, if any.
+    """
+
+    id: str = ""
+    job_id: str = ""
+    command: str = ""
+    pins_files: bool = True
+    force_resume: bool = False
+    success: Success | None = None
+
+
+@dataclass(frozen=True)
+class Success:
+    """What a run that has ended with exit code 0 was made from, and the IDs of the submissions `since`.
+
+    `files` are those of train/world/results.py, or None if they were not pinned.
+    """
+
+    command: str
+    files: dict[str, Any] | None
+    since: list[str]
+
+
+def begin_submission(
+    paths: RunPaths,
+    job_id: str,
+    continued_jobs: Collection[str],
+    spec: RunSpec | None = None,
+    succeeded_with: dict[str, Any] | None = None,
+) -> None:
+    """Records the job that starts. It keeps the submission's ID if the previous job is one of `continued_jobs`.
+
+    `succeeded_with` has the previous job's files, if that has ended with exit code 0.
+    """
+    previous = read_submission(paths)
+    if previous.job_id in continued_jobs:
         _record_prologue(paths)
+        current = replace(previous, job_id=job_id)
     else:
+        current = Submission(secrets.token_hex(8), job_id)
+        success = previous.success
+        if succeeded_with is not None:
+            success = Success(previous.command, succeeded_with if previous.pins_files else None, since=[])
+        if success is not None:
+            current = replace(current, success=replace(success, since=[*success.since, current.id]))
         _unpin_files(paths)
-    write_json(paths.submission, {"id": submission, "job_id": job_id}, sync=True)
+    if spec is not None:
+        given = repr((list(spec.replica.command), sorted(spec.replica.environment.items())))
+        command = hashlib.sha256(given.encode()).hexdigest()[:16]
+        current = replace(current, command=command, pins_files=spec.replica.pin_files, force_resume=spec.force_resume)
+    write_json(paths.submission, asdict(current), 0o600, sync=True)
 
 
 def _record_prologue(paths: RunPaths) -> None:
@@ -44,10 +101,8 @@ def _unpin_files(paths: RunPaths) -> None:
     (paths.pinned / "started").touch(mode=0o600)
 
 
-def read_submission(paths: RunPaths) -> str:
-    """Returns the ID of the current submission, or '' if no head has started."""
-    return _read(paths).get("id", "")
-
-
-def _read(paths: RunPaths) -> dict[str, str]:
-    return read_json(paths.submission) if paths.submission.exists() else {}
+def read_submission(paths: RunPaths) -> Submission:
+    """Returns the current submission. Its ID is "" if no head has started."""
+    fields = read_json(paths.submission) if paths.submission.exists() else {}
+    success = fields.pop("success", None)
+    return Submission(**fields, success=Success(**success) if success else None)

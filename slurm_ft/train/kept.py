@@ -31,13 +31,13 @@ from slurm_ft.train.recovery.candidate import LIVE, SNAPSHOT
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.keeping import Kept, Restored, require_unused
+from slurm_ft.train.recovery.loop_recovery import optimizer_settings
 from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, SnapshotSchedule
-from slurm_ft.train.recovery.opening import open_training
+from slurm_ft.train.recovery.opening import Given, open_training
 from slurm_ft.train.runtime import automatic, collectives, managers, protection
 from slurm_ft.train.runtime.keeper_request import request_keeper
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rng import as_stateful
-from slurm_ft.train.state.tensor_layout import digest
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.world import seeds
 
@@ -153,7 +153,7 @@ def _create(
     why = parallelism.unsupported(sources) if modes and parallelism.uses_deepspeed(sources) else ""
     modes = modes if environ.get(env.KEEPER) and not why else frozenset()
 
-    training = open_training(name, _settings(sources)) if is_journaled and (modes or has_jit) else None
+    training = open_training(lambda: _describe(name, sources)) if is_journaled and (modes or has_jit) else None
     jit = JitStore(sources, Catalog(training), wrappers or [], strict=True) if training and has_jit else None
     schedule: AgreedSchedule | SnapshotSchedule = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1")))
     if is_sharded and SNAPSHOT in modes:
@@ -178,10 +178,11 @@ def watch_jit(jit: JitStore, owner: Hashable, remedy: str = USE_KEEPER) -> None:
     jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=remedy))
 
 
-def _settings(sources: TrainingState) -> list[Any]:
-    """Returns what tells the trainings of a sweep apart."""
-    defaults = [getattr(optimizer, "defaults", {}) for optimizer in sources.optimizers]
-    return [digest(sources.signatures()), [(each.get("lr"), each.get("weight_decay")) for each in defaults]]
+def _describe(name: str, sources: TrainingState) -> Given:
+    has_loaded = any(optimizer.state for optimizer in sources.optimizers)
+    # A script that has loaded its checkpoint may have built its optimizer from the values in it.
+    settings = {} if has_loaded else optimizer_settings(sources)
+    return Given(name, sources.modules, settings, has_loaded=has_loaded)
 
 
 def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:

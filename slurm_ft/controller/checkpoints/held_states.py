@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 import threading
 import time
 from collections.abc import Collection, Mapping
@@ -15,6 +13,7 @@ from slurm_ft.keeper.remote import Holdings, RemoteKeepers
 from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.train.recovery.journal import Entry
 
 
 @dataclass(frozen=True)
@@ -77,17 +76,13 @@ def _is_superseded(manifest: Manifest, situation: Situation) -> bool:
     """Returns whether an ordinary checkpoint is as new as a snapshot. Ranks release a replicated state themselves."""
     if not manifest.is_sharded:
         return False
-    if situation.saved_at_stop.get(manifest.replica, -1) >= manifest.step:
+    # A script's own checkpoint may lack the RNG states. At the same step, the snapshot is worth its write.
+    saved_at_stop = situation.saved_at_stop.get(manifest.replica, -1)
+    if saved_at_stop > manifest.step or (saved_at_stop == manifest.step and manifest.is_redundant):
         return True
-    try:
-        notes = json.loads(Path(manifest.training, jit_files.TRAINING_NOTES).read_bytes())
-    except (FileNotFoundError, ValueError):
-        notes = {}
-    # A restart takes the one that was written last. After a rollback, that is not the one with the highest step.
-    for step, path in reversed(notes.get("checkpoints", ())):
-        if path not in notes.get("rejected", ()) and ("://" in path or os.path.exists(path)):
-            return bool(step >= manifest.step)
-    return False
+    entry = Entry.read(Path(manifest.training))
+    checkpoints = entry.usable_checkpoints() if entry else []
+    return bool(checkpoints) and checkpoints[0].step >= manifest.step  # a restart takes the last one written
 
 
 class _Cancelled(Exception):

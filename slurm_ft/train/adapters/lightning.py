@@ -24,14 +24,14 @@ from slurm_ft.train.adapters.lightning_replay import LightningReplay
 from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.candidate import DISK, Candidate
+from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.train.recovery.opening import Given, hyperparameters
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import data_position, datasets
 from slurm_ft.train.state.shards import State
 
 LENGTH = ("max_steps", "max_epochs")
 SETTINGS = ("gradient_clip_val", "limit_train_batches")
-MAX_HYPERPARAMETER = 1e8
-"""A larger float may be a time. An integer may be a port or a job ID, so it is not compared either."""
 OPTIMIZER_SETTINGS = ("lr", "betas", "eps", "momentum", "weight_decay")
 LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
 """Names under which scripts log their training loss. Lightning has no name of its own for it."""
@@ -45,43 +45,56 @@ def install(pl: Any) -> None:
     lightning_outputs.install(pl)
 
 
-def _fit(pl: Any, trainer: Any, module: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
+def _fit(pl: Any, trainer: Any, module: Any, loader: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
     tuners = tuple(getattr(pl.callbacks, name, ()) for name in ("LearningRateFinder", "BatchSizeFinder"))
     if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
         return fit(requested)
     # `fit` takes its checkpoint as an argument, so the ranks must agree on one before it connects them.
     with protectors.before_process_group(trainer.world_size):
-        protector = protectors.open_protector(_framework(trainer, module))
+        protector = protectors.open_protector(_framework(trainer, module, loader))
         if protector is not None:
             lightning_outputs.keep_directories(protector.training, trainer)
             protector.check_hooks(patches.missing_hook(pl, trainer))
             checkpoint = protector.choose(functools.partial(_find_requested, protector, requested))
     if protector is None:
         return fit(requested)
-    _allow_own_config(pl, trainer, protector.training.notes)
+    _allow_own_config(pl, trainer, protector.training.entry)
     adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, protector)
     with adapter.attached(checkpoint):
         return fit(checkpoint and checkpoint.path)
 
 
-def _allow_own_config(pl: Any, trainer: Any, notes: Mapping[str, Any]) -> None:
+def _allow_own_config(pl: Any, trainer: Any, entry: Entry) -> None:
     """LightningCLI refuses to start if it finds a config file. If an earlier attempt got past that, it has saved it."""
     saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
     for callback in trainer.callbacks:
-        if isinstance(callback, saves_config) and "directories" in notes:
+        if isinstance(callback, saves_config) and entry.directories is not None:
             callback.overwrite = True
 
 
-def _framework(trainer: Any, module: Any) -> Framework:
-    hyperparameters = getattr(module, "hparams", {})
+def _framework(trainer: Any, module: Any, loader: Any) -> Framework:
     return Framework(
         adapter="lightning",
         world_size=trainer.world_size,
-        name=lightning_outputs.name(trainer),
-        settings={name: value for name, value in hyperparameters.items() if isinstance(value, (int, float))},
-        length=[getattr(trainer, name) for name in LENGTH],
+        describe=functools.partial(_describe, trainer, module, loader),
         is_complete=files.is_lightning_checkpoint,
         trained=lambda: (trainer.lightning_module, list(trainer.optimizers)),
+    )
+
+
+def _describe(trainer: Any, module: Any, loader: Any) -> Given:
+    """`loader` is the argument of `fit`. Any other exists only once training starts, as the optimizer does."""
+    settings = {name: str(getattr(trainer, name, None)) for name in (*LENGTH, *SETTINGS)}
+    settings |= hyperparameters(getattr(module, "hparams_initial", {}), "hparams.")
+    if isinstance(loader, torch.utils.data.DataLoader):
+        settings["batch_size"] = str(loader.batch_size)
+    return Given(
+        lightning_outputs.name(trainer),
+        [module],
+        settings,
+        attributes=hyperparameters(vars(module), "self."),
+        dataset=loader.dataset if isinstance(loader, torch.utils.data.DataLoader) else None,
+        directories=lightning_outputs.chosen_directories(trainer),
     )
 
 
@@ -140,7 +153,7 @@ class LightningAdapter:
         """Wraps a training that loads `checkpoint`."""
         trainer = self._trainer
         # A logger gives each attempt a new directory, in which ModelCheckpoint would forget the best model.
-        directories = self.protector.training.notes.get("directories", ())
+        directories = self.protector.training.entry.directories or ()
         for callback, directory in zip(self._defaulted, directories, strict=False):
             callback.dirpath = directory
         with contextlib.ExitStack() as stack:
@@ -162,11 +175,13 @@ class LightningAdapter:
 
     def setup(self, *args: Any, **kwargs: Any) -> None:
         """Follows the `setup` of LightningCLI's callback, and tells `_allow_own_config` so."""
-        self.protector.training.note(directories=self.protector.training.notes.get("directories", []))
+        with self.protector.training.changing() as entry:
+            entry.directories = entry.directories or []
 
     def on_fit_start(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
         self._sigterm = signal.getsignal(signal.SIGTERM)
-        self.protector.training.note(directories=[str(callback.dirpath) for callback in self._defaulted])
+        with self.protector.training.changing() as entry:
+            entry.directories = [str(callback.dirpath) for callback in self._defaulted]
         lightning_outputs.continue_logs(self.protector.training, trainer)
         # Follow ModelCheckpoint, even if Lightning has sorted the callbacks again.
         trainer.callbacks = [*(callback for callback in trainer.callbacks if callback is not self), self]
@@ -226,7 +241,6 @@ class LightningAdapter:
         patches.remember_last_save(self._trainer)
         self.step = self._trainer.global_step
         self._rewritten = self.protector.checkpoints.begun_since(self.step)
-        self.protector.training.note(started=True)
         self.protector.describe_checkpoints(any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks)))
         self._restore_sigterm()
 
@@ -237,9 +251,7 @@ class LightningAdapter:
         for optimizer in trainer.optimizers[:1]:
             defaults = getattr(optimizer, "defaults", {})
             conditions |= {name: str(defaults[name]) for name in OPTIMIZER_SETTINGS if name in defaults}
-        for name, value in getattr(trainer.lightning_module, "hparams_initial", {}).items():
-            if isinstance(value, float) and abs(value) < MAX_HYPERPARAMETER:
-                conditions[f"hparams.{name}"] = str(value)
+        conditions |= hyperparameters(getattr(trainer.lightning_module, "hparams_initial", {}), "hparams.")
         loader = trainer.train_dataloader
         if hasattr(loader, "dataset") and not trainer.reload_dataloaders_every_n_epochs:
             # By now the sanity check may have filled a cache, or a checkpoint may have restored one.

@@ -27,6 +27,11 @@ def without_directory(trainer: Any) -> list[Any]:
     return [callback for callback in _with_directory(trainer) if callback.dirpath is None]
 
 
+def chosen_directories(trainer: Any) -> list[str]:
+    """Returns the directories that the script has named for its checkpoints."""
+    return [str(callback.dirpath) for callback in _with_directory(trainer) if callback.dirpath is not None]
+
+
 def name(trainer: Any) -> str:
     """Returns what tells this training from others of the script: where its checkpoints go."""
     paths = []
@@ -56,7 +61,7 @@ def keep_directories(training: journal.Training, trainer: Any) -> None:
     explicit = [callback for callback in _with_directory(trainer) if callback.dirpath is not None]
     callbacks = {f"dirpath.{index}": callback for index, callback in enumerate(explicit)}
     loggers = _loggers(trainer, *FILE_LOGGERS)
-    recorded = training.notes.get("outputs", {})
+    recorded = training.entry.outputs
     for role, logger in loggers.items():
         has_same_parent = os.path.dirname(recorded.get(role, "")) == os.path.dirname(os.path.abspath(logger.log_dir))
         if has_same_parent and not os.path.exists(logger.log_dir):  # otherwise the script is using the new one
@@ -65,13 +70,15 @@ def keep_directories(training: journal.Training, trainer: Any) -> None:
     for role, first in directories.keep_first(training, paths).items():
         callbacks[role].dirpath = os.path.realpath(first)  # with another, ModelCheckpoint would forget the best model
     logs = {role: os.path.abspath(logger.log_dir) for role, logger in loggers.items()}
-    training.note(outputs=training.notes["outputs"] | collectives.replica().broadcast(lambda: logs))
+    with training.changing() as entry:
+        entry.outputs = entry.outputs | collectives.replica().broadcast(lambda: logs)
 
 
 def continue_logs(training: journal.Training, trainer: Any) -> None:
     for role, logger in _loggers(trainer, "CSVLogger").items() if trainer.is_global_zero else ():
         csv_logs.continue_file(logger, _backup(training, role), is_restart=not training.is_new)
-        training.note(logging_in=journal.current_attempt())
+        with training.changing() as entry:
+            entry.logging_in = journal.current_attempt()
 
 
 def _backup(training: journal.Training, role: str) -> Path:
@@ -82,8 +89,8 @@ def _backups(log_dir: str) -> Iterator[Path]:
     """Yields a file for the last training that has written to `log_dir`, unless this attempt is done with it."""
     real = os.path.realpath(log_dir)
     for training in reversed(journal.trainings()):
-        for role, path in training.notes.get("outputs", {}).items():
-            if role.startswith("logger.") and os.path.realpath(path) == real and training.notes.get("started"):
-                if training.notes.get("logging_in") != journal.current_attempt():
+        for role, path in training.entry.outputs.items():
+            if role.startswith("logger.") and os.path.realpath(path) == real and training.entry.has_started:
+                if training.entry.logging_in != journal.current_attempt():
                     yield _backup(training, role)
                 return

@@ -26,23 +26,25 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from slurm_ft import env
-from slurm_ft.train.adapters.restoring import Restoration, Trained
+from slurm_ft.train.adapters.restoring import FrameworkCheckpoints, Trained, check_frozen
 from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.registry import PATCHES
 from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.recovery import flushing
-from slurm_ft.train.recovery.candidate import DISK, JIT, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.candidate import DISK, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Record
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.loop_recovery import saving_final_state
 from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, SnapshotSchedule
-from slurm_ft.train.recovery.opening import open_training
+from slurm_ft.train.recovery.opening import Given, open_training
 from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.saver import Saver, local_saver
 from slurm_ft.train.recovery.step_state import StepState
+from slurm_ft.train.recovery.stored_states import StoredStates
 from slurm_ft.train.runtime import automatic, collectives, managers, progress, protection, sigterm
 from slurm_ft.train.runtime.rendezvous import replica_store
 from slurm_ft.train.state import parallelism
@@ -80,10 +82,7 @@ class Framework(NamedTuple):
 
     adapter: str
     world_size: int
-    name: str
-    settings: Any
-    length: Any
-    """These three are parts of the training's identity (recovery/identity.py)."""
+    describe: Callable[[], Given]
     is_complete: Callable[[str], bool]
     """Checks the checkpoint at a path."""
     trained: Trained
@@ -162,7 +161,7 @@ def open_protector(framework: Framework) -> Protector | None:
         return None
     if group.any(saver.used_by_script or automatic.script_keeps_state):
         return None
-    training = open_training(framework.name, framework.settings, framework.length)
+    training = open_training(framework.describe)
     seeds.restores_state()
     return Protector(framework, training, saver)
 
@@ -172,16 +171,17 @@ class Protector:
         self.training = training
         self._saver = saver
         self._package = PATCHES[framework.adapter].package
-        self._restoration = Restoration(training, framework.is_complete, framework.trained)
-        self._resume = self._restoration.resume
-        self.checkpoints = self._restoration.checkpoints
+        self._recovery = Recovery(training)
+        self._ordinary = FrameworkCheckpoints(training, framework.is_complete, framework.trained)
+        self._stored = StoredStates(training)
+        self.checkpoints = self._ordinary.checkpoints
         self.hooked = True
         """Whether the framework's private hooks are in use."""
         self.jit: JitStore | None = None
         self._kept: Kept | None = None
         self._step_state: StepState | None = None
         self._state_bytes = 0
-        self._resumed: Candidate | None = None
+        self._resumes_own_state = False  # from a just-in-time checkpoint or a snapshot
         self._has_started = False
         self._replay: Replay | None = None
         self._loaded_path = ""  # the checkpoint that the replayed step is about to write again
@@ -197,7 +197,7 @@ class Protector:
         self.lacking: list[str] = []
         """What training has changed and the loaded checkpoint does not have. Add to it before `verify`."""
         self.total_steps: int | None = None
-        self.was_interrupted = bool(training.notes.get("interrupted"))
+        self.was_interrupted = training.entry.interrupted
         """Whether an earlier attempt got SIGTERM. If its handler has told the loop to stop, that no longer holds."""
         sigterm.watch()
 
@@ -210,17 +210,19 @@ class Protector:
         """
         if not self.hooked:
             return False
-        problem = problem or self.training.notes.get("hook_problem", "")
+        problem = problem or self.training.entry.hook_problem
         problem, remedy = max(collectives.replica().gather((problem, remedy if problem else "")))
         if not problem:
             return True
         self.hooked = False
-        was_resuming = self.replaying or (self._restoration.newer is not None and not self._has_started)
+        was_resuming = self.replaying or (self._resumes_own_state and not self._has_started)
         self.close()
         remedy = remedy or f"install a tested version of {self._package} ({describe_supported(self._package)})"
         self._use_checkpoints(problem, remedy)
         if was_resuming:
-            collectives.replica().broadcast(lambda: self.training.note(hook_problem=problem))
+            with self.training.changing() as entry:
+                entry.hook_problem = problem
+            collectives.replica().barrier()  # the first rank that exits ends the others
             raise RuntimeError(f"cannot resume exactly: {problem}; the next attempt uses the last ordinary checkpoint")
         return False
 
@@ -251,12 +253,20 @@ class Protector:
 
         With `always`, the framework loads one in any case, and a just-in-time checkpoint is applied on top.
         """
-        self._restoration.choose(find_requested, self.hooked, always)
-        return self._restoration.ordinary
+        recovery = self._recovery
+        recovery.is_requested = self._ordinary.request(find_requested)
+        recovery.offer(self._ordinary.store)
+        if self.hooked:
+            recovery.offer(self._stored.store)
+        chosen = recovery.choose()
+        if chosen is None and self.training.entry.checkpoints and self.training.is_writer:
+            warn("checkpoints_gone", "training starts from the beginning, because its checkpoints no longer exist")
+        self._resumes_own_state = chosen is not None and chosen.source != DISK
+        return None if self._resumes_own_state and not always else self._ordinary.best
 
     def compare(self, describe_conditions: Callable[[], Mapping[str, str]]) -> None:
         """Takes what identifies the data and the settings. It must precede `verify`."""
-        self._resume.compare(collectives.replica().broadcast(describe_conditions))
+        self._recovery.compare(collectives.replica().broadcast(describe_conditions))
 
     def start_without_hooks(self, step: int) -> None:
         """Starts a training that has only the framework's checkpoints. `step` is the one that it has loaded."""
@@ -264,8 +274,7 @@ class Protector:
             return
         self._has_started = True
         self._saver.register()
-        self._restoration.verify_checkpoint(step)
-        self._resumed = self._loaded(step)
+        self._load(step)
         self.set_phase("train")
 
     def start(self, sources: TrainingState, step: int, unsupported: str = "") -> None:
@@ -308,43 +317,60 @@ class Protector:
         schedule = AgreedSchedule(sources.device()) if modes else SnapshotSchedule(None)
         self._kept = Kept(sources, modes, schedule, environ, OWNER, self.training, owner=OWNER)
 
-    def _loaded(self, step: int) -> Candidate | None:
-        ordinary = self._restoration.ordinary
-        return Candidate(DISK, step, path=ordinary.path if ordinary else "") if step else None
+    def _load(self, step: int) -> Candidate | None:
+        """Restores the chosen state, or verifies the one that has put the framework at `step`."""
+        self._ordinary.loaded_step = step
+        resumed = self._recovery.restore()
+        if resumed is None or resumed.source == DISK:  # the framework may have loaded one by itself, or ignored ours
+            self._recovery.resumed = Candidate(DISK, step, path=resumed.path if resumed else "") if step else None
+        return self._recovery.resumed
 
     def _restore(self, sources: TrainingState, step: int) -> int | None:
         """Returns the stage from which the restored step must be replayed, or None if there is no replay."""
-        restoration = self._restoration
-        newer = restoration.newer
-        replicated = newer if newer and newer.source == JIT else None
-        if replicated and not self.jit:
-            self._resume.reject(replicated, "the training state is no longer replicated")
-        rival = replicated or self._loaded(step)
-        rivals = [rival] if rival else []
-        offered = restoration.offered if newer else []
-        snapshot = self._kept.restore_from_memory(rivals, restoration.not_before, offered) if self._kept else None
-        if newer and not (snapshot or replicated):  # the framework has not loaded its checkpoint
-            self._resume.reject(newer, "not all ranks have got their part of it")
-        resumed = self._resumed = snapshot or rival
-        restoration.check_frozen(sources, resumed)
-        if snapshot:
-            return STEP_DONE
-        if replicated and self.jit:
-            return self._resume.restore(replicated, self.jit.restore)
-        record = restoration.verify_checkpoint(step)
-        small_state = restoration.small_state(record, self._step_state) if self._step_state else None
-        if not (resumed and small_state and self._step_state):
+        recovery = self._recovery
+        self._stored.jit = self.jit
+        if self._kept:  # only now can each rank ask its own keeper
+            recovery.offer(self._kept.memory_store(self._stored.offered))
+            recovery.choose(not_before=step)
+        chosen = recovery.chosen
+        if self._resumes_own_state and (chosen is None or chosen.source == DISK):
+            raise RuntimeError("the snapshot was given up after the framework had started; the next attempt skips it")
+        self._resumes_own_state = chosen is not None and chosen.source != DISK
+        check_frozen(self.training, sources, chosen)
+        resumed = self._load(step)
+        if self._kept:
+            self._kept.continue_at(resumed.step if resumed else 0)
+        if resumed is None or chosen is None:
             return None
-        self._resume.begin(resumed)
-        self._step_state.restore(small_state)
-        self._loaded_path = resumed.path
-        return int(small_state["stage"])
+        if self._resumes_own_state:
+            return STEP_DONE if chosen.source == SNAPSHOT else chosen.stage
+        return self._restore_small_state(resumed)
+
+    def _restore_small_state(self, checkpoint: Candidate) -> int | None:
+        """Returns its stage, or None if the framework must resume as it would alone."""
+        record = self._ordinary.record
+        step_state = self._step_state
+        group = collectives.replica()
+        if not (record and record.small_state and step_state):
+            return None
+        if record.ranks != group.size or record.conditions != self._recovery.conditions:
+            return None
+        if self._recovery.is_given_up(checkpoint):
+            warn("replay_dropped", f"resuming from {checkpoint.path} without its record, with which training failed")
+            return None
+        own = record.small_state[group.rank]
+        if not group.all(step_state.fits(own)):
+            return None
+        step_state.restore(own)
+        self._loaded_path = checkpoint.path
+        return int(own["stage"])
 
     def verify(self, loaded_path: str | None) -> None:
         """Follows the start and `compare`, before any update. `loaded_path` is what the framework has loaded."""
-        self._restoration.note_origin(loaded_path)
-        self._resume.require_same_conditions(self._resumed)
-        self._resume.report(self._resumed, from_neighbor=self._kept is not None and self._kept.is_from_neighbor)
+        if not self._resumes_own_state:
+            self._ordinary.note_origin(loaded_path)
+        self._recovery.verify()
+        self._recovery.report(self.lacking)
         self.set_phase(self._phase)
 
     @property
@@ -387,15 +413,20 @@ class Protector:
                 self.jit.exchange_again()
         if self._kept and stage == STEP_DONE:
             self._kept.commit(step)
-        if self._resumed is None or step > self._resumed.step:
-            self._resume.note_update()
-            if self.was_interrupted and not sigterm.received:
-                self.training.note(interrupted=False)
+        resumed = self._recovery.resumed
+        if resumed is None or step > resumed.step:
+            self.training.note_update()
+            self._note_interruption(sigterm.received)
 
     def _note_sigterm(self) -> None:
         """Precedes each write of a state that the script's own SIGTERM handler may have marked as the last."""
         if sigterm.received:
-            self.training.note(interrupted=True)
+            self._note_interruption(True)
+
+    def _note_interruption(self, is_interrupted: bool) -> None:
+        if is_interrupted != self.training.entry.interrupted:
+            with self.training.changing() as entry:
+                entry.interrupted = is_interrupted
 
     def begin_hooks(self) -> None:
         if self.jit:
@@ -469,11 +500,11 @@ class Protector:
         """
         saved = self._saved = Candidate(DISK, step, path=absolute(path))
         group = collectives.replica()
-        fingerprint = self._restoration.fingerprint()
+        fingerprint = self._ordinary.fingerprint()
         ranks = group.collect(self._step_state.pack(step) if self._step_state else None)
         has_trained_weights = group.broadcast(lambda: all(ranks))
         small_state = list(filter(None, ranks)) if has_trained_weights and can_replay else None
-        record = Record(step, group.size, fingerprint, small_state, self._resume.conditions) if fingerprint else None
+        record = Record(step, group.size, fingerprint, small_state, self._recovery.conditions) if fingerprint else None
         self.checkpoints.add(step, saved.path, record, has_trained_weights)
         self._flushed = flushing.flush_briefly(saved.path)
         is_durable = group.all(flushing.has_succeeded(self._flushed))
@@ -486,7 +517,8 @@ class Protector:
 
     def needs(self, paths: Sequence[str | None]) -> None:
         """Names the checkpoints that the script loads at the end, such as the best model."""
-        self.training.note(needs=[absolute(path) for path in paths if path])
+        with self.training.changing() as entry:
+            entry.needs = [absolute(path) for path in paths if path]
 
     def is_requested(self, step: int) -> bool:
         """Follows each training step in all ranks. Returns whether a checkpoint is due, until `answer` is called."""
@@ -539,9 +571,9 @@ class Protector:
                     self.jit.write(lambda: None, stop=False)
                 elif self._kept and self._step_state:
                     self._kept.keep_final(step, self._step_state)
-        self._resume.confirm()
         if not sigterm.received:
-            self.training.note(finished=step)
+            self.training.finish(step)
+            Catalog(self.training).delete_earlier_results()
         self.close()
         training_has_ended()
         self.set_phase("finished")

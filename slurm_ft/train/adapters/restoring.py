@@ -1,4 +1,4 @@
-"""Resumes a framework's training: picks the checkpoint that the framework loads, and verifies the result.
+"""A framework's own checkpoints as a store of recovery/resume.py: which one the framework loads, and its verification.
 
 The framework wants its checkpoint before it builds the model. So the source is chosen before anything is loaded, from
 what the keepers and the files promise. If that is not an ordinary checkpoint, the framework loads nothing.
@@ -15,74 +15,114 @@ import torch
 from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Checkpoints, Record
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.recovery.resume import Resume, newest
-from slurm_ft.train.recovery.step_state import Packed, StepState
-from slurm_ft.train.runtime import collectives, weights
+from slurm_ft.train.recovery.resume import Store, newest
+from slurm_ft.train.runtime import collectives, refusal, weights
 from slurm_ft.train.state import fingerprint
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.util.files import absolute
 
 Trained = Callable[[], tuple[Any, list[Any]]]
 """Returns the model and its optimizers, from the framework's public attributes."""
+REMEDY = (
+    "either another run writes to this directory, or the script cannot load its own checkpoints; they are unchanged. "
+    "To use one regardless, have the script resume from it in a new run folder"
+)
 
 
-class Restoration:
+class FrameworkCheckpoints:
     """All ranks call each method together."""
 
     def __init__(self, training: Training, is_complete: Callable[[str], bool], trained: Trained) -> None:
         self._training = training
         self._is_complete = is_complete
         self._trained = trained
+        self._start: Candidate | None = None
         self.checkpoints = Checkpoints(training)
-        self.resume = Resume(training)
-        self.ordinary: Candidate | None = None
-        """The checkpoint that the framework loads. An empty path stands for the script's own argument."""
-        self.newer: Candidate | None = None
-        """The just-in-time checkpoint or snapshot that takes its place."""
-        self.offered: list[Candidate] = []
-        """All just-in-time checkpoints and snapshots that are complete."""
-        self.not_before = 0
-        """The step of the newest ordinary checkpoint, even if the framework does not load it."""
+        self.store = Store(self._candidates, self._verify, self._discard, remedy=REMEDY)
+        self.best: Candidate | None = None
+        """The checkpoint that is offered. An empty path stands for the script's own argument."""
+        self.loaded_step = 0
+        """The step at which the framework is after its load."""
+        self.record: Record | None = None
+        """That of the loaded checkpoint, once it is verified."""
 
     # Before the framework loads
 
-    def choose(self, find_requested: Callable[[], Candidate | None], with_jit: bool, always: bool) -> None:
-        """Sets `ordinary` and `newer`. With `always`, the framework loads a checkpoint even if `newer` replaces it."""
+    def request(self, find_requested: Callable[[], Candidate | None]) -> bool:
+        """Takes the checkpoint that the script asks for. Returns whether there is one."""
+        requested = collectives.replica().broadcast(find_requested)
+        self._start = collectives.replica().broadcast(lambda: self._starting_point(requested))
+        return requested is not None
 
-        def decide() -> tuple[Candidate | None, Candidate | None, list[Candidate]]:
-            start = self.resume.starting_point(find_requested())
-            ordinary = newest(filter(None, [start, *self._own_checkpoints()]))
-            offered = Catalog(self._training).candidates() if with_jit else []
-            chosen = self.resume.choose(filter(None, [ordinary, *offered]))
-            if chosen is None and self._training.notes.get("checkpoints"):
-                warn("checkpoints_gone", "training starts from the beginning, because its checkpoints no longer exist")
-            return ordinary, chosen if chosen in offered else None, offered
+    def _starting_point(self, requested: Candidate | None) -> Candidate | None:
+        """The script's request decides where a training starts, and later only its own checkpoints count.
 
-        ordinary, self.newer, self.offered = collectives.replica().broadcast(decide)
-        self.not_before = ordinary.step if ordinary else 0
-        self.ordinary = ordinary if always or self.newer is None else None
+        For example, a script asks for the last checkpoint in `out/`. In its first attempt that is `checkpoint-100` of
+        an earlier run, which becomes its origin. In a restart it is `checkpoint-900` of another job, and is ignored.
+        """
+        entry = self._training.entry
+        checkpoints = self.checkpoints
+        origin = entry.origin
+        path = absolute(requested.path) if requested and requested.path else ""
+        if self._training.is_restarted:
+            is_known = checkpoints.has(path) or (origin is not None and origin.path == path)
+            if requested and requested.step and not is_known:
+                warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
+            was_replaced = origin is not None and checkpoints.has(origin.path)
+            return None if was_replaced else origin
+        if entry.has_started and checkpoints.belongs_to_another(path):
+            return origin
+        if path in entry.rejected:
+            return None
+        return requested._replace(path=path) if requested and os.path.exists(path) else requested
 
-    def _own_checkpoints(self) -> list[Candidate]:
-        is_first = not (self._training.notes.get("checkpoints") or self._training.others)
+    def _candidates(self) -> list[Candidate]:
+        self.best = collectives.replica().broadcast(lambda: newest(filter(None, [self._start, self._newest_own()])))
+        return [self.best] if self.best else []
+
+    def _newest_own(self) -> Candidate | None:
+        is_first = not (self._training.entry.checkpoints or self._training.others)
         inherited = last_save(os.environ[env.RUN]) if is_first else None  # from the run that this one continues
         if inherited and inherited.path and self._is_complete(inherited.path):
-            return [Candidate(DISK, inherited.step, path=inherited.path)]
-        return self.checkpoints.candidates(self._is_complete)
+            return Candidate(DISK, inherited.step, path=inherited.path)
+        return self.checkpoints.newest(self._is_complete)
 
     # After it has loaded
 
+    def _verify(self, chosen: Candidate) -> Candidate:
+        path = chosen.path
+        step = self.loaded_step
+        loaded = chosen._replace(step=step)
+        if not path:
+            return loaded
+        record = self.checkpoints.distribute_record(path)
+        is_newer_file = record is not None and record.step != step and self.checkpoints.was_begun(step, path)
+        current = self.fingerprint() if record and not is_newer_file else None
+        if record is None or current is None:
+            if step:
+                warn("unverified", f"{path} has no fingerprint of this run, so the resume from it is unverified")
+            return loaded
+        if names := record.differences(current, collectives.replica().size):
+            where = fingerprint.describe(names)
+            raise InvalidState(f"the state loaded from {path} differs from what this training saved there, in {where}")
+        self.record = record
+        return loaded
+
+    def _discard(self, checkpoint: Candidate, why: str) -> None:
+        self._start = None  # only the training's own checkpoints are a fallback
+        self.checkpoints.reject(checkpoint.path)
+
     def note_origin(self, path: str | None) -> None:
-        """`path` is what the framework has loaded. It differs from `ordinary` if that was a keyword such as "last"."""
-        is_own = self.newer is not None or (path and self.checkpoints.has(absolute(path)))
-        if not self.resume.is_automatic and not is_own:
-            origin = self.ordinary._replace(path=absolute(path)) if self.ordinary and path else None
-            self._training.note(origin=origin)
+        """`path` is what the framework has loaded. It differs from `best` if that was a keyword such as "last"."""
+        if not self._training.is_restarted and not (path and self.checkpoints.has(absolute(path))):
+            with self._training.changing() as entry:
+                entry.origin = self.best._replace(path=absolute(path)) if self.best and path else None
 
     def fingerprint(self) -> fingerprint.Fingerprint | None:
         """Returns that of the replica, or None if the framework's objects do not allow one."""
@@ -99,74 +139,23 @@ class Restoration:
             own = None
         return group.reduce(own, lambda ranks: None if None in ranks else fingerprint.combine(filter(None, ranks)))
 
-    def verify_checkpoint(self, step: int) -> Record | None:
-        """Checks what the framework has loaded, which has put it at `step`. Returns the checkpoint's record."""
-        if self.ordinary is None or not self.ordinary.path:
-            return None
-        path = self.ordinary.path
-        group = collectives.replica()
-        record = self.checkpoints.distribute_record(path)
-        is_newer_file = record is not None and record.step != step and self.checkpoints.was_begun(step, path)
-        loaded = self.fingerprint() if record and not is_newer_file else None
-        if record is None or loaded is None:
-            if step:
-                warn("unverified", f"{path} has no fingerprint of this run, so the resume from it is unverified")
-            return None
-        if names := record.differences(loaded, group.size):
-            where = fingerprint.describe(names)
-            cause = f"the state loaded from {path} differs from what this training saved there, in {where}"
-            self._give_up(
-                path,
-                cause,
-            )
-        return record
 
-    def _give_up(self, path: str, cause: str) -> None:
-        """Tries one older checkpoint. If that fails as well, the cause is not in the files."""
-        group = collectives.replica()
-        has_older = group.broadcast(lambda: len(self.checkpoints.candidates(self._is_complete, limit=2)) > 1)
-        falls_back = has_older and not self.checkpoints.has_rejected
-        self.checkpoints.reject(path if falls_back else None)
-        group.barrier()  # the first rank that exits ends the others
-        if falls_back:
-            warn("checkpoint_rejected", f"{cause}; the next attempt uses an older checkpoint")
-            raise RuntimeError(cause)
-        self.resume.refuse(
-            cause,
-            "either another run writes to this directory, or the script cannot load its own checkpoints; they are "
-            "unchanged. To use one regardless, have the script resume from it in a new run folder",
+def check_frozen(training: Training, sources: TrainingState, chosen: Candidate | None) -> None:
+    """Just-in-time checkpoints and snapshots omit the weights that PEFT has frozen. The script rebuilds them."""
+    if not sources.frozen:
+        return
+    parameters = fingerprint.named_tensors(sources.modules)
+    frozen = {name: parameter for name, parameter in parameters.items() if id(parameter) in sources.frozen}
+    current = collectives.replica().reduce(fingerprint.of_rank(frozen), fingerprint.combine)
+    recorded = training.entry.frozen
+    if chosen is None or chosen.source == DISK or recorded is None:
+        with training.changing() as entry:
+            entry.frozen = current
+    elif names := fingerprint.differences(recorded, current):
+        refusal.refuse(
+            f"the frozen weights differ from those of the first {chosen.step} steps, in {fingerprint.describe(names)}",
+            "load the same base model, and seed or save its newly initialized layers; then resubmit the run",
         )
-
-    def small_state(self, record: Record | None, step_state: StepState) -> Packed | None:
-        """Returns this rank's state from the record, unless the framework must resume without it."""
-        if record is None or not record.small_state or self.ordinary is None:
-            return None
-        group = collectives.replica()
-        is_same_training = record.ranks == group.size and record.conditions == self.resume.conditions
-        if not is_same_training:
-            return None
-        if self.resume.keeps_failing(self.ordinary):
-            warn("replay_dropped", f"resuming from {self.ordinary.path} without its record, with which training failed")
-            return None
-        own = record.small_state[group.rank]
-        return own if group.all(step_state.fits(own)) else None
-
-    def check_frozen(self, sources: TrainingState, resumed: Candidate | None) -> None:
-        """Just-in-time checkpoints and snapshots omit the weights that PEFT has frozen. The script rebuilds them."""
-        if not sources.frozen:
-            return
-        parameters = fingerprint.named_tensors(sources.modules)
-        frozen = {name: parameter for name, parameter in parameters.items() if id(parameter) in sources.frozen}
-        current = collectives.replica().reduce(fingerprint.of_rank(frozen), fingerprint.combine)
-        recorded = self._training.notes.get("frozen")
-        if resumed is None or resumed.source == DISK or recorded is None:
-            self._training.note(frozen=current)
-        elif names := fingerprint.differences(recorded, current):
-            where = fingerprint.describe(names)
-            self.resume.refuse(
-                f"the frozen weights differ from those of the first {resumed.step} steps, in {where}",
-                "load the same base model, and seed or save its newly initialized layers; then resubmit the run",
-            )
 
 
 def _is_sharded(model: torch.nn.Module, optimizers: list[Any]) -> bool:

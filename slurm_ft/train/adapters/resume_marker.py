@@ -25,10 +25,10 @@ def place() -> None:
     """Runs in each rank before the script can look for checkpoints."""
     _, attempt = journal.current_attempt()
     for training in journal.trainings():
-        directory = training.notes.get("outputs", {}).get(ROLE)
-        if not directory or training.is_claimed:
+        directory = training.entry.outputs.get(ROLE)
+        if not directory or training.is_claimed or training.entry.abandoned:
             continue
-        _, last_attempt = training.notes.get("attempt") or ("", 0)
+        _, last_attempt = training.entry.attempt or ("", 0)
         attempts_since = attempt - last_attempt  # the numbers continue across jobs
         with contextlib.suppress(OSError):
             if attempts_since % 2:

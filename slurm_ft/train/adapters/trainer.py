@@ -24,7 +24,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.state import datasets
+from slurm_ft.train.recovery.opening import Given, hyperparameters
 
 LENGTH = ("max_steps", "num_train_epochs")
 SETTINGS = (
@@ -73,17 +73,24 @@ def _framework(trainer: Any) -> Framework:
     return Framework(
         adapter="trainer",
         world_size=args.world_size,
-        name=os.path.abspath(args.output_dir),
-        settings=[_arguments(args, SETTINGS), args.seed, args.data_seed],
-        length=_arguments(args, LENGTH),
+        describe=functools.partial(_describe, trainer),
         is_complete=lambda path: files.trainer_step(path) is not None,
         trained=lambda: (trainer.model, [trainer.optimizer]),
     )
 
 
+def _describe(trainer: Any) -> Given:
+    args = trainer.args
+    directory = os.path.abspath(args.output_dir)
+    settings = hyperparameters(vars(args)) | _arguments(args, (*SETTINGS, *LENGTH))
+    settings["the trainer"] = type(trainer).__name__
+    return Given(
+        directory, [trainer.model], settings, dataset=trainer.train_dataset, seed=args.seed, directories=[directory]
+    )
+
+
 def _conditions(protector: Protector, trainer: Any) -> dict[str, str]:
-    data = datasets.describe(trainer.train_dataset, with_attributes=not protector.training.notes.get("order"))
-    return _arguments(trainer.args, (*SETTINGS, *LENGTH)) | data
+    return _arguments(trainer.args, (*SETTINGS, *LENGTH)) | protector.training.identity.data
 
 
 @contextlib.contextmanager
@@ -151,7 +158,7 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         self._cleanup.callback(trainer.pop_callback, self)
         self._cleanup.callback(setattr, trainer.args, "save_only_model", self._only_model)
         training = self.protector.training
-        if training.is_finished and any(other.number > training.number for other in training.others):
+        if training.entry.is_over and any(other.entry.number > training.entry.number for other in training.others):
             # Its last checkpoint is written again, and the rotation would delete those of a later training.
             self._cleanup.callback(setattr, trainer.args, "save_total_limit", trainer.args.save_total_limit)
             trainer.args.save_total_limit = None

@@ -61,7 +61,7 @@ class BatchEndHooks(NamedTuple):
 
 
 def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[..., Any]) -> None:
-    """Routes Trainer.fit through `fit(trainer, model, ckpt_path, original)`. `original` takes the checkpoint."""
+    """Routes Trainer.fit through `fit(trainer, model, loader, ckpt_path, original)`. The last takes the checkpoint."""
     running: list[Any] = []
 
     @wrap("lightning", pl.Trainer, "fit")
@@ -80,7 +80,8 @@ def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[...,
         running.append(trainer)
         try:
             model = args[0] if args else kwargs.get("model")
-            return fit(trainer, model, args[index] if is_positional else kwargs.get("ckpt_path"), run)
+            loader = args[1] if len(args) > 1 else kwargs.get("train_dataloaders")
+            return fit(trainer, model, loader, args[index] if is_positional else kwargs.get("ckpt_path"), run)
         finally:
             running.clear()
 

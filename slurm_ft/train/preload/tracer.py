@@ -26,8 +26,8 @@ from slurm_ft.train.preload.packages import DRAWS_ONCE, NATIVE_VARIABLES, PACKAG
 from slurm_ft.train.preload.surroundings import Surroundings
 from slurm_ft.train.preload.traces import Program
 from slurm_ft.train.world import phase
+from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import OWN_PACKAGE
-from slurm_ft.train.world.processes import digest
 
 DEPENDENCIES = frozenset(
     {"huggingface_hub", "safetensors", "pyarrow", "rich", "sympy", "torchao", "torchaudio", "torchdata", "triton"}

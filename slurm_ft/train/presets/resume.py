@@ -12,6 +12,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name
+from slurm_ft.train.world.identity import Identity, Known, recognize
 
 ALIKE = "the command runs several trainings with the same arguments, and a restart cannot tell which one it has reached"
 ALIKE_HINT = "give each training an argument of its own, such as its output directory"
@@ -22,25 +23,28 @@ class CannotResume(Exception):
 
 
 def find_training(journal: Journal, this: Start, identity: str) -> str:
-    """Returns the training that a process continues or begins. `identity` decides if its command is new.
+    """Returns the training that a process continues or begins. Its command is its name (world/identity.py).
 
-    A loop may run one command for several trainings, which differ only in a date or a variable. Counting them would be
-    a guess, because a restart may skip those that have finished.
+    If no checkpoint has been written under that command, the process's `identity` decides.
     """
     same = [each for each in journal.starts.values() if (each.program, each.command) == (this.program, this.command)]
-    finished = {start.training for start in same if start.attempt == this.attempt and start.outcome == FINISHED}
-    candidates = {start.training for start in same} - finished
-    if not any(journal.of_training(start.training) for start in same):  # there is nothing to confuse yet
-        return min(candidates, default=identity or this.id)
-    if len(candidates) == 1 and not finished:
-        return candidates.pop()
-    exact = {start.training for start in same if start.exact_command == this.exact_command}
-    if exact & finished:
-        warn("preset_alike", f"{ALIKE}: {ALIKE_HINT}")
-    exact -= finished
-    if len(exact) > 1 or not (exact or finished):
+    known = [
+        Known(
+            training,
+            Identity(start.command, dates=start.exact_command),
+            is_over=start.outcome == FINISHED,
+            is_claimed=start.outcome == FINISHED and start.attempt == this.attempt,  # a wrapper may try again
+        )
+        for training, start in {start.training: start for start in same}.items()
+    ]
+    if not any(journal.of_training(each.key) for each in known):
+        return min((each.key for each in known if not each.is_claimed), default=identity or this.id)
+    match = recognize(Identity(this.command, dates=this.exact_command), known)
+    if any(each.key in match.in_doubt and not each.is_over and journal.of_training(each.key) for each in known):
         raise CannotResume(ALIKE, f"{ALIKE_HINT}, and use a new --run-dir")
-    return exact.pop() if exact else this.id
+    if any(each.is_claimed and each.identity.dates == this.exact_command for each in known):
+        warn("preset_alike", f"{ALIKE}: {ALIKE_HINT}")
+    return match.key or this.id
 
 
 def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None:

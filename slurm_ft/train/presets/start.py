@@ -24,7 +24,7 @@ from slurm_ft.train.presets.journal import Journal, Start
 from slurm_ft.train.presets.watcher import Watcher, describe_protection
 from slurm_ft.train.runtime import checkpoint_guard, progress, protection, refusal, volatile
 from slurm_ft.train.runtime.ending import succeeded
-from slurm_ft.train.world.processes import digest
+from slurm_ft.train.world.identity import digest
 
 OWN_FOLDERS = ("preset", "preserved", "holdings", "secret")
 """What slurm-ft writes to these parts of the run folder is no checkpoint, whatever the pattern."""

@@ -24,6 +24,8 @@ class Candidate(NamedTuple):
     path: str = ""
     stage: int = 0
     """How many of the parts of the training step that follow its update had finished."""
+    misfit: str = ""
+    """Why this job cannot load it, if that is known in advance."""
 
     @property
     def name(self) -> str:

@@ -22,7 +22,6 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.journal import Training, current_attempt
-from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import require_private
 
 SET_ASIDE = "set-aside"
@@ -71,7 +70,7 @@ class Catalog:
     def candidates(self) -> list[Candidate]:
         """Returns the newest complete checkpoint and, if that is not in storage, also the newest that is.
 
-        Deletes all others, to make room. One that these ranks cannot use is set aside.
+        Deletes all others, to make room.
         """
         holdings = self._survey()
         held = holdings.holders.get(self._key, {})
@@ -87,25 +86,24 @@ class Catalog:
         for folder in self._stored_folders(name for manifest in kept for name in manifest.folders):
             require_private(folder)
         self._delete_except(kept, holdings)
-        usable = [manifest for manifest in kept if self._is_usable(manifest)]
-        return [self._candidate(manifest) for manifest in usable]
+        return [self._candidate(manifest) for manifest in kept]
 
     def _candidate(self, manifest: Manifest) -> Candidate:
         source = SNAPSHOT if manifest.is_sharded else JIT
-        return Candidate(source, manifest.step, path=os.path.join(self._key, manifest.name), stage=manifest.stage)
+        path = os.path.join(self._key, manifest.name)
+        return Candidate(source, manifest.step, path=path, stage=manifest.stage, misfit=self._misfit(manifest))
+
+    def _misfit(self, manifest: Manifest) -> str:
+        ranks = len(self.training.hosts)
+        if manifest.format not in READABLE_FORMATS:
+            return "it was written by a later version of slurm-ft"
+        return "" if manifest.ranks == ranks else f"it was written by {manifest.ranks} ranks, and this job has {ranks}"
 
     def _warn_of_loss(self, manifests: list[Manifest], kept: list[Manifest]) -> None:
         """Survivors can be a step apart, and then the later step may lack pieces."""
         newest = manifests[0] if manifests else None
         if newest is not None and newest.step > max((manifest.step for manifest in kept), default=0) + 1:
             warn(f"incomplete:{newest.name}", f"parts of the state of step {newest.step} are lost, so it is unusable")
-
-    def _is_usable(self, manifest: Manifest) -> bool:
-        is_usable = manifest.format in READABLE_FORMATS and manifest.ranks == collectives.replica().size
-        if not is_usable:
-            why = "it was written by another number of ranks or another version of slurm-ft"
-            self.set_aside(self._candidate(manifest), why)
-        return is_usable
 
     def _stored_folders(self, names: Iterable[str]) -> list[Path]:
         folders = (place / name for name in names for place in self.training.places)
@@ -150,6 +148,19 @@ class Catalog:
             f"jit_set_aside:{os.environ.get(env.REPLICA, 0)}:{checkpoint.step}",
             f"moved {subject} to {moved[0]}: {why}" if moved else f"dropped {subject}: {why}",
         )
+
+    def delete_earlier_results(self) -> None:
+        """Follows the end of a training. A sweep would otherwise fill the disk with the final states of all others."""
+        for other in self.training.others if self.training.is_writer else ():
+            is_running = other.is_claimed and bool(other.entry.pid)
+            is_earlier = other.entry.number < self.training.entry.number
+            if is_earlier and other.entry.is_over and other.entry.has_copies and not is_running:
+                other.hosts = self.training.hosts
+                catalog = Catalog(other)
+                with contextlib.suppress(OSError, *FAILURES):
+                    catalog._delete_except([], catalog._survey())
+                    with other.changing() as entry:
+                        entry.has_copies = False
 
     def delete_before(self, step: int) -> None:
         """Follows an ordinary checkpoint of `step`. It does not wait for the keepers, whose nodes may be dead."""

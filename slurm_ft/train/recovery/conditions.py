@@ -12,15 +12,6 @@ Conditions = Mapping[str, str]
 NAMED_CHANGES = 3
 
 
-def changes(before: Conditions, now: Conditions) -> list[str]:
-    """Describes what differs. Only what both attempts know is compared."""
-    return [
-        f"{name} has changed" if value.startswith("#") else f"{name} was {before[name]} and is {value}"
-        for name, value in now.items()
-        if before.get(name, value) != value
-    ]
-
-
 def require_no(found: Sequence[str], state: str, is_automatic: bool) -> None:
     """Stops an automatic restart that has changes. Whoever resubmits a run means them, and gets a warning."""
     if not found:

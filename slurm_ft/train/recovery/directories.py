@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from typing import Any
 
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import collectives
@@ -18,22 +17,24 @@ from slurm_ft.train.runtime.volatile import mask
 def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, str]:
     """Takes the script's directories by their role, and returns those that it must replace. A collective."""
     local = {role: os.path.abspath(path) for role, path in directories.items() if "://" not in path}
-    notes, replaced = collectives.replica().broadcast(lambda: _choose(training, local))
-    training.note(**notes)
-    training.add_places(next(iter(notes["outputs"].values()), ""))
+    outputs, patterns, replaced = collectives.replica().broadcast(lambda: _choose(training, local))
+    with training.changing() as entry:
+        entry.outputs = outputs
+        entry.patterns = patterns
+    training.add_places(next(iter(outputs.values()), ""))
     return {role: path for role, path in replaced.items() if role in local}
 
 
-def _choose(training: Training, directories: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Returns the training's notes, and the first directories that replace new ones."""
+def _choose(training: Training, directories: Mapping[str, str]) -> tuple[dict[str, str], ...]:
+    """Returns the entry's outputs and patterns, and the first directories that replace new ones."""
     # Masked now, because only this job knows its ID.
     patterns = {role: mask(path) for role, path in directories.items()}
     replaced = {}
     for role, new in directories.items():
-        first = training.notes.get("outputs", {}).get(role, new)
-        is_generated = training.notes.get("patterns", {}).get(role) == patterns[role]
-        is_users_choice = not training.has_started_in_this_submission and not is_generated
+        first = training.entry.outputs.get(role, new)
+        is_generated = training.entry.patterns.get(role) == patterns[role]
+        is_users_choice = not training.is_restarted and not is_generated
         if first != new and not is_users_choice and os.path.isdir(first):
             print(f"slurm-ft: this training's checkpoints stay in {first}, and do not go to {new}", file=sys.stderr)
             replaced[role] = first
-    return {"outputs": {**directories, **replaced}, "patterns": patterns}, replaced
+    return {**directories, **replaced}, patterns, replaced

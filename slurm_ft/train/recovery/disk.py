@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
-from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.journal import Begun, Saved, Training
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.fingerprint import Fingerprint, differences
@@ -54,31 +54,28 @@ class Checkpoints:
 
     def __init__(self, training: Training) -> None:
         self._training = training
-
-    def _listed(self, key: str) -> list[list[Any]]:
-        return list(self._training.notes.get(key, ()))
+        self._entry = training.entry
 
     # Saving
 
     def begin(self, step: int, path: str) -> None:
         """Precedes any write of a checkpoint. From now on the path belongs to this training alone."""
-        begun = self._listed("begun")
-        if [step, path] in (entry[:2] for entry in begun):
+        if self.was_begun(step, path):
             return
         for other in self._training.others:
             Checkpoints(other).give_up(path)
         before = _written_at(path) if self._training.is_writer else None
-        self._training.note(begun=[*begun[-REMEMBERED_CHECKPOINTS:], [step, path, before]])
+        with self._training.changing() as entry:
+            entry.begun = [*entry.begun[-REMEMBERED_CHECKPOINTS:], Begun(step, path, before)]
 
     def give_up(self, path: str) -> None:
         """Forgets a checkpoint that another training is about to overwrite."""
-        if self.has(path):
-            self._training.note(
-                checkpoints=[entry for entry in self._listed("checkpoints") if entry[1] != path],
-                begun=[entry for entry in self._listed("begun") if entry[1] != path],
-            )
-        if path in self._training.notes.get("needs", ()):
-            self._training.note(overwritten=True)
+        if not self.has(path) and path not in self._entry.needs:
+            return
+        with self._training.changing() as entry:
+            entry.checkpoints = [each for each in entry.checkpoints if each.path != path]
+            entry.begun = [each for each in entry.begun if each.path != path]
+            entry.overwritten |= path in entry.needs
 
     def add(self, step: int, path: str, record: Record | None, has_trained_weights: bool = True) -> None:
         """Follows the write of a checkpoint from which training can resume. `record` is needed only in rank 0.
@@ -86,17 +83,19 @@ class Checkpoints:
         A checkpoint without the trained weights may have averaged ones. It ranks behind the others of its step.
         """
         training = self._training
-        others = [entry for entry in self._listed("checkpoints") if entry[1] != path]
+        others = [each for each in self._entry.checkpoints if each.path != path]
         if training.is_writer:
             self._write_record(path, record)
             for _, forgotten in others[:-REMEMBERED_CHECKPOINTS]:
                 self._write_record(forgotten, None)
         listed = others[-REMEMBERED_CHECKPOINTS:]
         position = len(listed)
-        while not has_trained_weights and position and listed[position - 1][0] == step:
+        while not has_trained_weights and position and listed[position - 1].step == step:
             position -= 1
-        listed.insert(position, [step, path])
-        training.note(checkpoints=listed, rejected=[])
+        listed.insert(position, Saved(step, path))
+        with training.changing() as entry:
+            entry.checkpoints = listed
+            entry.rejected = []
 
     def _record_file(self, path: str) -> Path:
         return self._training.folder / f"record-{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
@@ -113,29 +112,27 @@ class Checkpoints:
     # Resuming
 
     def has(self, path: str) -> bool:
-        return any(entry[1] == path for entry in (*self._listed("checkpoints"), *self._listed("begun")))
+        return any(each[1] == path for each in (*self._entry.checkpoints, *self._entry.begun))
 
     def belongs_to_another(self, path: str) -> bool:
         return any(Checkpoints(other).has(path) for other in self._training.others)
 
     def begun_since(self, step: int) -> set[str]:
         """Returns the paths that the training writes again when it resumes from `step`."""
-        return {path for begun_step, path, _ in self._listed("begun") if begun_step >= step}
+        return {each.path for each in self._entry.begun if each.step >= step}
 
     def was_begun(self, step: int, path: str) -> bool:
-        return [step, path] in (entry[:2] for entry in self._listed("begun"))
+        return any((each.step, each.path) == (step, path) for each in self._entry.begun)
 
-    def candidates(self, is_complete: Callable[[str], bool], limit: int = 1) -> list[Candidate]:
-        """Returns up to `limit` complete checkpoints, newest first."""
-        recorded = [(step, path) for step, path in reversed(self._listed("checkpoints"))]
+    def newest(self, is_complete: Callable[[str], bool]) -> Candidate | None:
+        """Returns the complete checkpoint that was written last."""
+        entry = self._entry
         # The writer may have died just before `add`, and its framework may have deleted all older checkpoints.
-        unrecorded = [(step, path) for step, path, before in self._listed("begun")[-1:] if _written_at(path) != before]
-        rejected = self._training.notes.get("rejected", ())
-        found: dict[str, Candidate] = {}
-        for step, path in (*recorded, *unrecorded):
-            if len(found) < limit and path and path not in (*found, *rejected) and is_complete(path):
-                found[path] = Candidate(DISK, step, path=path)
-        return list(found.values())
+        unrecorded = [Saved(step, path) for step, path, before in entry.begun[-1:] if _written_at(path) != before]
+        for step, path in (*reversed(entry.checkpoints), *unrecorded):
+            if path and path not in entry.rejected and is_complete(path):
+                return Candidate(DISK, step, path=path)
+        return None
 
     def record(self, path: str) -> Record | None:
         """Returns None for a checkpoint of an earlier release, or one that this training has not written."""
@@ -161,13 +158,10 @@ class Checkpoints:
         own = group.scatter(lambda: [entries[rank] if entries else None for rank in range(group.size)])
         return record._replace(small_state={group.rank: own} if own else None)
 
-    @property
-    def has_rejected(self) -> bool:
-        return bool(self._training.notes.get("rejected"))
-
-    def reject(self, path: str | None) -> None:
+    def reject(self, path: str) -> None:
         """Makes the next attempt skip a checkpoint. It stays in place, because it may be another run's."""
-        self._training.note(rejected=[path] if path else [])
+        with self._training.changing() as entry:
+            entry.rejected = [*entry.rejected, path]
 
 
 def _written_at(path: str) -> int | None:

@@ -1,36 +1,164 @@
 """The journal of a replica's trainings, across its processes, attempts and jobs. Needs only the standard library.
 
-Each training has a private folder. Its notes say what the training is (identity.py), how far it has come, and where its
-ordinary checkpoints are. Its just-in-time checkpoints are in the same folder, so no other training can find them.
+Each training has a private folder. Its entry says what the training is, how far it has come, and where its ordinary
+checkpoints are. Its just-in-time checkpoints are in the same folder, so no other training can find them.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import json
 import os
 import secrets
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.run_folder.jit_files import SPARE_FOLDER, TRAINING_NOTES
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.submission import Submission, read_submission
 from slurm_ft.train.notices import warn
-from slurm_ft.train.recovery.identity import Identity, Known, recognize, resembles
-from slurm_ft.train.runtime import refusal
+from slurm_ft.train.recovery import released
+from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.train.world.identity import Identity, is_longer
 from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 
+FORMAT = 2
+
+
+class Saved(NamedTuple):
+    """An ordinary checkpoint from which training can resume."""
+
+    step: int
+    path: str
+
+
+class Begun(NamedTuple):
+    """A write of an ordinary checkpoint. `before` is the time of what was at that path, if anything."""
+
+    step: int
+    path: str
+    before: int | None
+
+
+@dataclass
+class Entry:
+    """What the journal knows of one training. The field names are stored, and a new field needs a default."""
+
+    # Which training it is
+    identity: Identity = field(default_factory=lambda: Identity(""))
+    """As at its first start in the latest submission."""
+    number: int = 0
+    """Unique within the replica, in the order of the first starts."""
+    draws: str = ""
+    """Says which random numbers its start-up has drawn: the process's seed, and how many trainings came before."""
+    conditions: dict[str, str] = field(default_factory=dict)
+    """Its data and settings just before its first update, when more is known of them than in `identity`."""
+    data_varies: bool = False
+    frozen: dict[str, list[int]] | None = None
+    """The fingerprint of the frozen weights, which slurm-ft's own copies omit."""
+    released_key: str = ""
+    """Identifies an entry of an earlier release, until it starts again (released.py)."""
+
+    # How far it has come
+    attempt: list[Any] | None = None
+    """The last attempt that has claimed it."""
+    pid: int = 0
+    """The process of that attempt in which it is running, or 0."""
+    submission: str = ""
+    """SLURM_FT_SUBMISSION at its last start."""
+    trained_in: str = ""
+    """The ID of the submission that has made its last update."""
+    has_started: bool = False
+    interrupted: bool = False
+    """Whether its state was saved after a SIGTERM, whose handler may have told the loop to stop."""
+    finished: int | None = None
+    """Its last step, once it has finished."""
+    superseded: bool = False
+    """Whether the command has gone on to another training, as after an exception that it has caught."""
+    may_be_skipped: bool = False
+    """See `identity.Known`."""
+    abandoned: bool = False
+    """Whether another entry has taken its place."""
+
+    # Where its states are
+    origin: Candidate | None = None
+    """The checkpoint from which the script has asked to start."""
+    checkpoints: list[Saved] = field(default_factory=list)
+    """In the order in which they were written. After a rollback, that is not the order of the steps."""
+    begun: list[Begun] = field(default_factory=list)
+    rejected: list[str] = field(default_factory=list)
+    saved_weights: list[str] = field(default_factory=list)
+    """See `identity.Known`."""
+    needs: list[str] = field(default_factory=list)
+    """The checkpoints that the script loads at the end, such as the best model."""
+    overwritten: bool = False
+    """Whether another training has overwritten one of those."""
+    spare_places: list[str] = field(default_factory=list)
+    keeper_name: str | None = None
+    has_copies: bool = True
+    """False once slurm-ft's own copies of its final state have been deleted."""
+
+    # What the adapters continue
+    hook_problem: str = ""
+    outputs: dict[str, str] = field(default_factory=dict)
+    """Its directories by their role (directories.py)."""
+    patterns: dict[str, str] = field(default_factory=dict)
+    directories: list[str] | None = None
+    """Those that Lightning has chosen for its checkpoints. None until Lightning's `setup` has run."""
+    logging_in: list[Any] | None = None
+    """The last attempt that has opened its CSV logs."""
+    format: int = FORMAT
+
+    @staticmethod
+    def read(folder: Path) -> Entry | None:
+        """Returns None for a missing or corrupt file. Other errors propagate, because training would start over."""
+        try:
+            stored = dict(json.loads(retry((folder / TRAINING_NOTES).read_bytes)))
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            return None
+        if "format" not in stored:
+            stored = released.upgrade(stored)
+        entry = Entry(**{each.name: stored[each.name] for each in dataclasses.fields(Entry) if each.name in stored})
+        entry.identity = Identity(**stored["identity"])
+        entry.origin = Candidate(*entry.origin) if entry.origin else None
+        entry.checkpoints = [Saved(*each) for each in entry.checkpoints]
+        entry.begun = [Begun(*each) for each in entry.begun]
+        return entry
+
+    @property
+    def is_over(self) -> bool:
+        return self.finished is not None or self.superseded
+
+    def usable_checkpoints(self) -> list[Saved]:
+        """Returns the checkpoints that are files, still exist and were not rejected, with the last written first."""
+        listed = (each for each in reversed(self.checkpoints) if each.path not in self.rejected)
+        return [each for each in listed if "://" in each.path or os.path.exists(each.path)]
+
 
 class Training:
-    """One training in the journal. All ranks hold the same notes, and only rank 0 writes them."""
+    """One training in one attempt. All ranks hold the same entry and make the same changes. Only rank 0 writes."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.notes = read_json(folder / TRAINING_NOTES)
-        self.is_new = not self.notes
+        stored = Entry.read(folder)
+        self.entry = stored or Entry()
+        self.is_new = stored is None
         self.is_writer = True
+        self.identity = self.entry.identity
+        """What it is given in this attempt."""
+        self.draws = ""
+        """`Entry.draws` in this attempt."""
+        self.has_other_draws = False
+        """Whether this attempt's start-up has drawn other random numbers than the one whose state it resumes."""
+        self.may_be_repeated = False
+        """Whether this is a new entry for what an earlier attempt may have trained already."""
+        self.submission = Submission()
         self.others: list[Training] = []
         """The run's other trainings, oldest first, as they were when this one began."""
         self.hosts = [os.environ.get(env.HOST, "")]
@@ -38,24 +166,75 @@ class Training:
         self.token = secrets.token_hex(4)
         """Keeps apart the states that two attempts have at the same step."""
 
-    def note(self, **fields: Any) -> None:
-        """Returns once the fields are on disk."""
-        fields = json.loads(json.dumps(fields))  # as the next attempt reads them
-        if fields.items() <= self.notes.items():
-            return
-        self.notes |= fields
-        if not self.is_writer:
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[Entry]:
+        """Yields the entry. At the end of the block, any changes to it are on disk."""
+        before = self._encode()
+        yield self.entry
+        text = self._encode()
+        if text == before or not self.is_writer:
             return
         try:
             private.make_folder(self.folder)
-            private.write(self.folder / TRAINING_NOTES, json.dumps(self.notes), sync=True)
+            private.write(self.folder / TRAINING_NOTES, text, sync=True)
         except OSError as error:
             warn("jit_folder", f"cannot write to {self.folder} ({error.strerror}), so a restart may lose work")
 
-    @property
-    def places(self) -> list[Path]:
-        """The folders that can take its just-in-time checkpoints, in order of preference."""
-        return [self.folder, *map(Path, self.notes.get("spare_places", ()))]
+    def _encode(self) -> str:
+        return json.dumps(vars(self.entry), default=vars)
+
+    # Transitions
+
+    def claim(self) -> None:
+        """Keeps the later trainings of this attempt from being taken for this one."""
+        with self.changing() as entry:
+            entry.attempt = current_attempt()
+            entry.pid = os.getpid()
+            if self.is_new:
+                entry.identity = self.identity
+                entry.submission = _submission()
+
+    def release(self) -> None:
+        """Lets a later process of this attempt continue the training."""
+        with self.changing() as entry:
+            entry.attempt = None
+
+    def start(self, conditions: dict[str, str], has_resumed: bool) -> None:
+        """Follows the verification, so a job that is refused leaves the entry as it was."""
+        with self.changing() as entry:
+            if self.is_extended or not has_resumed:
+                entry.finished = None
+            if not (has_resumed and self.has_same_files) or entry.released_key:
+                entry.identity = self.identity
+                entry.draws = self.draws
+            entry.released_key = ""
+            entry.conditions = conditions
+            entry.submission = _submission()
+            entry.has_started = True
+
+    def note_update(self) -> None:
+        """Follows each update. Only the first of an attempt can change anything."""
+        if self.entry.is_over or self.entry.trained_in != _submission_id():
+            with self.changing() as entry:
+                entry.finished = None
+                entry.superseded = False
+                entry.may_be_skipped = False
+                entry.has_copies = True
+                entry.trained_in = _submission_id()
+
+    def finish(self, step: int) -> None:
+        with self.changing() as entry:
+            entry.finished = step
+            entry.pid = 0
+
+    def supersede(self) -> None:
+        with self.changing() as entry:
+            entry.superseded = True
+            entry.pid = 0
+
+    def abandon(self) -> None:
+        with self.changing() as entry:
+            entry.abandoned = True
 
     def add_places(self, output_dir: str) -> None:
         """Notes where checkpoints go if the folder cannot take them: into the run folder, or the script's output."""
@@ -63,49 +242,48 @@ class Training:
         spare = [RunPaths(run).jit / self.folder.parent.name] if run else []
         spare += [Path(output_dir, SPARE_FOLDER)] if output_dir else []
         places = dict.fromkeys([*self.places, *(parent / self.folder.name for parent in spare)])
-        self.note(spare_places=[str(place) for place in places if place != self.folder])
+        with self.changing() as entry:
+            entry.spare_places = [str(place) for place in places if place != self.folder]
+
+    # Questions
 
     @property
-    def number(self) -> int:
-        """Unique within the replica."""
-        return int(self.notes.get("number", 0))
-
-    @property
-    def is_finished(self) -> bool:
-        return self.notes.get("finished") is not None
+    def places(self) -> list[Path]:
+        """The folders that can take its just-in-time checkpoints, in order of preference."""
+        return [self.folder, *map(Path, self.entry.spare_places)]
 
     @property
     def is_claimed(self) -> bool:
         """Whether a process of this attempt has started it."""
-        return bool(self.notes.get("attempt") == current_attempt())
+        return self.entry.attempt == current_attempt()
 
     @property
-    def conditions(self) -> dict[str, str]:
-        return dict(self.notes.get("conditions", {}))
-
-    @property
-    def has_started_in_this_submission(self) -> bool:
+    def is_restarted(self) -> bool:
         """Whether an earlier attempt has come as far as training, and the user has done nothing since."""
-        return bool(self.notes.get("started_in") == _submission())
+        return self.entry.has_started and self.entry.submission.partition(".")[0] == _submission_id()
 
     @property
     def has_same_files(self) -> bool:
-        """Like `has_started_in_this_submission`, but False if restarts are meant to pick up edits."""
-        return bool(self.notes.get("conditions_of") == os.environ.get(env.SUBMISSION, ""))
+        """False after a resubmission, and in each restart with `--no-pin-files`."""
+        return self.entry.submission == _submission()
 
-    def note_start(self, conditions: dict[str, str]) -> None:
-        self.note(started_in=_submission(), conditions=conditions, conditions_of=os.environ.get(env.SUBMISSION, ""))
+    @property
+    def is_extended(self) -> bool:
+        return is_longer(self.identity, self.entry.identity)
 
-    def release(self) -> None:
-        """Lets a later process of this attempt continue the training."""
-        self.note(attempt=None)
+    @property
+    def is_old_result(self) -> bool:
+        """Whether it belongs to a run that has ended with exit code 0, and that the user has submitted again."""
+        success = self.submission.success
+        is_finished = self.entry.finished is not None
+        return success is not None and is_finished and self.entry.trained_in not in success.since
 
     @property
     def has_lost_its_result(self) -> bool:
         """Whether a file that its end needs, such as the best model, now belongs to another training or is gone."""
-        is_gone = any("://" not in path and not os.path.exists(path) for path in self.notes.get("needs", ()))
-        is_repeated = self.is_finished and self.has_started_in_this_submission
-        return bool(self.notes.get("overwritten")) or (is_repeated and is_gone)
+        entry = self.entry
+        is_gone = any("://" not in path and not os.path.exists(path) for path in entry.needs)
+        return entry.overwritten or (is_gone and entry.finished is not None and self.is_restarted)
 
 
 def current_attempt() -> list[Any]:
@@ -113,8 +291,17 @@ def current_attempt() -> list[Any]:
     return [session_id(Path(os.environ.get(env.RUN, ""))), int(os.environ.get(env.ATTEMPT, "1"))]
 
 
+def current_submission() -> Submission:
+    run = os.environ.get(env.RUN)
+    return retry(read_submission, RunPaths(run)) if run else Submission()
+
+
 def _submission() -> str:
-    return os.environ.get(env.SUBMISSION, "").partition(".")[0]  # with --no-pin-files, the attempt follows
+    return os.environ.get(env.SUBMISSION, "")
+
+
+def _submission_id() -> str:
+    return _submission().partition(".")[0]  # with --no-pin-files, the attempt follows
 
 
 def _root() -> Path:
@@ -122,77 +309,13 @@ def _root() -> Path:
 
 
 def trainings() -> list[Training]:
-    """Returns the replica's trainings in the order in which its command starts them."""
+    """Returns the replica's trainings, oldest first."""
     found = (Training(notes.parent) for notes in _root().glob(f"*/{TRAINING_NOTES}"))
-    return sorted(found, key=lambda training: training.notes.get("order", 0))
+    return sorted(found, key=lambda training: training.entry.number)
 
 
-def claim(identity: Identity, released_key: str) -> Training:
-    """Returns the training that the caller starts, which may be new. Only rank 0 calls this."""
-    known = trainings()
-    training = _recognize(identity, released_key, known)
-    order = len(known)
-    if training is not None and training.has_lost_its_result:
-        warn("result_lost", "training again, because the best checkpoint of this training was overwritten or deleted")
-        order = training.notes.get("order", 0)
-        training.note(abandoned=True)
-        training = None
-    if training is None:
-        training = Training(_root() / secrets.token_hex(6))
-        training.notes |= {"number": len(known), "order": order}
-    training.others = sorted((other for other in known if other is not training), key=lambda other: other.number)
-    for other in training.others:
-        # A process may keep several states at once, under different names.
-        is_concurrent = other.notes.get("pid") == os.getpid() and _as_known(other).identity.name != identity.name
-        if other.is_claimed and not is_concurrent:
-            other.note(superseded=True)
-    training.note(identity=identity._asdict(), attempt=current_attempt(), submission=_submission(), pid=os.getpid())
+def new_training(number: int) -> Training:
+    """Returns a training that is not on disk yet."""
+    training = Training(_root() / secrets.token_hex(6))
+    training.entry.number = number
     return training
-
-
-def _recognize(identity: Identity, released_key: str, known: list[Training]) -> Training | None:
-    usable = [each for each in known if not (each.notes.get("abandoned") or each.notes.get("ambiguous"))]
-    waiting = [each for each in usable if not each.is_claimed]
-    is_only = len(usable) == 1
-    for each in waiting:
-        is_from_release = "identity" not in each.notes
-        if is_from_release and (each.notes.get("key") == released_key or (is_only and not each.is_finished)):
-            return each
-    waiting = [each for each in waiting if "identity" in each.notes]
-    index = recognize(identity, [_as_known(each) for each in waiting], is_only)
-    if index is not None:
-        return waiting[index]
-    if interrupted := next((each for each in waiting if not _as_known(each).is_over), None):
-        old = _as_known(interrupted).identity
-        takes_its_place = is_only and (old.name, old.iteration) == (identity.name, identity.iteration)
-        if takes_its_place and interrupted.has_started_in_this_submission and interrupted.has_same_files:
-            refusal.refuse(
-                "the restarted program differs from the interrupted one in its arguments, and in its seed or settings",
-                "undo what has changed them, or resubmit the run to accept it: the checkpoints on disk are unchanged",
-            )
-        warn(
-            "another_training",
-            "this training starts from the beginning, because it differs from the one that was interrupted in its "
-            f"directory, arguments or settings; the state of that one stays in {interrupted.folder}",
-        )
-    elif any(resembles(identity, _as_known(each).identity) for each in waiting):
-        warn(
-            "another_training",
-            "this training starts from the beginning, because it differs from a finished one in its directory, seed or "
-            "settings",
-        )
-    return None
-
-
-def _as_known(training: Training) -> Known:
-    notes = training.notes
-    is_over = training.is_finished or bool(notes.get("superseded"))
-    return Known(Identity(**notes["identity"]), is_over, notes["submission"] == _submission())
-
-
-def read_json(path: Path) -> dict[str, Any]:
-    """Returns {} for a missing or corrupt file. Other errors propagate, because training would start over."""
-    try:
-        return dict(json.loads(retry(path.read_bytes)))
-    except (FileNotFoundError, NotADirectoryError, ValueError):
-        return {}

@@ -15,10 +15,11 @@ from slurm_ft import env, native
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.recovery import room, step_state
-from slurm_ft.train.recovery.candidate import JIT, LIVE, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.candidate import JIT, LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
@@ -28,8 +29,10 @@ from slurm_ft.train.recovery.memory.live_store import LiveStore
 from slurm_ft.train.recovery.memory.moving import MovingState
 from slurm_ft.train.recovery.memory.schedule import MAX_BLOCKED, AgreedSchedule, Cost, SnapshotSchedule
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
+from slurm_ft.train.recovery.memory.store import StateStore
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
-from slurm_ft.train.recovery.resume import Resume
+from slurm_ft.train.recovery.resume import Recovery, Store, describe
+from slurm_ft.train.recovery.stored_states import StoredStates
 from slurm_ft.train.runtime import collectives, ending, protection
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import parallelism
@@ -72,7 +75,7 @@ def _key(environ: Mapping[str, str], name: str) -> str:
 
 def _entry_name(name: str, training: Training | None) -> str:
     """Each training has its own entries in the keeper, so that none can restore another's."""
-    return f"{name}-{training.number}" if training and training.number else name
+    return f"{name}-{training.entry.number}" if training and training.entry.number else name
 
 
 def require_unused(environ: Mapping[str, str], name: str) -> None:
@@ -106,13 +109,13 @@ class Kept:
         self._digest = digest(sources.signatures())
         self._stored = StoredSnapshots(Catalog(training), sources, self._digest) if training else None
         self._epochs = Epochs(sources.position)
-        self._resume = Resume(training)
-        self._recovery: LoopRecovery | None = None
+        self._recovery = Recovery(training)
+        self._loop: LoopRecovery | None = None
         if training is not None and owner is None:  # an adapter does this part by itself
-            self._recovery = LoopRecovery(training, self._resume, sources, jit, self._epochs)
+            self._loop = LoopRecovery(training, self._recovery, sources, jit, self._epochs)
             ending.succeeded.subscribe(self._finish)
-        self.is_from_neighbor = False
-        """Whether the restored snapshot has come from another node."""
+        self._in_memory: list[Candidate] = []
+        self._restored_from: StateStore | None = None
         self.in_flight: Callable[[], bool] = bool
         """Returns whether an all-reduce is running, whose result would be lost with the process."""
         self._client: KeeperClient | None = None
@@ -153,8 +156,9 @@ class Kept:
         training = self._training
         if training is None or self._client is None:
             return
-        earlier = [other for other in training.others if other.notes.get("keeper_name") == name]
-        training.note(keeper_name=name)
+        earlier = [other for other in training.others if other.entry.keeper_name == name]
+        with training.changing() as entry:
+            entry.keeper_name = name
         for mode in (LIVE, SNAPSHOT) if earlier and training.is_new else ():
             with contextlib.suppress(*FAILURES):
                 self._client.drop(f"{_key(self._environ, _entry_name(name, earlier[-1]))}.{mode}")
@@ -195,77 +199,91 @@ class Kept:
         It first waits for the previous process to exit, so the memory never has two writers.
 
         Args:
-            newer_than: Ignore states up to this training step, such as the step of a checkpoint on disk.
+            newer_than: The step of the checkpoint that the script has loaded. Older states are ignored, and so is one
+                of this step, unless it is more complete than the checkpoint.
 
         Returns:
             What was restored. If the source is `none`, the training state is unchanged.
         """
         recovery = self._recovery
-        offered = recovery.candidates() if recovery else []
-        replicated = (each for each in offered if each.source == JIT and self._jit is not None)
-        rival = self._resume.choose(replicated, not_before=newer_than + 1)
-        resumed = self.restore_from_memory([rival] if rival else [], newer_than + 1, offered)
-        if resumed is None and recovery and rival:
-            resumed = rival
-            recovery.restore(resumed)
-        if recovery:
-            recovery.resumed = resumed
-        self.count = resumed.step if resumed else max(newer_than, 0)
-        has_small_state = resumed is not None or bool(recovery and self.count and recovery.restore_beside(self.count))
+        loop = self._loop
+        offered: list[Candidate] = []
+        if self._training is not None:
+            stored = StoredStates(self._training, self._jit)
+            recovery.offer(stored.store)
+            offered = stored.offered
+        recovery.offer(self.memory_store(offered))
+        wins_tie = loop is not None and not loop.is_whole(newer_than)
+        recovery.choose(not_before=newer_than if wins_tie else newer_than + 1)
+        resumed = self._restore_chosen(newer_than)
+        self.continue_at(resumed.step if resumed else max(newer_than, 0))
+        recovery.report()
+        has_small_state = resumed is not None or bool(loop and self.count and loop.restore_beside(self.count))
         if not has_small_state:
             seeds.restored_nothing(self.count)
         if self.count and not any(isinstance(part, GeneratorState) for part in self._sources.extra.values()):
             seeds.warn_of_own_generators()
-        if recovery:
-            recovery.after_restore(has_own_checkpoint=newer_than > 0)
-        return self.report(resumed) if resumed else Restored(NONE, self.count, why="; ".join(self._reasons))
+        if loop:
+            loop.after_restore(has_own_checkpoint=newer_than > 0)
+        source = NONE if resumed is None else SNAPSHOT if resumed.source == NEIGHBOR else resumed.source
+        return Restored(source, self.count, bool(resumed and resumed.status == PENDING), "; ".join(self._reasons))
 
-    def report(self, resumed: Candidate) -> Restored:
-        """Tells the agent of a state that has been restored. For slurm-ft's own front ends."""
-        self._resume.report(resumed, self.is_from_neighbor)
-        return Restored(resumed.source, resumed.step, resumed.status == PENDING, "; ".join(self._reasons))
+    def _restore_chosen(self, own_step: int) -> Candidate | None:
+        """A resubmitted script may have set a new learning rate after loading its checkpoint of `own_step`."""
+        before = repr(self._sources.hyperparameters())
+        resumed = self._recovery.restore()
+        is_resubmitted_tie = resumed is not None and resumed.step == own_step and not self._recovery.is_restart
+        if resumed and is_resubmitted_tie and repr(self._sources.hyperparameters()) != before:
+            replaced = f"{describe(resumed)} has replaced the optimizer's hyperparameters"
+            warn("hyperparameters", f"{replaced}; to change them, set them after restore()")
+        return resumed
 
-    def restore_from_memory(
-        self, rivals: Sequence[Candidate], not_before: int = 0, offered: Sequence[Candidate] = ()
-    ) -> Candidate | None:
-        """Restores the keeper's state and returns it, unless one of `rivals` is better. For slurm-ft's own front ends.
+    def memory_store(self, offered: Sequence[Candidate] = ()) -> Store:
+        """Returns the keeper's states that all ranks have. For slurm-ft's front ends, which then call `continue_at`.
 
-        Args:
-            rivals: The other states, which the caller restores by itself.
-            not_before: The lowest training step to accept.
-            offered: The catalog's candidates. If a rank's keeper lacks its part of one, it reads that elsewhere.
+        `offered` are the catalog's candidates. If a rank's keeper lacks its part of one, it reads that elsewhere.
         """
-        self.count = max([0, *(rival.step for rival in rivals)])
-        offered = [each for each in offered if each.source == SNAPSHOT]
+        snapshots = [each for each in offered if each.source == SNAPSHOT and not each.misfit]
+        return Store(
+            lambda: self._common_candidates(snapshots),
+            lambda candidate: self._restore_from(candidate, any(each.path == candidate.path for each in snapshots)),
+            self._discard,
+        )
+
+    def _common_candidates(self, offered: Sequence[Candidate]) -> list[Candidate]:
         if not (self.active or self._reasons or offered):  # no rank of this run keeps anything
-            return None
+            return []
         wait_for_gpu()  # a pending copy to the host would overwrite what is restored
-        in_memory = self._find_candidates()
-        elsewhere = [each for each in offered if each not in in_memory]
-        own = in_memory + (self._stored.candidates(elsewhere) if self._stored else [])
-        common = selection.in_all_ranks(own, self._environ, self._entry_name)
-        chosen = self._resume.choose([*rivals, *common], not_before)
-        is_from_memory = chosen in in_memory and chosen in common
-        if chosen in common:
-            assert chosen is not None
-            chosen = self._restore_from(
-                chosen, is_from_memory, may_be_stored=any(c.path == chosen.path for c in offered)
-            )
+        self._in_memory = self._find_candidates()
+        elsewhere = [each for each in offered if each not in self._in_memory]
+        own = self._in_memory + (self._stored.candidates(elsewhere) if self._stored else [])
+        return selection.in_all_ranks(own, self._environ, self._entry_name)
+
+    def _discard(self, candidate: Candidate, why: str) -> None:
+        """A collective if the training has a journal."""
+        self.begin()  # live memory is now inconsistent
+        if self._snapshots is not None:
+            self._snapshots.invalidate()
+        if self._training is None:
+            warn("snapshot_dropped", f"dropped {describe(candidate)}: {why}")
         else:
-            chosen = None
-            if own and not self._reasons:
-                self._reasons.append("the ranks have no newer state in common")
+            StoredStates(self._training).store.discard(candidate, why)
+
+    def continue_at(self, step: int) -> None:
+        """Follows the restore, from any source. For slurm-ft's own front ends."""
+        self.count = step
+        if self._restored_from is None and (self._in_memory or self._reasons):
+            self._reasons[:] = self._reasons or ["the ranks have no newer state in common"]
             logger.info("slurm-ft: no state restored from memory: %s", "; ".join(self._reasons))
         if self._snapshots is not None:
-            if not is_from_memory:
+            if self._restored_from is None:
                 self._snapshots.invalidate()
             self._snapshots.available = []
-        if self._live is not None and not (chosen and chosen.source == LIVE):
+        if self._live is not None and self._restored_from is not self._live:
             try:
                 self._live.move_to_keeper()
             except FAILURES as error:
                 self._disable(str(error))
-        return chosen
 
     def _find_candidates(self) -> list[Candidate]:
         candidates: list[Candidate] = []
@@ -277,18 +295,17 @@ class Kept:
             return []
         return candidates
 
-    def _restore_from(self, candidate: Candidate, is_in_memory: bool, may_be_stored: bool) -> Candidate:
+    def _restore_from(self, candidate: Candidate, may_be_stored: bool) -> Candidate:
         """Returns the candidate with the source from which this rank has it. A collective if `may_be_stored`."""
-        self._resume.begin(candidate)
         self._sources.discard_gathered()
-        self.count = candidate.step
         record: dict[str, Any] = {}
-        error = ""
-        if is_in_memory:
-            store = self._live if candidate.source == LIVE else self._snapshots
+        error: InvalidState | None = None
+        source = JIT
+        if candidate in self._in_memory:
+            store = self._restored_from = self._live if candidate.source == LIVE else self._snapshots
             assert store is not None
             record = store.restore(candidate)
-            self.is_from_neighbor = bool(store.neighbor)
+            source = NEIGHBOR if store.neighbor else candidate.source
         else:
             assert self._stored is not None
             try:
@@ -296,11 +313,13 @@ class Kept:
                 snapshot.load_into(self._sources)
                 record = snapshot.record
             except InvalidState as failure:
-                error = str(failure)
-        if may_be_stored and (error := collectives.replica().first_error(error)):
-            self._resume.reject(candidate, error)
+                error = failure
+        if may_be_stored:
+            error = next(filter(None, collectives.replica().gather(error)), None)
+        if error:
+            raise error
         step_state.load_record(self._sources, record)
-        return candidate if is_in_memory else candidate._replace(source=JIT)
+        return candidate._replace(source=source)
 
     @contextlib.contextmanager
     def step(self) -> Iterator[None]:
@@ -312,8 +331,8 @@ class Kept:
             yield
             self.count += 1
             return
-        if self._recovery:
-            self._recovery.before_update()
+        if self._loop:
+            self._loop.before_update()
         self.prepare_update(self.count + 1)
         with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
             self.begin()
@@ -336,8 +355,8 @@ class Kept:
         Raises:
             UsageError: `epoch` is not the restored epoch.
         """
-        if self._recovery:
-            self._recovery.check_data(loader)
+        if self._loop:
+            self._loop.check_data(loader)
         return self._epochs.batches(loader, epoch, skip)
 
     def prepare_update(self, step: int) -> None:
@@ -392,8 +411,8 @@ class Kept:
             snapshot: Take a snapshot even if none is due.
         """
         self.count = step
-        if self._recovery:
-            self._recovery.after_update(step)
+        if self._loop:
+            self._loop.after_update(step)
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
         consistent = not torn and not self.in_flight()
         move = self._move.due(step) if consistent and not pending else ""
@@ -463,15 +482,15 @@ class Kept:
         self._end_training(is_finished=True)
 
     def _end_training(self, is_finished: bool) -> None:
-        recovery = self._recovery
-        self._recovery = None
-        if recovery is not None and self._training is not None:
+        loop = self._loop
+        self._loop = None
+        if loop is not None and self._training is not None:
             ending.succeeded.unsubscribe(self._finish)
             if is_finished:
-                recovery.finish(self.count, self.keep_final)
+                loop.finish(self.count, self.keep_final)
             else:
                 self._training.release()
-            recovery.close()
+            loop.close()
         if self._jit is not None:
             self._jit.close()
             self._jit = None

@@ -8,14 +8,15 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from slurm_ft.train.notices import warn
+from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.recovery.resume import Resume
+from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
@@ -26,31 +27,31 @@ class LoopRecovery:
     """All ranks call each method. `jit` is None for a state that only the keeper can hold."""
 
     def __init__(
-        self, training: Training, resume: Resume, sources: TrainingState, jit: JitStore | None, epochs: Epochs
+        self, training: Training, recovery: Recovery, sources: TrainingState, jit: JitStore | None, epochs: Epochs
     ) -> None:
         self._training = training
-        self._resume = resume
+        self._recovery = recovery
+        self._sources = sources
         self._jit = jit
         self._own_checkpoints = ScriptCheckpoints(training, sources, jit, epochs) if jit else None
         self._step_state = StepState(sources, None) if jit is None and parallelism.is_sharded(sources) else None
-        self.resumed: Candidate | None = None
-        self._settings = _optimizer_settings(sources)
+        self._settings = optimizer_settings(sources)
         self._has_seen_data = False
         self._has_updated = False
 
-    def candidates(self) -> list[Candidate]:
-        """A collective."""
-        return collectives.replica().broadcast(Catalog(self._training).candidates)
-
-    def restore(self, checkpoint: Candidate) -> None:
-        """A collective."""
-        assert self._jit is not None
-        self._resume.restore(checkpoint, self._jit.restore)
+    def is_whole(self, step: int) -> bool:
+        """Returns whether the script's own checkpoint of `step` has as much as a state of slurm-ft's."""
+        has_optimizer = any(optimizer.state for optimizer in self._sources.optimizers)
+        return has_optimizer and self._own_checkpoints is not None and self._own_checkpoints.has_record(step)
 
     def restore_beside(self, step: int) -> bool:
         """Restores what the script's own checkpoint of `step` may lack. Returns whether it has. A collective."""
-        self.resumed = Candidate(DISK, step)
-        return self._own_checkpoints is not None and self._own_checkpoints.restore(step)
+        self._recovery.resumed = Candidate(DISK, step)
+        if self._own_checkpoints is not None:
+            return self._own_checkpoints.restore(step)
+        lacking = "the RNG states and the data position, unless the script restores them"
+        warn("state_lacks", f"the script's checkpoint of step {step} is unverified, and lacks {lacking}")
+        return False
 
     def after_restore(self, has_own_checkpoint: bool) -> None:
         if has_own_checkpoint:  # the script may have built its optimizer from the values in it
@@ -62,40 +63,42 @@ class LoopRecovery:
         training = self._training
         if self._own_checkpoints:
             self._own_checkpoints.verify_early()
-        if not training.is_writer or training.notes.get("data_varies"):
+        if not training.is_writer or training.entry.data_varies:
             return
-        conditions = datasets.describe(getattr(loader, "dataset", None), not training.notes.get("order"))
+        conditions = datasets.describe(getattr(loader, "dataset", None), not training.entry.number)
         conditions["batch_size"] = str(getattr(loader, "batch_size", None))
         conditions |= self._settings
         if not self._has_seen_data:
-            self._resume.compare(conditions)
-            self._resume.require_same_conditions(self.resumed)
-        elif conditions != self._resume.conditions:  # each epoch has its own data, so a difference proves nothing
-            training.note(data_varies=True, conditions={})
+            self._recovery.compare(conditions)
+            self._recovery.verify()
+        elif conditions != self._recovery.conditions:  # each epoch has its own data, so a difference proves nothing
+            with training.changing() as entry:
+                entry.data_varies = True
+                entry.conditions = {}
         self._has_seen_data = True
 
     def before_update(self) -> None:
         if self._has_updated:
             return
         self._has_updated = True
-        resumed = self.resumed
-        is_final = resumed is not None and resumed.step == self._training.notes.get("finished")
-        if resumed and is_final and resumed.source != DISK and self._resume.is_automatic:
+        recovery = self._recovery
+        chosen = recovery.chosen
+        if chosen and chosen.step == self._training.entry.finished and recovery.is_restart:
             # The loop has ended with a `break` behind its last step, and the resume has skipped that.
-            self._resume.reject(resumed, "the loop goes on although its training had finished")
+            recovery.reject(chosen, "the loop goes on although its training had finished")
         wrong = self._own_checkpoints.wrong_weights() if self._own_checkpoints else ""
-        if wrong and self._resume.is_automatic:
+        if wrong and recovery.is_restart:
             hint = "check that the script loads its own checkpoint, and that no other training writes there"
-            self._resume.refuse(wrong, f"{hint}; or resubmit the run to accept them")
+            refusal.refuse(wrong, f"{hint}; or resubmit the run to accept them")
         elif wrong:
             warn("changed_weights", wrong)
         if not self._has_seen_data and self._training.is_writer:
-            self._resume.compare(self._settings)
+            recovery.compare(self._settings)
         if not self._has_seen_data or not self._training.is_writer:
-            self._resume.require_same_conditions(resumed)
+            recovery.verify()
 
     def after_update(self, step: int) -> None:
-        self._resume.note_update()
+        self._training.note_update()
         if self._step_state:
             self._step_state.mark(step, 0)
 
@@ -109,10 +112,11 @@ class LoopRecovery:
                 elif self._step_state:
                     keep_sharded(step, self._step_state)
             report_phase("train")
-        self._training.note(finished=step)
+        self._training.finish(step)
+        Catalog(self._training).delete_earlier_results()
+        claiming.watch_ending(self._training)
 
     def close(self) -> None:
-        self._resume.confirm()
         if self._own_checkpoints is not None:
             self._own_checkpoints.close()
 
@@ -128,6 +132,6 @@ def saving_final_state() -> Iterator[None]:
         logging.getLogger(__name__).info("slurm-ft: the final state is not saved", exc_info=True)
 
 
-def _optimizer_settings(sources: TrainingState) -> dict[str, str]:
+def optimizer_settings(sources: TrainingState) -> dict[str, str]:
     defaults = getattr(sources.optimizers[0], "defaults", {}) if sources.optimizers else {}
     return {name: str(defaults[name]) for name in ("lr", "betas", "momentum", "weight_decay") if name in defaults}

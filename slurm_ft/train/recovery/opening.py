@@ -1,29 +1,146 @@
-"""Opens a training's entry of the journal in all ranks."""
+"""Describes a training that starts, and opens its entry of the journal in all ranks."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
-from typing import Any
+import sys
+import weakref
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft import env
-from slurm_ft.train.recovery import identity, journal
+from slurm_ft.train.recovery import claiming
+from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state import datasets, tensor_bytes
+from slurm_ft.train.state.shards import local
+from slurm_ft.train.world import processes, seeds
+from slurm_ft.train.world.identity import Identity, digest
+
+MAX_CHOSEN_SEED = 100_000
+"""A larger seed may be drawn anew in each attempt, so it is no hyperparameter."""
+MAX_HYPERPARAMETER = 1e8
+"""A larger float may be a time. An integer may be a port or a job ID, so it is no hyperparameter either."""
+
+_positions = itertools.count()
+_trained: weakref.WeakValueDictionary[tuple[int, int], torch.nn.Module] = weakref.WeakValueDictionary()
+"""The last layer of each model that has been trained, by its ID and the stage. Wrappers of the model may change."""
 
 
-def open_training(name: str, settings: Any, length: Any = None) -> journal.Training:
-    """Returns the training that the caller starts. The arguments are parts of its `Identity`. A collective."""
+class Given(NamedTuple):
+    """What a front end knows of a training before it starts.
 
-    def claim() -> journal.Training:
-        observed = identity.observe(name, [torch.initial_seed(), settings], length)
-        claimed = journal.claim(observed, identity.released_key(name))
+    Attributes:
+        name: Its directory, or its name in `keep`.
+        settings: Its hyperparameters.
+        attributes: Further ones that a training may change, so they count only if the model has not been trained.
+        seed: The framework's own seed, if it has replaced the script's.
+        directories: Those that the script has chosen for its checkpoints.
+        has_loaded: Whether the script has loaded a checkpoint by itself.
+    """
+
+    name: str
+    modules: Sequence[torch.nn.Module]
+    settings: Mapping[str, str]
+    attributes: Mapping[str, str] = {}
+    dataset: Any = None
+    seed: int | None = None
+    directories: Collection[str] = ()
+    has_loaded: bool = False
+
+
+def open_training(describe: Callable[[], Given]) -> Training:
+    """Returns the training that the caller starts. A collective, in which only rank 0 calls `describe`."""
+
+    def claim() -> Training | None:
+        try:
+            claimed = claiming.claim(_start(describe()))
+        except claiming.RepeatedDraws:
+            return None
         claimed.hosts = hosts
         return claimed
 
     group = collectives.replica()
     hosts = group.collect(os.environ.get(env.HOST, ""))
     training = group.broadcast(claim)
+    if training is None:
+        seeds.renew()
+        group.barrier()  # the first rank that exits ends the others
+        raise RuntimeError(
+            "this training has drawn the same random numbers as a finished one, which the script may have skipped; "
+            "the next attempt gets new seeds"
+        )
     for each in (training, *training.others):
         each.is_writer = group.rank == 0
     return training
+
+
+def _start(given: Given) -> claiming.Start:
+    position = next(_positions)
+    stage = _count_stage(given.modules)
+    is_unseeded = seeds.is_default(torch.initial_seed()) if given.seed is None else None
+    seed = torch.initial_seed() if given.seed is None else given.seed
+    settings = {**given.settings, "the model": _describe_model(given.modules)}
+    if not stage:
+        settings |= given.attributes
+    if seed < MAX_CHOSEN_SEED and not given.has_loaded:  # a script may seed itself with the step that it has loaded
+        settings["the seed"] = str(seed)
+    identity = Identity(
+        name=claiming.digest_name(given.name),
+        settings=settings,
+        data=datasets.describe(given.dataset, with_attributes=not position),
+        inputs=[*processes.describe_arguments(sys.argv), *processes.describe_variables(sys.argv[0])],
+        dates=digest(given.name, sys.argv),
+        weights=describe_weights(given.modules),
+        stage=stage,
+        has_loaded=given.has_loaded,
+    )
+    return claiming.Start(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
+
+
+def hyperparameters(values: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """Returns those of an object's values that a restart does not change by itself."""
+    floats = {str(name): value for name, value in values.items() if isinstance(value, float)}
+    public = {name: value for name, value in floats.items() if not name.startswith("_")}
+    return {prefix + name: str(value) for name, value in public.items() if abs(value) < MAX_HYPERPARAMETER}
+
+
+def describe_weights(modules: Sequence[torch.nn.Module]) -> str:
+    """Returns `Identity.weights`. The last parameters are those of a new head, if the others are pretrained."""
+    shards = (local(each) for each in _parameters(modules) if not torch.nn.parameter.is_lazy(each))
+    plain = [shard for shard in shards if tensor_bytes.is_plain(shard) and not shard.is_meta]
+    return digest(tensor_bytes.sample([*tensor_bytes.spread(plain), *plain[-2:]]).hex())[:12]
+
+
+def _describe_model(modules: Sequence[torch.nn.Module]) -> str:
+    """Covers the classes of the layers, their sizes, and settings such as the probability of a dropout."""
+    layers = (layer for module in modules for layer in module.modules())
+    own = [(type(layer).__name__, _settings_of(layer)) for layer in layers]
+    shapes = [list(each.shape) for each in _parameters(modules) if not torch.nn.parameter.is_lazy(each)]
+    return f"#{digest(own, shapes)[:12]}"
+
+
+def _settings_of(layer: torch.nn.Module) -> str:
+    """Other packages' layers may describe their state as well."""
+    is_torchs = type(layer).extra_repr.__module__.startswith("torch.nn.")
+    with contextlib.suppress(Exception):  # a wrapper may have removed an attribute
+        return layer.extra_repr() if is_torchs else ""
+    return ""
+
+
+def _count_stage(modules: Sequence[torch.nn.Module]) -> int:
+    """Returns how often this process has trained the model before."""
+    layers = [layer for module in modules for layer in module.modules() if list(layer.parameters(recurse=False))]
+    for layer in layers[-1:]:
+        stage = sum(key == id(layer) for key, _ in list(_trained))
+        _trained[id(layer), stage] = layer
+        return stage
+    return 0
+
+
+def _parameters(modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
+    return [parameter for module in modules for parameter in module.parameters()]

@@ -1,39 +1,56 @@
-"""Decides which state a training resumes from. `keep`, the adapters and `titan` all decide here.
+"""Decides which state a training resumes from. Every front end goes through this sequence. It needs no torch.
 
-    stores      offer candidates: memory/ (live state, snapshots), jit/, disk.py, titan's checkpoints
-    `choose`    takes the newest one
-    stores      restore it, and verify what they have loaded
-    `report`    says "healed", once the data and the settings have turned out to be the same
+    offer      each store lists its states: live memory, snapshots, just-in-time checkpoints, ordinary checkpoints
+    choose     takes the newest. A framework needs the choice before it builds its model
+    restore    has the store load and verify it, or falls back
+    verify     compares the data and the settings
+    report     says "healed" if the state is whole, and otherwise what it lacks
 
-A state that turns out to be unusable may already have overwritten the model. So the rank exits, and the next attempt
-chooses again.
+The ranks skip a state only if it proves to be damaged. If training merely fails after a resume, a node may be at fault,
+and only the controller can tell (core/restart_decisions.py).
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable
-from typing import NoReturn
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, NoReturn
 
+from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
-from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.conditions import Conditions
-from slurm_ft.train.recovery.disk import Checkpoints
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import collectives, protection, refusal
-from slurm_ft.train.runtime.progress import report_phase
-from slurm_ft.train.state.errors import InvalidState
-from slurm_ft.train.world import phase
-from slurm_ft.util.files import absolute
+from slurm_ft.train.runtime import progress, protection, refusal
+from slurm_ft.train.state.errors import InvalidState, Misfit
+from slurm_ft.train.world import phase, results
+from slurm_ft.train.world.identity import changes
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
-MAX_RESUMES = 2
-"""Resumes without a new update after which a state is given up. One failure may be a coincidence."""
 DESCRIPTIONS = {JIT: "the just-in-time checkpoint", SNAPSHOT: "the snapshot", LIVE: "live memory"}
+DESCRIPTIONS[NEIGHBOR] = DESCRIPTIONS[SNAPSHOT]
+OTHER_DRAWS = "its start-up has drawn other random numbers, and its data cannot be compared"
+
+
+class Store(NamedTuple):
+    """One place that holds states of a training. All ranks call each function together, and get the same result.
+
+    Attributes:
+        candidates: Returns the complete states.
+        restore: Loads and verifies one. Returns it with the source from which this rank has it. Raises InvalidState.
+        discard: Takes one out of use, for a reason.
+        can_reload: Whether another candidate can be loaded over a damaged one. Otherwise that takes a new attempt.
+        remedy: What the user can do if its ordinary checkpoints do not verify.
+    """
+
+    candidates: Callable[[], Sequence[Candidate]]
+    restore: Callable[[Candidate], Candidate]
+    discard: Callable[[Candidate, str], None]
+    can_reload: bool = False
+    remedy: str = ""
 
 
 def newest(candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | None:
@@ -42,8 +59,8 @@ def newest(candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | 
     return max(eligible, key=_merit, default=None)
 
 
-def _merit(candidate: Candidate) -> tuple[int, bool, int]:
-    return candidate.step, candidate.status == SETTLED, PREFERENCE.index(candidate.source)
+def _merit(candidate: Candidate) -> tuple[int, bool, bool, int]:
+    return candidate.step, not candidate.misfit, candidate.status == SETTLED, PREFERENCE.index(candidate.source)
 
 
 def describe(candidate: Candidate) -> str:
@@ -52,7 +69,7 @@ def describe(candidate: Candidate) -> str:
     return f"{DESCRIPTIONS[candidate.source]} of step {candidate.step}"
 
 
-class Resume:
+class Recovery:
     """The resume of one training in one attempt. All ranks make the same calls, and so come to the same result.
 
     `training` is None where the journal does not apply, as with torchft, whose replicas heal from each other.
@@ -60,131 +77,179 @@ class Resume:
 
     def __init__(self, training: Training | None) -> None:
         self._training = training
+        self._offers: dict[Candidate, Store] = {}
+        self._has_fallen_back = training is not None and bool(training.entry.rejected)
         self._changes: list[str] = []
-        self.is_automatic = training is not None and training.has_started_in_this_submission
+        self._is_forced = training is not None and training.submission.force_resume
+        self.is_restart = training is not None and training.is_restarted
         """Whether the training has begun before, and the user has not resubmitted the run since."""
-        self._forbids_changes = training is not None and training.has_same_files
-        self.conditions: dict[str, str] = training.conditions if training else {}
+        self.is_requested = True
+        """Whether the script has asked to resume. Only the adapters resume without that."""
+        self.chosen: Candidate | None = None
+        self.resumed: Candidate | None = None
+        """What `restore` has loaded, or the checkpoint that the script has loaded by itself."""
+        self.conditions: dict[str, str] = dict(training.entry.conditions) if training else {}
         """What identifies the data and the settings: as last recorded, until `compare` has seen this attempt's."""
 
     # Choosing
 
-    def choose(self, candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | None:
-        """Returns the newest candidate from which training has not failed repeatedly."""
-        remaining = list(candidates)
-        while chosen := newest(remaining, not_before):
-            # The script or its framework chooses to load an ordinary checkpoint, so there is nothing to fall back to.
-            if chosen.source == DISK or not self.keeps_failing(chosen):
-                return chosen
-            self._skip(chosen, f"training failed {MAX_RESUMES} times after resuming from it")
-            # The snapshot of the step before would lead to the same failure.
-            in_memory = () if chosen.source == JIT else (SNAPSHOT, LIVE)
-            remaining = [each for each in remaining if each != chosen and each.source not in in_memory]
-        return None
+    def offer(self, store: Store) -> None:
+        """Adds a store's states. If an earlier store has offered one of them, this store restores it."""
+        self._offers |= dict.fromkeys(store.candidates(), store)
 
-    def starting_point(self, requested: Candidate | None) -> Candidate | None:
-        """The script's request decides where a training starts. A restart that asks again, as for "the last checkpoint
-        in this directory", may find one that another training has written since."""
-        assert self._training is not None
-        notes = self._training.notes
-        checkpoints = Checkpoints(self._training)
-        origin = Candidate(*notes["origin"]) if notes.get("origin") else None
-        path = absolute(requested.path) if requested and requested.path else ""
-        if self.is_automatic:
-            is_known = checkpoints.has(path) or (origin is not None and origin.path == path)
-            if requested and requested.step and not is_known:
-                warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
-            was_replaced = origin is not None and checkpoints.has(origin.path)
-            return None if was_replaced else origin
-        if not self._training.is_new and checkpoints.belongs_to_another(path):
-            return origin if notes.get("started_in") is not None else requested
-        if path in notes.get("rejected", ()):
-            return None
-        return requested._replace(path=path) if requested and os.path.exists(path) else requested
+    def choose(self, not_before: int = 0) -> Candidate | None:
+        """Returns the newest state that has at least `not_before` updates. Stops the replica if it must not be used."""
+        for candidate in [each for each in self._offers if each.source != DISK and self.is_given_up(each)]:
+            self._discard(candidate, "training has kept failing after resuming from it")
+        while (chosen := newest(self._offers, not_before)) and chosen.misfit:
+            self._require_force(chosen, chosen.misfit)
+            self._discard(chosen, chosen.misfit)
+        self.chosen = chosen
+        self._require_unchanged_result(chosen)
+        return chosen
 
-    def keeps_failing(self, candidate: Candidate) -> bool:
-        return self._resumes(candidate) >= MAX_RESUMES
+    @property
+    def step(self) -> int:
+        """That of the chosen state."""
+        return self.chosen.step if self.chosen else 0
 
-    def _resumes(self, candidate: Candidate) -> int:
-        counts = self._training.notes.get("resumes", {}) if self._training else {}
-        return int(counts.get(_key(candidate), 0))
+    def is_given_up(self, candidate: Candidate) -> bool:
+        """Returns whether the controller has given this state up. What fails after a training is not its fault."""
+        step = os.environ.get(env.GIVEN_UP_STEP)
+        if not step or (self._training is not None and self._training.entry.finished is not None):
+            return False
+        # The snapshot of the step before would lead to the same failure.
+        first = int(step) - 1 if candidate.source in (SNAPSHOT, LIVE) else int(step)
+        return first <= candidate.step <= int(step)
 
-    def _skip(self, candidate: Candidate, why: str) -> None:
-        if candidate.source not in (JIT, SNAPSHOT) or self._training is None:
-            warn("snapshot_dropped", f"dropped {describe(candidate)}: {why}")
-        elif self._training.is_writer:
-            Catalog(self._training).set_aside(candidate, why)
+    def _discard(self, candidate: Candidate, why: str) -> None:
+        self._offers.pop(candidate).discard(candidate, why)
+
+    def _require_force(self, candidate: Candidate, misfit: str) -> None:
+        if not self._is_forced:
+            refusal.refuse(
+                f"{describe(candidate)} is the newest state, but {misfit}",
+                "it is unchanged. Resubmit the run as it was, or add --force-resume to go on without that state",
+            )
 
     # Restoring
 
-    def begin(self, candidate: Candidate) -> None:
-        """Precedes the restore, so that a crash during it counts too."""
-        if self._training:
-            counts = self._training.notes.get("resumes", {})
-            self._training.note(resumes=counts | {_key(candidate): self._resumes(candidate) + 1})
+    def restore(self) -> Candidate | None:
+        """Loads the chosen state, and returns it. If it is damaged, this may raise RuntimeError in all ranks."""
+        while chosen := self.chosen:
+            store = self._offers[chosen]
+            if chosen.step > 0:  # so that the controller can count a crash during the load
+                progress.report_phase("restore", source=chosen.source, step=chosen.step)
+            try:
+                self.resumed = store.restore(chosen)
+                break
+            except InvalidState as error:
+                self._fall_back(chosen, store, error)
+        return self.resumed
 
-    def restore(self, checkpoint: Candidate, load: Callable[[Candidate], int]) -> int:
-        """Restores a just-in-time checkpoint with its store's `load`, and returns its stage. A collective."""
-        self.begin(checkpoint)
-        try:
-            return load(checkpoint)
-        except InvalidState as error:
-            self.reject(checkpoint, str(error))
+    def _fall_back(self, failed: Candidate, store: Store, error: InvalidState) -> None:
+        if isinstance(error, Misfit):
+            self._require_force(failed, str(error))
+        if failed.source != DISK:
+            self.reject(failed, str(error))
+        self._discard(failed, str(error))
+        self.chosen = newest(older := store.candidates())
+        # If an older checkpoint fails as well, the cause is not in the files.
+        if self.chosen is None or self._has_fallen_back:
+            self._refuse_checkpoints(str(error), store.remedy)
+        self._has_fallen_back = True
+        if not store.can_reload:
+            warn("checkpoint_rejected", f"{error}; the next attempt uses an older checkpoint")
+            raise RuntimeError(str(error))
+        self._offers |= dict.fromkeys(older, store)
+        warn("checkpoint_skipped", f"{error}; resuming from step {self.chosen.step} instead")
 
-    def confirm(self) -> None:
-        """Records that the resumed state has not made the training fail."""
-        if self._training and self._training.notes.get("resumes"):
-            self._training.note(resumes={})
-
-    def note_update(self) -> None:
-        """Follows each update after the resumed one."""
-        self.confirm()
-        if self._training and self._training.is_finished:  # a resubmission has extended it
-            self._training.note(finished=None)
+    def _refuse_checkpoints(self, cause: str, remedy: str) -> NoReturn:
+        if self._training is not None:
+            with self._training.changing() as entry:
+                entry.rejected = []  # for a resubmission, once the cause is gone
+        refusal.refuse(cause, remedy)
 
     def reject(self, candidate: Candidate, why: str) -> NoReturn:
-        """Gives up a restore that has begun. A collective, in which all ranks raise."""
-        if self._training and candidate.source != JIT:  # memory cannot be moved aside
-            self._training.note(resumes={_key(candidate): MAX_RESUMES})
-        collectives.replica().broadcast(lambda: self._skip(candidate, why))
+        """Gives up a state of slurm-ft's that may already have overwritten the model. All ranks raise."""
+        self._discard(candidate, why)
         raise RuntimeError(f"cannot use {describe(candidate)}: {why}; the next attempt skips it")
-
-    def refuse(self, cause: str, hint: str) -> NoReturn:
-        """Stops the replica for good. The state is not at fault, so it stays available for a resubmission."""
-        self.confirm()
-        refusal.refuse(cause, hint)
 
     # Verifying
 
     def compare(self, current: Conditions) -> None:
         """Takes this attempt's data and settings, as rank 0 sees them."""
-        self._changes = conditions.changes(self.conditions, current)
+        self._changes = changes(self.conditions, current)
         self.conditions = dict(current)
+        has_data = any("training examples" in name for name in current)
+        if self._training is not None and self._training.has_other_draws and not has_data:
+            self._changes.append(OTHER_DRAWS)
 
-    def require_same_conditions(self, resumed: Candidate | None) -> None:
-        """Stops an automatic restart that would continue `resumed` with other data or settings."""
+    def verify(self) -> None:
+        """Precedes the first update. Stops a restart that would continue its state with other data or settings."""
         training = self._training
+        resumed = self.resumed
         if training is None:
             return
-        if resumed and self._changes:
-            self.confirm()  # the state is not at fault
-            conditions.require_no(self._changes, describe(resumed), self._forbids_changes)
-        if resumed and resumed.source != DISK and "started_in" not in training.notes:
+        self._require_unchanged_result(resumed)
+        if resumed:
+            conditions.require_no(self._changes, describe(resumed), training.has_same_files)
+        if resumed and resumed.source != DISK and not training.entry.submission and training.entry.released_key:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
+        if resumed and self._resumes_old_result() and resumed.step == training.entry.finished:
+            finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
+            warn("nothing_to_train", f"{finished}; to train it again, use a new --run-dir")
+        is_repeated = training.may_be_repeated or training.entry.is_over or (training.entry.has_started and not resumed)
+        if training.is_writer:
+            progress.report_training(is_repeated and not training.is_extended)
         self._changes = []
-        training.note_start(self.conditions)
+        training.start(self.conditions, has_resumed=resumed is not None)
 
-    def report(self, resumed: Candidate | None, from_neighbor: bool = False) -> None:
-        """Follows the verification. Tells the log and the agent where the state has come from."""
+    def _resumes_old_result(self) -> bool:
+        training = self._training
+        return training is not None and training.is_old_result and not (training.is_extended or self.is_requested)
+
+    def _require_unchanged_result(self, resumed: Candidate | None) -> None:
+        """Without a resume, the script would train again. With one, it would save the old weights as its result."""
+        training = self._training
+        is_checked_here = training is not None and training.is_writer and not self._is_forced
+        if not (training and resumed and is_checked_here and self._resumes_old_result()):
+            return
+        if found := [*_changes_since_success(training), *self._changes]:
+            refusal.refuse(
+                f"it has finished in an earlier job, and would return that result although {found[0]}",
+                "use a new --run-dir to train it again, or add --force-resume to keep the result",
+            )
+
+    # Reporting
+
+    def report(self, lacking: Sequence[str] = ()) -> None:
+        """Tells the log and the agent where the state has come from, and what training had changed besides."""
+        resumed = self.resumed
         if resumed is None:
             return
         phase.note_start()
         protection.note_resume()
-        if collectives.replica().rank == 0:
+        if os.environ.get("RANK", "0") == "0":
             print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)
-        report_phase("healed", source=NEIGHBOR if from_neighbor else resumed.source, step=resumed.step)
+        if lacking:
+            missing = ", ".join(dict.fromkeys(lacking))
+            warn(
+                "state_lacks", f"{describe(resumed)} lacks {missing}, so the result may differ from an undisturbed one"
+            )
+        progress.report_phase("resumed" if lacking else "healed", source=resumed.source, step=resumed.step)
 
 
-def _key(candidate: Candidate) -> str:
-    """Ranks may have the same state in different kinds of memory, or in storage, and must count it alike."""
-    return candidate.path or f"memory-{candidate.step}"
+def _changes_since_success(training: Training) -> list[str]:
+    success = training.submission.success
+    assert success is not None
+    if success.files is None:
+        return ["its files were not pinned, and may have changed"]
+    old = training.entry.identity
+    new = training.identity
+    found = [f"{path} has changed" for path in results.changed_files(success.files)]
+    found += changes(old.settings | old.data, new.settings | new.data)
+    has_other_inputs = bool(old.inputs) and old.inputs != new.inputs  # an earlier release has recorded none
+    if has_other_inputs or success.command not in ("", training.submission.command):
+        found.append("its command or its environment has changed")
+    return found

@@ -15,9 +15,10 @@ import torch
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
-from slurm_ft.train.recovery.disk import Checkpoints, Record
+from slurm_ft.train.recovery.disk import REMEMBERED_CHECKPOINTS, Checkpoints, Record
 from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.recovery.opening import describe_weights
 from slurm_ft.train.recovery.step_state import Packed, StepState
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes
@@ -31,6 +32,7 @@ MAX_DEPTH = 4
 
 class ScriptCheckpoints:
     def __init__(self, training: Training, sources: TrainingState, jit: JitStore, epochs: Epochs) -> None:
+        self._training = training
         self._checkpoints = Checkpoints(training)
         self._is_writer = training.is_writer
         self._sources = sources
@@ -76,6 +78,9 @@ class ScriptCheckpoints:
         ranks = self._all_ranks(commit, own, [pickle.loads(payload) for payload in payloads]) if payloads else None
         record = Record(commit.step, collectives.replica().size, self._fingerprint(), ranks, {})
         self._checkpoints.add(commit.step, _name(commit.step), record)
+        with self._training.changing() as entry:
+            weights = describe_weights(self._sources.modules)
+            entry.saved_weights = [*entry.saved_weights[-REMEMBERED_CHECKPOINTS:], weights]
 
     def _all_ranks(self, commit: Commit, own: Packed, committed: list[rank_state.Items]) -> list[Packed] | None:
         """The script resumes behind its call of torch.save(), so this includes what it has done since the update."""
@@ -110,6 +115,9 @@ class ScriptCheckpoints:
         self._unsettled |= {k for k, v in own.items() if k.startswith(rank_state.EXTRA) and first.get(k) != v}
 
     # Resuming
+
+    def has_record(self, step: int) -> bool:
+        return self._checkpoints.has(_name(step))
 
     def restore(self, step: int) -> bool:
         """Restores the small state that belongs to the script's checkpoint of `step`, if it can. A collective."""

@@ -23,6 +23,7 @@ from slurm_ft.train.runtime.collectives import ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.fingerprint import Fingerprint
+from slurm_ft.train.world import identity
 
 KEY = "slurm_ft_stamp"
 """The key of the stamp's JSON text in a checkpoint."""
@@ -89,7 +90,7 @@ class Stamp:
         return fingerprint.differences({n: self.tensors[n] for n in common}, {n: loaded[n] for n in common})
 
     def changes(self, now: Conditions) -> list[str]:
-        return conditions.changes(self.conditions, now)
+        return identity.changes(self.conditions, now)
 
     def require_no(self, changes: list[str], path: str) -> None:
         is_automatic = bool(self.origin) and self.origin == _origin() and RankInfo.from_environ().is_restart

@@ -219,6 +219,11 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
         agent.send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
+def report_training(is_repeated: bool) -> None:
+    """Reports the start of a training, and whether an earlier attempt has done its work before, or may have."""
+    report_phase("repeat" if is_repeated else "new")
+
+
 def report_retry() -> None:
     """Reports that the next commit vote retries the failed one, so its training steps are not lost yet."""
     agent = channel()

@@ -3,3 +3,7 @@
 
 class InvalidState(ValueError):
     """A stored state is corrupt, inconsistent or otherwise unusable."""
+
+
+class Misfit(InvalidState):
+    """A stored state is intact, but belongs to another model, optimizer or number of ranks."""

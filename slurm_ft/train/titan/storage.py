@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
-import functools
 import logging
 import os
 import sys
@@ -23,19 +22,20 @@ from typing import Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.recovery.saver import saver as request_saver
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas import lighthouse, survivors
-from slurm_ft.train.runtime import pause, protection, refusal
+from slurm_ft.train.runtime import pause, protection
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan import export, saves, verification
@@ -91,14 +91,30 @@ class Storage:
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
                 self._marker.touch(exist_ok=False)
         self._conditions = verification.conditions(trainer)
+        self._rejected: Candidate | None = None
         self._writer: threading.Thread | None = None
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
 
     # -- resume
 
-    def newest(self) -> Candidate:
-        return self._trainer.group.broadcast(self._find_newest)
+    def recovery(self) -> Recovery:
+        """Returns one that has chosen the newest checkpoint. Step -1 stands for the initial weights, if any."""
+        self._rejected = None
+        remedy = "restore that checkpoint from a backup, or move it away to train without it"
+        recovery = Recovery(None)
+        recovery.offer(Store(self._candidates, self._load, self._reject, can_reload=True, remedy=remedy))
+        recovery.choose(not_before=-1)
+        return recovery
+
+    def _candidates(self) -> list[Candidate]:
+        rejected = self._rejected
+        found = self._trainer.group.broadcast(lambda: self._fallback_for(rejected) if rejected else self._find_newest())
+        return [found] if found else []
+
+    def _reject(self, point: Candidate, why: str) -> None:
+        """The checkpoint stays in place, because other replicas may be reading it. They fall back in the same way."""
+        self._rejected = point
 
     def _find_newest(self) -> Candidate:
         points = []  # of several checkpoints of one step, the first is loaded
@@ -143,19 +159,14 @@ class Storage:
         applies = bool(names) and self._trainer.group.broadcast(lambda: self._predates_command(folder))
         return names if applies else []
 
-    def load(self, point: Candidate) -> bool:
-        """Loads and verifies a checkpoint, or else an older one. Returns False if there was nothing to load."""
-        while (loaded := self._load_unverified(point)) is not None:
-            mismatch = self._verify(loaded)
-            if not mismatch:
-                return True
-            older = self._trainer.group.broadcast(functools.partial(self._fallback_for, point))
-            if older is None:
-                refusal.refuse(mismatch, "restore that checkpoint from a backup, or move it away to train without it")
-            # The checkpoint stays in place, because other replicas may be reading it. They fall back in the same way.
-            warn("checkpoint_skipped", f"{mismatch}; resuming from step {older.step} instead")
-            point = older
-        return False
+    def _load(self, point: Candidate) -> Candidate:
+        """Returns it with the step that was loaded, which is 0 if there was nothing to load."""
+        loaded = self._load_unverified(point)
+        if loaded is None:
+            return point._replace(step=0)
+        if mismatch := self._verify(loaded):
+            raise InvalidState(mismatch)
+        return point._replace(step=self._trainer.step, path=loaded.path)
 
     def _fallback_for(self, point: Candidate) -> Candidate | None:
         """Returns the next older checkpoint. There is none if the user has chosen what to load."""

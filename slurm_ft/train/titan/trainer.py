@@ -25,7 +25,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
-from slurm_ft.train.recovery.candidate import Candidate
+from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
@@ -230,22 +230,23 @@ class Trainer(Replica):
 
     def _restore(self, start: Start) -> Start:
         """Loads the kept state or a checkpoint, unless a peer will heal this replica. Returns how it then starts."""
-        newest = self._storage.newest()
-        if self._kept_state.restore(newest.step):
+        recovery = self._storage.recovery()
+        if self._kept_state.restore(recovery):
             continues_interval = start == Start.LATE and not self._peers_are_ahead()
             return Start.TOGETHER if continues_interval else start
         # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
-        if start == Start.TOGETHER or newest.step <= 0:
-            self._load(newest)
+        if start == Start.TOGETHER or recovery.step <= 0:
+            self._load(recovery)
         return start
 
-    def _load(self, point: Candidate) -> None:
+    def _load(self, recovery: Recovery) -> None:
         self._kept_state.kept.begin()  # the live state is inconsistent while a checkpoint is loaded into it
         self._kept_state.pending = False
-        if not self._storage.load(point) or not self.step:
+        loaded = recovery.restore()
+        if loaded is None or not loaded.step:
             return
         logger.info("resumed from the checkpoint of step %d", self.step)
-        report_phase("healed", source="disk", step=self.step)
+        recovery.report()
         self._enter_interval()
         self.set_schedules(self.step)
         self.committed_step = self.step
@@ -253,10 +254,10 @@ class Trainer(Replica):
 
     def _resume(self) -> bool:
         """Loads the newest checkpoint when no peer could heal this replica. Returns whether there was one."""
-        newest = self._storage.newest()
-        if newest.step < max(self.step, 1):
+        recovery = self._storage.recovery()
+        if recovery.step < max(self.step, 1):
             return False
-        self._load(newest)
+        self._load(recovery)
         return True
 
     def should_continue_training(self) -> bool:

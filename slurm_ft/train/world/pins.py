@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from slurm_ft import env
+from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import is_module
-from slurm_ft.train.world.processes import digest
 from slurm_ft.util import private
 from slurm_ft.util.json_lines import append_line, read_lines
 

@@ -1,7 +1,7 @@
 """Recognizes the Python processes of a rank's command in later attempts.
 
-A command may run many, and a restart may skip some of them. So a process is known by its arguments, and by how many
-processes with these arguments have come before it in the attempt.
+A command may run many, and a restart may skip some of them. identity.py has the rule, in which a process's name is its
+program. One that is not certainly an earlier process is new, and so gets new seeds.
 
 Each rank has a log, to which only the processes of one node append. It needs no lock.
 """
@@ -9,22 +9,23 @@ Each rank has a log, to which only the processes of one node append. It needs no
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import os
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.runtime import volatile
+from slurm_ft.train.world.identity import Identity, Known, digest, recognize
 from slurm_ft.util.storage import retry
 
 STORAGE_TIMEOUT = 60.0
-
-
-def digest(*parts: object) -> str:
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
+LAUNCHER_VARIABLE = re.compile(
+    r"(SLURM|TORCHELASTIC|MASTER|LOCAL|GROUP|OMPI|PMIX?|NCCL|CUDA|ROCR|HIP)_.*|RANK|HOSTNAME|TMPDIR"
+)
+QUOTED_WORD = re.compile(r"""["'](\w+)(?=["'])""")
 
 
 @dataclass
@@ -37,6 +38,8 @@ class Process:
         submission: The submission that the attempt belongs to.
         program: A digest of its script or module.
         arguments: Digests of its directory and arguments, without dates and generated IDs.
+        variables: Digests of the environment variables that its script names.
+        dates: A digest of its arguments with their dates.
         identity: The same for this process in all attempts, and in all ranks that run it with the same arguments.
         seed: The seed that it started with.
         marks: What has been observed of it, such as FINISHED.
@@ -47,9 +50,15 @@ class Process:
     submission: str
     program: str
     arguments: list[str]
+    variables: list[str] = field(default_factory=list)
+    dates: str = ""
     identity: str = ""
     seed: str = ""
     marks: set[str] = field(default_factory=set)
+
+    @property
+    def given(self) -> Identity:
+        return Identity(self.program, inputs=[*self.arguments, *self.variables], dates=self.dates)
 
 
 FINISHED = "finished"
@@ -70,8 +79,16 @@ class ProcessLog:
         self._path = os.path.join(environ[env.RUN], "secret", "processes", self.rank)
         self._pid = os.getpid()
         submission = environ.get(env.SUBMISSION, "").partition(".")[0]  # without the attempt of --no-pin-files
-        self.this = Process(os.urandom(8).hex(), environ[env.ATTEMPT], submission, *_describe(command))
-        self.update(**{name: getattr(self.this, name) for name in ("attempt", "submission", "program", "arguments")})
+        given: dict[str, Any] = {
+            "attempt": environ[env.ATTEMPT],
+            "submission": submission,
+            "program": _describe_program(command),
+            "arguments": describe_arguments(command),
+            "variables": describe_variables(command[0]),
+            "dates": digest(command),
+        }
+        self.this = Process(os.urandom(8).hex(), **given)
+        self.update(**given)
         before = list(self._read_until_this())
         self.earlier = [process for process in before if not self._is_in_this_attempt(process)]
         self.this.identity = self._identify([process for process in before if self._is_in_this_attempt(process)])
@@ -124,42 +141,63 @@ class ProcessLog:
     def _identify(self, siblings: Sequence[Process]) -> str:
         """Returns this process's identity. `siblings` have started before it in this attempt."""
         this = self.this
+        taken = {other.identity for other in siblings}
+        if recognized := recognize(this.given, list(self._known(taken))).key:
+            return recognized
+        # Nothing of this may differ between the ranks.
         repeats = sum((other.program, other.arguments) == (this.program, this.arguments) for other in siblings)
         identity = digest(this.program, this.arguments, repeats)
-        taken = {other.identity for other in siblings}
-        if identity in taken:  # by a process with other arguments
-            return digest(identity, this.token)
-        latest = {other.identity: other for other in self.earlier if other.identity and other.program == this.program}
-        if identity in latest:
-            return identity
-        return self._with_other_arguments(list(latest.values()), taken) or identity
+        is_used = identity in taken or any(other.identity == identity for other in self.earlier)
+        return digest(identity, this.attempt, this.submission) if is_used else identity
 
-    def _with_other_arguments(self, earlier: Sequence[Process], taken: set[str]) -> str:
-        """Returns the identity that this process continues although its arguments are new, or ''.
-
-        A wrapper adds `--resume`, or the user resubmits with more steps. But the next training of a loop is new: it
-        is as close to one of the loop's earlier trainings as to another.
-        """
-        own = set(self.this.arguments)
-        distances = {other.identity: len(own.symmetric_difference(other.arguments)) for other in earlier}
-        candidates = [other for other in earlier if other.identity not in taken]
-        shortest = min((distances[other.identity] for other in candidates), default=0)
-        is_unique = sum(distance <= shortest for distance in distances.values()) == 1
-        for other in candidates:
-            is_extended = other.submission != self.this.submission and is_unique
-            if distances[other.identity] == shortest and (FINISHED not in other.marks or is_extended):
-                return other.identity
-        return ""
+    def _known(self, taken: set[str]) -> Iterator[Known]:
+        first: dict[tuple[str, str], Process] = {}  # in each submission, before a wrapper has added arguments
+        latest: dict[str, Process] = {}
+        for process in self.earlier:
+            if process.identity:
+                first.setdefault((process.identity, process.submission), process)
+                latest[process.identity] = process
+        for identity, process in latest.items():
+            yield Known(
+                identity,
+                first[identity, process.submission].given,
+                is_over=FINISHED in process.marks,
+                is_claimed=identity in taken,
+                is_resubmitted=process.submission != self.this.submission,
+                is_meant=True,  # the user may ask for more steps, and the data must then be split as before
+            )
 
 
-def _describe(command: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns `Process.program` and `Process.arguments`. They stay the same in another copy of the project."""
+def _describe_program(command: Sequence[str]) -> str:
     program = command[:2] if command[0] in ("-m", "-c") else [os.path.basename(command[0])]
+    return digest([volatile.mask(word) for word in program])[:8]
+
+
+def describe_arguments(command: Sequence[str]) -> list[str]:
+    """Returns `Process.arguments`. They stay the same in another copy of the project."""
     workdir = os.environ.get(env.WORKDIR) or os.getcwd()
+    run = os.environ.get(env.RUN) or "RUN"
     arguments = []
     previous = ""
     for word in (os.getcwd(), *command):
-        masked = volatile.mask(word.replace(os.environ[env.RUN], "RUN").replace(workdir, "."))
+        masked = volatile.mask(word.replace(run, "RUN").replace(workdir, "."))
         arguments.append(digest(previous, masked)[:8])  # a value counts together with its option
         previous = masked if masked.startswith("-") else ""
-    return digest([volatile.mask(word) for word in program])[:8], arguments
+    return arguments
+
+
+def describe_variables(script: str) -> list[str]:
+    """Returns `Process.variables`, with which a shell loop may tell the script what to train."""
+    named = set(QUOTED_WORD.findall(read_script(script)))
+    # It iterates, because a lookup in os.environ would count as one of the program's.
+    variables = sorted(item for item in os.environ.items() if item[0] in named)
+    own = ((name, value) for name, value in variables if not LAUNCHER_VARIABLE.fullmatch(name))
+    return [digest(name, volatile.mask(value))[:8] for name, value in own]
+
+
+def read_script(path: str) -> str:
+    """Returns "" unless this is a regular file: a pipe can be read only once."""
+    if os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, errors="replace") as script:
+            return script.read()
+    return ""

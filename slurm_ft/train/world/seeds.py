@@ -7,7 +7,6 @@ otherwise train on the same random data again.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import pickle
 import random
@@ -24,16 +23,18 @@ from slurm_ft.train.patches import generators
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import automatic
 from slurm_ft.train.world import phase
+from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.locations import is_installed
-from slurm_ft.train.world.processes import Process, ProcessLog, digest
+from slurm_ft.train.world.processes import Process, ProcessLog, read_script
 
 EXPECTED = "expected"
 """The program uses an interface through which slurm-ft restores the state. If it trains, that will be observed."""
 UPDATED = "updated"
 RESTORED = "restored"
+SPENT = "spent"
 FRAMEWORKS = ("transformers.trainer", "lightning.pytorch", "pytorch_lightning")
-USES_FRAMEWORK = re.compile(rb"(?s)\b(transformers|trl|lightning|pytorch_lightning)\b.*Trainer\b")
-USES_KEEP = re.compile(rb"(?s)\bslurm_ft\b.*\bkeep\(")
+USES_FRAMEWORK = re.compile(r"(?s)\b(transformers|trl|lightning|pytorch_lightning)\b.*Trainer\b")
+USES_KEEP = re.compile(r"(?s)\bslurm_ft\b.*\bkeep\(")
 
 _log: ProcessLog | None = None
 _generator_counts: Counter[tuple[str, str]] = Counter()
@@ -45,6 +46,22 @@ def restores_state() -> None:
     """Declares that slurm-ft restores this process's state, with its generators. Later attempts get the same seeds."""
     if _log is not None:
         _log.mark(RESTORED)
+
+
+def process_seed() -> str:
+    """Returns the seed from which this process's default seeds derive, or "" if it has none."""
+    return _log.this.seed if _log is not None else ""
+
+
+def is_default(torch_seed: int) -> bool:
+    """Returns whether this is the seed that torch has got from slurm-ft, and not from the program."""
+    return bool(process_seed()) and torch_seed == _number("torch")
+
+
+def renew() -> None:
+    """Gives this process new seeds in the next attempt."""
+    if _log is not None:
+        _log.mark(SPENT)
 
 
 def restored_nothing(step: int) -> None:
@@ -60,7 +77,7 @@ def restored_nothing(step: int) -> None:
             _log.mark(mark)
         return
     at_step_zero = {mark for process in _log.earlier if process.seed == _log.this.seed for mark in process.marks}
-    if sys.modules["torch"].initial_seed() == _number("torch"):
+    if is_default(sys.modules["torch"].initial_seed()):
         generators.reseed([name for name, mark in marks.items() if mark in at_step_zero])
 
 
@@ -98,6 +115,8 @@ def install(log: ProcessLog, command: Sequence[str]) -> None:
 def _is_repeatable(predecessor: Process, earlier: Sequence[Process]) -> bool:
     """Returns whether a process may start with its predecessor's seed."""
     marks = {mark for process in earlier if process.seed == predecessor.seed for mark in process.marks}
+    if SPENT in marks:
+        return False
     if RESTORED in marks:
         return True
     if UPDATED in marks:  # it has trained, and it resumes by itself if at all
@@ -118,10 +137,7 @@ def _is_protected(process: Process) -> bool:
 
 def _observe(log: ProcessLog, command: Sequence[str]) -> None:
     phase.first_update.subscribe(lambda: log.mark(UPDATED))
-    source = b""
-    if os.path.isfile(command[0]):  # a pipe can be read only once
-        with contextlib.suppress(OSError), open(command[0], "rb") as script:
-            source = script.read()
+    source = read_script(command[0])
     if USES_KEEP.search(source) or (automatic.enabled() and USES_FRAMEWORK.search(source)):
         log.mark(EXPECTED)
     for name in FRAMEWORKS if automatic.enabled() else ():

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from slurm_ft.train.preload.traces import Trace
-from slurm_ft.train.world.processes import digest
+from slurm_ft.train.world.identity import digest
 
 LIBRARY = {
     "pandas/__init__.py": "import os\ndef read(): pass\nlimit = 1\nos.getenv('COLOUR'), os.getenv('HF_TOKEN')",

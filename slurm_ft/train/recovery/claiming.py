@@ -1,0 +1,219 @@
+"""Finds the journal's entry for a training that starts, by the rule of world/identity.py, and acts on a doubt.
+
+Only rank 0 runs this. It needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from slurm_ft import env
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import observer
+from slurm_ft.train.recovery import journal, released
+from slurm_ft.train.recovery.journal import Training
+from slurm_ft.train.runtime import ending, refusal, volatile
+from slurm_ft.train.world.identity import Identity, Known, Match, changes, recognize
+
+OWN_NAME = "give each training its own directory, or its own name in `keep`"
+
+
+class Start(NamedTuple):
+    """A training that is about to start.
+
+    Attributes:
+        name: Its directory or name, from which `identity.name` derives.
+        directories: Those that the script has chosen for its checkpoints.
+        seed: The seed of its process, or "".
+        position: How many trainings that process has started before.
+        is_unseeded: Whether torch still has the seed of its process. None if the framework has replaced it since.
+    """
+
+    name: str
+    identity: Identity
+    directories: Collection[str] = ()
+    seed: str = ""
+    position: int = 0
+    is_unseeded: bool | None = False
+
+
+class RepeatedDraws(Exception):
+    """The training would be a duplicate of a finished one, only because slurm-ft has repeated the process's seeds."""
+
+
+def digest_name(name: str) -> str:
+    """Returns `Identity.name`, as in earlier releases."""
+    return hashlib.sha256(repr(volatile.mask(name)).encode()).hexdigest()[:12]
+
+
+def claim(start: Start) -> Training:
+    """Returns the entry of the training, which may be new. Raises RepeatedDraws, or stops the replica."""
+    _ending.settle()
+    known = journal.trainings()
+    submission = journal.current_submission()
+    for each in known:
+        each.submission = submission
+    usable = {each.folder.name: each for each in known if not each.entry.abandoned}
+    match = _match_released(start, usable.values()) or recognize(start.identity, list(map(_known, usable.values())))
+    training = usable.get(match.key)
+    if training is not None and training.has_lost_its_result:
+        warn("result_lost", "training again, because the best checkpoint of this training was overwritten or deleted")
+        training.abandon()
+        training = _begin(start, known)
+    elif training is None:
+        waiting = [each for each in usable.values() if not each.is_claimed]
+        _announce_new(start, waiting, [usable[key] for key in match.in_doubt], submission.force_resume)
+        training = _begin(start, known)
+    training.identity = start.identity
+    training.draws = f"{start.seed}.{start.position}"
+    training.has_other_draws = _has_other_draws(training, start)
+    training.submission = submission
+    training.others = [each for each in known if each is not training]
+    _move_on(training)
+    training.claim()
+    return training
+
+
+def _known(training: Training) -> Known:
+    entry = training.entry
+    return Known(
+        training.folder.name,
+        entry.identity,
+        is_over=entry.is_over,
+        is_claimed=training.is_claimed,
+        is_resubmitted=not training.has_same_files,
+        is_meant=training.is_old_result,
+        may_be_skipped=entry.may_be_skipped,
+        saved_weights=entry.saved_weights,
+    )
+
+
+def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
+    waiting = [each for each in usable if each.entry.released_key and not each.is_claimed]
+    keys = released.keys(start.name) if waiting else ()
+    for each in waiting:
+        is_same = each.entry.released_key in keys and not changes(each.entry.conditions, start.identity.settings)
+        if is_same:
+            return Match(each.folder.name)
+    return None
+
+
+def _begin(start: Start, known: Sequence[Training]) -> Training:
+    training = journal.new_training(number=len(known))
+    earlier = [each.entry for each in known if not each.is_claimed]
+    was_run = any(entry.abandoned and entry.identity.name == start.identity.name for entry in earlier)
+    # A restart whose first training is not the interrupted one may be repeating it under another name.
+    is_first = len(earlier) == len(known)
+    training.may_be_repeated = was_run or (is_first and not all(entry.is_over for entry in earlier))
+    return training
+
+
+def _announce_new(start: Start, waiting: Sequence[Training], in_doubt: Sequence[Training], is_forced: bool) -> None:
+    """Precedes a start from the beginning. `waiting` are the trainings that this attempt has not started."""
+    new = start.identity
+    interrupted = [each for each in waiting if not each.entry.is_over]
+    for each in interrupted:
+        if not is_forced and (directory := _shared_directory(each, start.directories)):
+            refusal.refuse(
+                f"{_difference(each, new, each in in_doubt)}, and a start from the beginning would overwrite its "
+                f"checkpoints in {directory}",
+                f"undo the change or {OWN_NAME}; with --force-resume, a resubmission goes on regardless",
+            )
+    if in_doubt:
+        why = "it cannot be told from the command's other trainings"
+        warn("alike_trainings", f"this training starts from the beginning, because {why}: {OWN_NAME}")
+    elif interrupted:
+        last = interrupted[-1]
+        why = f"{_difference(last, new, False)}; the state of that one stays in {last.folder}"
+        warn("another_training", f"this training starts from the beginning, because {why}")
+    elif any(each.entry.identity.name == new.name for each in waiting):
+        why = "it differs from a finished one in its arguments, data, settings or initial weights"
+        warn("another_training", f"this training starts from the beginning, because {why}")
+    for each in in_doubt:  # otherwise the next attempt would be in doubt about this training too
+        each.abandon()
+    if any(_would_duplicate(start, each) for each in waiting):
+        raise RepeatedDraws
+
+
+def _shared_directory(training: Training, directories: Collection[str]) -> str:
+    used = {os.path.dirname(each.path) for each in training.entry.usable_checkpoints()}
+    real = set(map(os.path.realpath, used))
+    return next((directory for directory in directories if os.path.realpath(directory) in real), "")
+
+
+def _difference(interrupted: Training, new: Identity, is_in_doubt: bool) -> str:
+    if is_in_doubt:
+        return "this training cannot be told from an interrupted one"
+    old = interrupted.entry.identity
+    found = changes(old.settings | old.data, new.settings | new.data)
+    other = "its directory or name" if old.name != new.name else "its arguments or its initial weights"
+    return f"it differs from the interrupted training ({found[0] if found else f'in {other}'})"
+
+
+def _would_duplicate(start: Start, earlier: Training) -> bool:
+    """A loop that skips a finished training gives the next one its initial weights and its split."""
+    new = start.identity
+    old = earlier.entry.identity
+    has_its_seed = bool(start.seed) and earlier.entry.draws.startswith(start.seed) and start.is_unseeded is not False
+    is_equal = old.weights == new.weights and not changes(old.settings | old.data, new.settings | new.data)
+    return earlier.entry.is_over and has_its_seed and is_equal and not new.has_loaded
+
+
+def _has_other_draws(training: Training, start: Start) -> bool:
+    entry = training.entry
+    has_other_weights = not start.identity.has_loaded and start.identity.weights != entry.identity.weights
+    return entry.draws not in ("", training.draws) and bool(start.is_unseeded or has_other_weights)
+
+
+def _move_on(training: Training) -> None:
+    """Ends the trainings that this attempt has started before."""
+    for other in training.others:
+        # A process may keep several states at once, under different names.
+        is_concurrent = other.entry.pid == os.getpid() and other.entry.identity.name != training.identity.name
+        if other.is_claimed and not is_concurrent:
+            other.supersede()
+
+
+class _Ending:
+    """Watches what a process does after a training without a name has finished.
+
+    Once it has written a file, a loop may have noted the training as done. A restart would then skip it, and nothing
+    would show that the next one is another. That is settled when the next one starts, or when the process succeeds.
+    """
+
+    def __init__(self) -> None:
+        self._training: Training | None = None
+
+    def watch(self, training: Training) -> None:
+        self._training = training
+        observer.before_write.subscribe(self._before_write)
+        observer.before_save.subscribe(self._before_write)
+        ending.succeeded.subscribe(self.settle)
+
+    def _before_write(self, file: object, *_: object) -> None:
+        path = os.path.abspath(observer.path_of(file) or os.devnull)
+        own = (os.path.join(os.environ[name], "") for name in (env.RUN, env.JIT_DIR) if name in os.environ)
+        if not path.startswith(("/dev/", "/proc/", *own)) and "__pycache__" not in path:
+            self._note(may_be_skipped=True)
+
+    def settle(self) -> None:
+        self._note(may_be_skipped=False)
+        self._training = None
+
+    def _note(self, may_be_skipped: bool) -> None:
+        observer.before_write.unsubscribe(self._before_write)
+        observer.before_save.unsubscribe(self._before_write)
+        if self._training is not None:
+            with Training(self._training.folder).changing() as entry:  # a later training may have changed it
+                entry.may_be_skipped = may_be_skipped
+
+
+_ending = _Ending()
+
+
+def watch_ending(training: Training) -> None:
+    if training.is_writer and training.identity.name == digest_name(""):
+        _ending.watch(training)

@@ -1,0 +1,179 @@
+"""Decides which earlier training a new one is, also for processes and presets. Needs only the standard library.
+
+A restart runs the command from its first line. The command may train several times, skip what it has finished, or take
+new work from a queue. So a training is known by what it is given, never by its number or by the code that starts it.
+
+Its *name* identifies it: its directory or the name in `keep`, dates aside. The other features only tell trainings of
+one name apart. The first row that applies decides:
+
+    the earlier trainings of this name                                          the new training is
+    1  none has these settings and data                                         new, but see rows 6 and 7
+    2  several have, and no other feature tells them apart                      in doubt
+    3  the one that has them is running, or has run in this attempt             new
+    4  it was interrupted                                                       that one
+    5  it has finished, with these inputs and initial weights                   that one, unless it may be skipped
+
+    after a resubmission, which may change anything
+    6  one is left, and was interrupted; or there is just one, and it is meant  that one
+    7  none, but the run's only training was interrupted, and has these         that one
+       settings or these inputs
+
+A training in doubt starts from the beginning. That repeats work, but never returns the wrong model.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+LENGTHS = ("max_steps", "num_train_epochs", "max_epochs")
+"""The settings that say how long a training is."""
+
+
+def digest(*parts: object) -> str:
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
+
+
+@dataclass(frozen=True)
+class Identity:
+    """What a training is given. The field names are stored.
+
+    Attributes:
+        name: A digest of its directory or name, without dates and random IDs (runtime/volatile.py).
+        settings: Its model and hyperparameters, by a name for messages. A value that starts with `#` is a digest.
+        data: The same for its data, as far as that is known at its start.
+        inputs: A digest of each argument, and of each environment variable that the script names, without dates.
+        dates: A digest of the name and the arguments with their dates.
+        weights: A digest of a sample of the weights at its start.
+        stage: How often this process has trained the same model before.
+        has_loaded: Whether the script has loaded a checkpoint by itself, so that `weights` are not the initial ones.
+    """
+
+    name: str
+    settings: dict[str, str] = field(default_factory=dict)
+    data: dict[str, str] = field(default_factory=dict)
+    inputs: list[str] = field(default_factory=list)
+    dates: str = ""
+    weights: str = ""
+    stage: int = 0
+    has_loaded: bool = False
+
+
+class Known(NamedTuple):
+    """An earlier training.
+
+    Attributes:
+        key: Names it for the caller.
+        is_over: Whether it has finished, or the command has gone on to the next one.
+        is_claimed: Whether this attempt has started it.
+        is_resubmitted: Whether the user has submitted the run again since it last started.
+        is_meant: Whether a resubmission that changes it still means this training, although it is over.
+        may_be_skipped: Whether the next training would look the same, and the command may have noted this one as done.
+        saved_weights: `Identity.weights` for each checkpoint that its script has written.
+    """
+
+    key: str
+    identity: Identity
+    is_over: bool = False
+    is_claimed: bool = False
+    is_resubmitted: bool = False
+    is_meant: bool = False
+    may_be_skipped: bool = False
+    saved_weights: Collection[str] = ()
+
+
+class Match(NamedTuple):
+    """`key` is that of the recognized training, or "". `in_doubt` are those that cannot be told from the new one."""
+
+    key: str = ""
+    in_doubt: Collection[str] = ()
+
+
+def recognize(new: Identity, known: Sequence[Known]) -> Match:
+    named = [each for each in known if each.identity.name == new.name]
+    alike = _tell_apart(new, [each for each in named if _has_same_settings(each, new)])
+    waiting = [each for each in alike if not each.is_claimed]
+    possible = [each for each in waiting if _could_be(each, new)]
+    if len(waiting) == 1 and possible:
+        (only,) = waiting
+        # With the others of its kind behind it, this attempt has come back to the interrupted training.
+        if not only.is_over or (len(alike) == 1 and not _may_be_skipped(only, new)):
+            return Match(only.key)
+    if meant := _meant_by_resubmission(new, named, known):
+        return Match(meant.key)
+    is_ambiguous = possible or (len(waiting) > 1 and not all(each.is_over for each in waiting))
+    return Match(in_doubt=[each.key for each in waiting] if is_ambiguous else ())
+
+
+def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Describes the settings or data that differ. Only what both sides know is compared."""
+    return [
+        f"{name} has changed" if value.startswith("#") else f"{name} was {before[name]} and is {value}"
+        for name, value in now.items()
+        if before.get(name, value) != value
+    ]
+
+
+def is_longer(new: Identity, old: Identity) -> bool:
+    """Returns whether `new` has more steps or epochs."""
+
+    def length(identity: Identity, name: str) -> float:
+        value = identity.settings.get(name, "None")
+        return 0.0 if value == "None" else float(value)
+
+    return any(length(new, name) > length(old, name) > 0 for name in LENGTHS)
+
+
+def _has_same_settings(known: Known, new: Identity) -> bool:
+    ignored = LENGTHS if known.is_resubmitted else ()
+    return not changes(known.identity.settings, {k: v for k, v in new.settings.items() if k not in ignored})
+
+
+def _tell_apart(new: Identity, alike: list[Known]) -> list[Known]:
+    """Returns those of several trainings that are still like `new` once its other features are considered.
+
+    Initial weights are no such feature. If a command skips a training, the next one draws its random numbers.
+    """
+    features: list[Callable[[Known], bool]] = [
+        lambda each: not changes(each.identity.settings, new.settings),
+        lambda each: each.identity.inputs == new.inputs,
+        lambda each: set(each.identity.inputs) <= set(new.inputs),  # a wrapper has added a flag to resume
+        lambda each: each.identity.dates == new.dates,
+        lambda each: each.identity.stage == new.stage,
+        lambda each: new.has_loaded and new.weights in (each.identity.weights, *each.saved_weights),
+    ]
+    for has_feature in features:  # any of them may be new in each attempt, and then says nothing
+        alike = list(filter(has_feature, alike)) or alike
+    # Trainings with different initial weights continue one sequence of random numbers, which may also split the data.
+    is_data_chosen = len({each.identity.weights for each in alike}) == 1
+    return [each for each in alike if not (is_data_chosen and changes(each.identity.data, new.data))]
+
+
+def _could_be(known: Known, new: Identity) -> bool:
+    """A restart must come back to the interrupted training. A finished one looks much like the next of a sweep."""
+    old = known.identity
+    if changes(old.data, new.data):
+        return False
+    has_same_weights = new.has_loaded or old.weights == new.weights
+    is_extended = known.is_resubmitted and is_longer(new, old)
+    return not known.is_over or is_extended or (old.inputs == new.inputs and has_same_weights)
+
+
+def _may_be_skipped(known: Known, new: Identity) -> bool:
+    return known.may_be_skipped and not new.has_loaded
+
+
+def _meant_by_resubmission(new: Identity, named: Sequence[Known], known: Sequence[Known]) -> Known | None:
+    left = [each for each in named or known if not each.is_claimed]
+    if len(left) != 1 or not left[0].is_resubmitted:
+        return None
+    (only,) = left
+    old = only.identity
+    if not named:
+        is_related = old.inputs == new.inputs or not changes(old.settings, new.settings)
+        return only if len(known) == 1 and is_related and not only.is_over else None
+    is_meant = len(named) == 1 and (only.is_meant or is_longer(new, old))
+    return only if is_meant or not only.is_over else None

@@ -1,0 +1,34 @@
+"""Remembers the files of a run that has succeeded, so that a resubmission cannot pass its result off as a new one."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.train.world.pins import MAX_COPY_BYTES, Pins, read_file, stamp_of
+
+Files = dict[str, str | list[int]]
+"""By path, the digest of a pinned file, or the stamp of a shell script."""
+
+
+def describe_files(pinned: Path) -> Files:
+    """Returns what the processes of a submission have read, apart from the run's own outputs. Raises OSError."""
+    files: Files = {}
+    for process in {reads.parent.name for pattern in ("*/reads", "*/copies") for reads in pinned.glob(pattern)}:
+        pins = Pins({env.PINNED: str(pinned), env.REPLICA: "", env.ATTEMPT: ""}, process)
+        for path, read in pins.earlier_reads().items():
+            if read.is_pinned and not pins.is_written(path):
+                files[path] = _digest(pins.copy_path(path))
+            elif process == "command" and read.stamp:
+                files[path] = read.stamp
+    return files
+
+
+def changed_files(files: Mapping[str, str | list[int]]) -> list[str]:
+    return sorted(path for path, old in files.items() if old != (_digest if isinstance(old, str) else stamp_of)(path))
+
+
+def _digest(path: str) -> str:
+    return hashlib.sha256(read_file(path, MAX_COPY_BYTES) or b"").hexdigest()[:16]

@@ -2,9 +2,9 @@
 
 A checkpoint consists of *pieces*, which are named by their path in a training's folder:
 
-    step-S.G-TOKEN/record, 0, 1, ...    a replicated state: its layout, and its tensors cut into shares
-    exchange-TOKEN-E/rank-R             and the small state of each rank
-    step-S-shards-TOKEN/shard-R         a sharded state: each rank's snapshot (keeper/memory_format.py)
+    step-S.G-TOKEN-E-DIGEST/record, 0, 1, ...   a replicated state: its layout, and its tensors cut into shares
+    exchange-TOKEN-E/rank-R                     and the small state of each rank
+    step-S-shards-TOKEN/shard-R                 a sharded state: each rank's snapshot (keeper/memory_format.py)
 
 A piece is written atomically and durably, so a checkpoint is complete exactly when all its pieces exist. Its manifest
 says which those are. A writer that sees all pieces repeats it as `complete.json`, which is all that format 1 has. So an
@@ -78,9 +78,14 @@ class Manifest(NamedTuple):
         return self.format == FORMAT and not self.exchange
 
     @property
-    def recency(self) -> tuple[int, bool, int]:
-        """Sorts checkpoints from the oldest to the newest. At one step, a replicated state is the more exact."""
-        return self.step, not self.is_sharded, self.stage
+    def recency(self) -> tuple[int, bool, int, int, int, str]:
+        """Sorts checkpoints from the oldest to the newest, without ties, so that all processes keep the same one.
+
+        At one step, a replicated state is the more exact. At one stage, so is that of the later exchange.
+        """
+        number = self.exchange.rpartition("-")[2]
+        exchange = int(number) if number.isdigit() else 0
+        return self.step, not self.is_sharded, self.stage, self.attempt, exchange, self.name
 
     @property
     def paths(self) -> list[Path]:
@@ -190,7 +195,8 @@ def finish(newest: Manifest) -> None:
     for folder in (place / newest.name for place in newest.paths):
         if (folder / MANIFEST).exists():
             private.write(folder / COMPLETE, json.dumps(newest._asdict()))
-    older = [manifest for manifest in read_manifests(newest.paths).values() if manifest.recency < newest.recency]
-    for name in {name for manifest in older for name in manifest.folders} - set(newest.folders):
+    manifests = [newest, *read_manifests(newest.paths).values()]
+    needed = {name for manifest in manifests if manifest.recency >= newest.recency for name in manifest.folders}
+    for name in {name for manifest in manifests for name in manifest.folders} - needed:
         for place in newest.paths:
             delete(place / name)

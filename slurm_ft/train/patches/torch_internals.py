@@ -10,6 +10,8 @@ from typing import Any
 
 DYNAMO_MODULE = "torch._dynamo"
 """torch imports this slow module at the first optimizer step, so the zygote preloads it."""
+EXTRA_STATE_KEY = "_extra_state"
+"""Ends the key of a module's `get_extra_state()` in a `state_dict()`."""
 
 
 def default_store() -> Any:
@@ -29,6 +31,25 @@ def dtensor_spec(dtensor: Any) -> Any:
 
 def is_persistent_buffer(module: Any, name: str) -> bool:
     return name not in module._non_persistent_buffers_set
+
+
+def state_dict_authors(module: Any) -> set[str]:
+    """Returns the packages whose methods and hooks produce this module's own part of a `state_dict()`."""
+    methods = {"state_dict", "_save_to_state_dict"}
+    classes = [kind for kind in type(module).__mro__ if not methods.isdisjoint(vars(kind))]
+    hooks = [getattr(hook, "func", hook) for hook in module._state_dict_hooks.values()]  # it may be a partial
+    return {str(getattr(author, "__module__", "")).partition(".")[0] for author in (*classes, *hooks)}
+
+
+def has_shards(model: Any) -> bool:
+    """Returns whether FSDP, tensor parallelism or ZeRO-3 manages any part of this module."""
+    if any(
+        hasattr(module, "_get_fsdp_state") or "_fsdp_wrapped_module" in module._modules for module in model.modules()
+    ):
+        return True
+    return any(
+        is_flat_parameter(p) or hasattr(p, "_local_tensor") or hasattr(p, "ds_tensor") for p in model.parameters()
+    )
 
 
 class ScalerState:

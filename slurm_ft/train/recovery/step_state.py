@@ -57,11 +57,10 @@ class StepState:
 
     def fits(self, packed: Packed) -> bool:
         """Returns False if the user has changed the model or the callbacks since."""
-        return bool(packed["digest"] == self._digest) and self._state.capture().keys() <= {
-            RNG,
-            *packed["items"],
-            *packed.get("omitted", ()),
-        }
+        own = self._state.start_capture().result().items
+        # The checkpoint itself has the modules' state, if the record does not.
+        needed = {name for name in own if not rank_state.is_of_module(name)}
+        return bool(packed["digest"] == self._digest) and needed <= {RNG, *packed["items"], *packed.get("omitted", ())}
 
     def restore(self, packed: Packed) -> None:
         """A collective."""
@@ -77,6 +76,6 @@ def load_record(sources: TrainingState, record: dict[str, Any]) -> None:
         return
     deferred, large = tensor_bytes.unpack(record["rest"])
     sources.load_deferred_state(deferred)
-    for name in large.keys() & sources.extra.keys():
-        sources.extra[name].load_state_dict(large[name])
-    rank_state.RankState(sources).restore(record["step_end"])
+    state = rank_state.RankState(sources)
+    state.load_large(large)
+    state.restore(record["step_end"])

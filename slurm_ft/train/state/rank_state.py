@@ -1,9 +1,10 @@
-"""Captures the small state of a rank: RNG states, data position, buffers, flags, hyperparameters and `extra`."""
+"""Captures the small state of a rank: RNG states, data position, buffers, flags, hyperparameters, `extra` and
+the modules' other state (module_state.py)."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -19,19 +20,27 @@ ERROR = "error"
 EXTRA = "extra."
 LARGE = "large."
 """Name prefixes for the state of an `extra` object, and for a sample of one that is too large to copy at each step."""
+MODULE = "module:"
+"""Follows one of these prefixes for a module's state. A large one has an empty item instead of a sample."""
 MAX_BYTES = 1 << 20
-"""The limit for all buffers together, and for the floating-point tensors of one `extra` object. Anything beyond it
-counts as replicated, like the parameters."""
+"""The limit for all buffers together, for the modules' other state together, and for the floating-point tensors of one
+`extra` object. Of anything beyond it, a just-in-time checkpoint has one value for all ranks."""
+MAX_COPIED_BYTES = 1 << 30
+"""The limit for copies of the modules' large state on their device, where more might not fit."""
+Split = tuple[bytes, list[torch.Tensor]]
 
 
 class Captured(NamedTuple):
     items: Items
     sample: bytes
+    large_modules: dict[str, Split]
+    """The modules' state that `items` omits, if it was copied."""
 
 
 class RankState:
     def __init__(self, sources: TrainingState) -> None:
         self._sources = sources
+        self._modules = sources.module_state
         self.buffer_names: list[str] = []
         total = 0
         buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
@@ -46,13 +55,21 @@ class RankState:
         return {name: self._sources.modules[int(index)].get_buffer(path) for name, (_, index, path) in paths.items()}
 
     def capture(self) -> Items:
-        """Returns the state, or only ERROR: this rank must take part in the exchange even if that fails."""
-        return self.start_capture().result().items
+        """Returns the state, with that of the modules however large it is. Not for use at each step."""
+        captured = self.start_capture(copies_large=True).result()
+        large = {EXTRA + MODULE + name: tensor_bytes.pack(*split) for name, split in captured.large_modules.items()}
+        return captured.items | large
 
-    def start_capture(self, sampled: Sequence[torch.Tensor] = ()) -> Readback[Captured]:
-        """Like `capture`, but does not wait for the device. It also takes a sample of the tensors in `sampled`."""
+    def start_capture(self, sampled: Sequence[torch.Tensor] = (), copies_large: bool = False) -> Readback[Captured]:
+        """Does not wait for the device. It also takes a sample of the tensors in `sampled`.
+
+        The items are only ERROR if that fails, because this rank must still take part in the exchange.
+        """
+        copies: dict[str, Split] = {}
         try:
-            encodings = self._encodings()
+            small, large = self._module_states()
+            encodings = self._encodings() | small
+            copies = _copied(large) if copies_large else {}
         except Exception as error:
             message = f"the training state cannot be serialized ({type(error).__name__}: {error})".encode()
             encodings = {ERROR: Encoding([], lambda _: message)}
@@ -62,7 +79,7 @@ class RankState:
         def decode(raw: list[bytes]) -> Captured:  # it must not keep the tensors alive
             remaining = iter(raw)
             items = {name: encode(list(itertools.islice(remaining, count))) for name, encode, count in encoders}
-            return Captured(items, sample=b"".join(remaining))
+            return Captured(items, sample=b"".join(remaining), large_modules=copies)
 
         return Readback(views + tensor_bytes.sample_views(sampled), decode)
 
@@ -77,9 +94,35 @@ class RankState:
                 encodings[EXTRA + name] = tensor_bytes.packing(data, tensors)
         return encodings | {name: Encoding([tensor_bytes.as_bytes(t)]) for name, t in self._buffers().items()}
 
-    def large(self, items: Items) -> dict[str, Any]:
-        """Returns the current state of the `extra` objects that `items` omits."""
-        return {name: part.state_dict() for name, part in self._sources.extra.items() if LARGE + name in items}
+    def _module_states(self) -> tuple[dict[str, Encoding], dict[str, Split]]:
+        """Returns the encodings of the modules' items, and the state that is too large for one."""
+        encodings = {}
+        large = {}
+        total = 0
+        for name, value in self._modules.values().items():
+            data, tensors = tensor_bytes.split(value)
+            tensor_bytes.require_plain(tensors)
+            size = len(data) + sum(tensor.nbytes for tensor in tensors)
+            if total + size <= MAX_BYTES:
+                total += size
+                encodings[EXTRA + MODULE + name] = tensor_bytes.packing(data, tensors)
+            else:
+                encodings[LARGE + MODULE + name] = Encoding([])
+                large[name] = data, tensors
+        return encodings, large
+
+    def large(self, items: Items, modules: Mapping[str, Split] | None = None) -> dict[str, Any]:
+        """Returns the current state of what `items` omits. `modules` has earlier copies to use instead."""
+        if modules is None:
+            modules = self._module_states()[1]
+        extra = {name: part.state_dict() for name, part in self._sources.extra.items() if LARGE + name in items}
+        return extra | {MODULE + name: split for name, split in modules.items()}
+
+    def load_large(self, large: Mapping[str, Any]) -> None:
+        for name in large.keys() & self._sources.extra.keys():
+            self._sources.extra[name].load_state_dict(large[name])
+        names = [name for name in self._modules.names if MODULE + name in large]
+        self._modules.load({name: tensor_bytes.join(*large[MODULE + name]) for name in names})
 
     def restore(self, items: Items) -> None:
         self._sources.position.load_state_dict(tensor_bytes.unpack(items[DATA]))
@@ -92,8 +135,27 @@ class RankState:
                 part.load_state_dict(tensor_bytes.unpack(items[EXTRA + name]))
         for name, buffer in self._buffers().items():
             tensor_bytes.fill(buffer, items[name])
+        modules = [name for name in self._modules.names if EXTRA + MODULE + name in items]
+        self._modules.load({name: tensor_bytes.unpack(items[EXTRA + MODULE + name]) for name in modules})
         names = [name for name in OWN_VALUES if name in items and name != DATA]
         self._sources.load_own_values({name: tensor_bytes.unpack(items[name]) for name in names})
+
+
+def is_of_module(name: str) -> bool:
+    return name.startswith((EXTRA + MODULE, LARGE + MODULE))
+
+
+def _copied(states: dict[str, Split]) -> dict[str, Split]:
+    """Copies the tensors on their device, because the next forward pass may change them."""
+    copies = {}
+    total = 0
+    for name, (data, tensors) in states.items():
+        size = sum(tensor.nbytes for tensor in tensors)
+        if total + size <= MAX_COPIED_BYTES:
+            total += size
+            tensors = [tensor.clone() for tensor in tensors]
+        copies[name] = data, tensors
+    return copies
 
 
 def advance(own: Items, writer_before: Items, writer_after: Items, strict: bool) -> Items:
@@ -108,7 +170,13 @@ def advance(own: Items, writer_before: Items, writer_after: Items, strict: bool)
         if ERROR in items:
             raise InvalidState(items[ERROR].decode())
     changed = {name: value for name, value in writer_after.items() if writer_before.get(name) != value}
+    # A module's state may grow too large for an item, in the update or in some ranks only. Then the writer's is used.
+    outgrown = {name for name in writer_before.keys() - writer_after.keys() if is_of_module(name)}
+    own = {name: value for name, value in own.items() if name not in outgrown}
     for name in writer_after:
+        if is_of_module(name) and name not in own:
+            changed[name] = writer_after[name]
+            continue
         if own.get(name) == writer_before.get(name):
             continue
         if strict and name.startswith(LARGE):

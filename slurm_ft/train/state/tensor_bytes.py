@@ -103,12 +103,22 @@ def pack(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
     return Readback(*packing(data, tensors)).result()
 
 
-def packing(data: bytes, tensors: Sequence[torch.Tensor]) -> Encoding:
-    """Returns what `pack` reads, and how it serializes that."""
+def pack_unpinned(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
+    """Like `pack`, but it pins no memory, so it works while another stream is blocked."""
+    views, encode = packing(data, tensors)
+    return encode([view.cpu().numpy().tobytes() for view in views])
+
+
+def require_plain(tensors: Sequence[torch.Tensor]) -> None:
     if not all(map(is_plain, tensors)):
         raise TypeError("a sparse, sharded or quantized tensor cannot be copied")
     if any(tensor.is_meta for tensor in tensors):
         raise TypeError("a tensor on the meta device has no value")
+
+
+def packing(data: bytes, tensors: Sequence[torch.Tensor]) -> Encoding:
+    """Returns what `pack` reads, and how it serializes that."""
+    require_plain(tensors)
     descriptions = [(tensor.dtype, tuple(tensor.shape), tensor.device.type) for tensor in tensors]
 
     def encode(raw: list[bytes]) -> bytes:
@@ -117,12 +127,13 @@ def packing(data: bytes, tensors: Sequence[torch.Tensor]) -> Encoding:
     return Encoding([as_bytes(tensor.contiguous()) for tensor in tensors], encode)
 
 
-def unpack(packed: bytes) -> Any:
-    """Returns the value that was split and packed. Tensors that were on an accelerator go to the current one."""
+def unpack(packed: bytes, accelerator: torch.device | None = None) -> Any:
+    """Returns the value that was split and packed. Tensors from an accelerator go to this one, or the current one."""
     data, copies = pickle.loads(packed)
     tensors = []
     for dtype, shape, device, raw in copies:
-        tensors.append(torch.empty(shape, dtype=dtype, device=device))
+        target = accelerator if accelerator is not None and device != "cpu" else device
+        tensors.append(torch.empty(shape, dtype=dtype, device=target))
         fill(tensors[-1], raw)
     return join(data, tensors)
 

@@ -20,6 +20,7 @@ from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.module_state import ModuleState
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, Stateful, local, local_shard, module_buffers, parameters_of
 from slurm_ft.train.state.tensor_layout import Entry
@@ -97,6 +98,11 @@ class TrainingState:
             with torch.no_grad():
                 for name, tensor in own.items():
                     tensor.copy_(received[name])
+
+    @functools.cached_property
+    def module_state(self) -> ModuleState:
+        """What the modules' `state_dict()` has besides `weights`."""
+        return ModuleState(self.modules)
 
     def extra_state(self) -> State:
         return {name: part.state_dict() for name, part in self.extra.items()}
@@ -218,12 +224,8 @@ class TrainingState:
 
     def record(self) -> State:
         """Returns the state other than model and optimizer tensors: RNG states, hyperparameters and `extra`."""
-        if self.framework is None:
-            return self._record()
-        try:
-            return {"pickled": tensor_bytes.pack(*tensor_bytes.split(self._record()))}
-        except Exception as error:  # raised by the script's own hooks, for example
-            raise UnsupportedValue(f"the training state cannot be serialized ({error!r})") from error
+        record = self._record() if self.framework is None else {"pickled": _pickled(self._record)}
+        return record | ({"modules": _pickled(self.module_state.values)} if self.module_state.names else {})
 
     def own_values(self) -> State:
         """Returns what may differ between the ranks, apart from buffers and `extra`. Checkpoints store these names."""
@@ -250,6 +252,7 @@ class TrainingState:
 
     def load_record(self, record: State) -> None:
         """Loads the result of `record`. Raises ValueError if the optimizers or the names in `extra` differ."""
+        modules = tensor_bytes.unpack(record["modules"]) if "modules" in record else {}
         if self.framework:
             record = tensor_bytes.unpack(record["pickled"])
         if set(record["extra"]) != set(self.extra):
@@ -257,7 +260,15 @@ class TrainingState:
             raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")
         self.load_deferred_state(record)
         self.load_extra_state(record["extra"])
+        self.module_state.load(modules)
         self.load_own_values(record)
+
+
+def _pickled(read: Callable[[], State]) -> bytes:
+    try:
+        return tensor_bytes.pack(*tensor_bytes.split(read()))
+    except Exception as error:  # raised by the script's own hooks, for example
+        raise UnsupportedValue(f"the training state cannot be serialized ({error!r})") from error
 
 
 def _bits(flags: Iterable[bool]) -> str:

@@ -37,8 +37,8 @@ class TitanState(TrainingState):
         super().__init__(parts, optimizers, extra={"schedules": schedules, "train": counters})
 
     def state_dict(self) -> State:
-        """Returns this rank's live shards, without a collective. It copies only the buffers, which a forward pass may
-        change while a peer reads them."""
+        """Returns this rank's live shards, without a collective. It copies only the buffers and the modules' other
+        state, which a forward pass may change while a peer reads them."""
         model = self.weights()
         for part, weights in zip(self.modules, model, strict=True):
             weights.update({name: weights[name].clone() for name in module_buffers(part)})
@@ -46,11 +46,16 @@ class TitanState(TrainingState):
             {"groups": groups, "tensors": _shards(optimizer)}
             for optimizer, groups in zip(self.optimizers, self.hyperparameters(), strict=True)
         ]
-        return {"model": model, "optimizers": optimizers, **self.extra_state()}
+        # Activation checkpointing changes the names, and may differ between jobs.
+        modules = {upstream.canonical_fqn(name): value for name, value in self.module_state.for_peer().items()}
+        return {"model": model, "modules": modules, "optimizers": optimizers, **self.extra_state()}
 
     def load_state_dict(self, state: State) -> None:
         """Loads in place, because the keeper may own the memory. Raises ValueError for another model's state."""
         self.load_weights(state["model"])
+        saved = state.get("modules", {})
+        keys = {name: upstream.canonical_fqn(name) for name in self.module_state.names}
+        self.module_state.load({name: saved[key] for name, key in keys.items() if key in saved})
         self.load_hyperparameters([optimizer["groups"] for optimizer in state["optimizers"]])
         for optimizer, received in zip(self.optimizers, state["optimizers"], strict=True):
             _load_shards(optimizer, received["tensors"])

@@ -5,6 +5,9 @@
 
 Only buffers are copied while training. A rank that has made an update knows that the own state of each rank from just
 before it is with that rank's partners (runtime/exchange.py), even if the rank dies during the update.
+
+Survivors write one checkpoint together, so its name covers all that their manifests and shares depend on. Whatever may
+still differ between them is in the record. That is a single piece, so a restore gets all of it from the same survivor.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import contextlib
 import pickle
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -35,7 +39,7 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
-from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.training_state import BUFFER, TrainingState
 
 UPDATE_TIMEOUT = 30.0
 HOOK_TIMEOUT = 2.0
@@ -48,6 +52,8 @@ ABORT_AFTER = 10.0
 may hold up the copies. The abort also keeps torch's monitor from ending a long write."""
 CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer step"
 DEFERRED = "deferred."
+MAX_RECORD_BYTES = 256 << 20
+"""The limit for the tensors in the record, which is read and broadcast as a whole."""
 
 
 class Commit(NamedTuple):
@@ -63,6 +69,8 @@ class Commit(NamedTuple):
     exchange: int
     buffers: dict[str, torch.Tensor]
     earlier: Commit | None = None
+    is_exchanged: bool = False
+    """Whether that exchange has followed the commit, and so has each rank's state at it."""
 
     @property
     def own(self) -> rank_state.Items:
@@ -96,6 +104,8 @@ class JitStore:
         self._device = sources.device()
         hosts = catalog.training.hosts
         self._exchange = ByteExchange(collectives.device_for(self._device), ranks_per_node=hosts.count(hosts[0]))
+        # A module's state is opaque, so a rank's cannot be derived from what an update has changed in another rank.
+        self._exchanges_each_commit = collectives.replica().any(bool(sources.module_state.names))
         self._digest = digest(sources.signatures())
         self._sampled = {id(m): tensor_bytes.spread(list(sources.parameters(m).values())) for m in sources.modules}
         self._changed = threading.Condition()
@@ -139,7 +149,7 @@ class JitStore:
     def begin(self) -> None:
         """Precedes an update. A collective."""
         with self._section(EXCHANGE_TIMEOUT):
-            exchange = self._send(self._state.capture())
+            exchange = self._send(self._state.start_capture().result().items)
             self._check_passes()
             self._invalidate()
         if not self._last_exchange:
@@ -171,12 +181,13 @@ class JitStore:
         self._block_writer(HOOK_TIMEOUT)
 
     def commit(self, step: int, stage: int = 0) -> None:
+        """A collective."""
         if not self._last_exchange:  # no update since the start or resume
             self.leave()
             return
         buffers = self._buffers.copy()
         # This is last in the stream, so its arrival proves that the update and these copies are complete.
-        captured = self._state.start_capture(self._sampled_tensors())
+        captured = self._state.start_capture(self._sampled_tensors(), copies_large=True)
         earlier = self._commit
         if earlier is not None and buffers:  # wait, instead of holding two copies of them
             captured.result()
@@ -187,6 +198,8 @@ class JitStore:
         self.leave()
         if not self._has_checked_room:
             self._check_room()
+        if self._exchanges_each_commit:
+            self.exchange_again()
 
     def _check_room(self) -> None:
         self._has_checked_room = True
@@ -196,9 +209,9 @@ class JitStore:
 
     def exchange_again(self) -> None:
         """Follows a commit after code that may have changed a rank's own state. A collective."""
-        if self._commit is not None:
+        if self._commit is not None and not self._commit.is_exchanged:
             self._last_exchange = self._send(self._commit.own)
-            self._commit = self._commit._replace(exchange=self._last_exchange, earlier=None)
+            self._commit = self._commit._replace(exchange=self._last_exchange, earlier=None, is_exchanged=True)
 
     def last_commit(self, check_weights: bool = False) -> Commit | None:
         """With `check_weights`, returns None if the parameters have changed since."""
@@ -324,10 +337,13 @@ class JitStore:
         before = pickle.loads(retained[commit.exchange][self._rank])
         for payload in retained[commit.exchange].values():  # raises now what the restore would raise
             rank_state.advance(pickle.loads(payload), before, commit.own, self._strict)
-        data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
+        large = self._state.large(commit.own, commit.captured.result().large_modules)
+        data, deferred = tensor_bytes.split((sources.deferred_state(), large))
         tensors = (self._pinned or sources.tensors()) | commit.buffers
         tensors |= {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
+        in_record, assumed_equal = _divide_unreplicated(tensors)
+        tensors = {name: tensor for name, tensor in tensors.items() if name not in in_record}
         layout = plan(tensors)
         # bitsandbytes presents its managed GPU memory as CPU tensors.
         paged = {name for name, tensor in sources.optimizer_tensors().items() if getattr(tensor, "is_paged", False)}
@@ -341,8 +357,11 @@ class JitStore:
         }
 
         layout_digest = digest(entry.signature for entry in layout.entries)
+        # If these differ after all, each survivor writes a checkpoint of its own.
+        sample_digest = zlib.crc32(tensor_bytes.sample(assumed_equal))
+        instant = f"{commit.step}.{commit.stage}-{self._token}-{commit.exchange}"
         manifest = self.catalog.describe(
-            f"step-{commit.step}.{commit.stage}-{self._token}-{layout_digest[:8]}",
+            f"step-{instant}-{layout_digest[:8]}{sample_digest:08x}",
             commit.step,
             commit.stage,
             shares=shares.count(layout),
@@ -353,7 +372,8 @@ class JitStore:
 
         def content(piece: str) -> memoryview:
             if piece == manifest.record:
-                return memoryview(pickle.dumps(record))
+                packed = tensor_bytes.pack_unpinned(*tensor_bytes.split(in_record))
+                return memoryview(pickle.dumps(record | {"tensors": packed}))
             self._check_unchanged(commit)
             share = cutter.copy(int(piece.rpartition("/")[2]))
             self._check_unchanged(commit)
@@ -367,7 +387,7 @@ class JitStore:
             for rank, payload in payloads.items()
         }
         HandOver(self.catalog, self._ring, manifest, content, tick, is_last).run(small_pieces)
-        return layout.size
+        return layout.size + sum(tensor.nbytes for tensor in in_record.values())
 
     def _exchange_folder(self, number: int) -> str:
         return f"exchange-{self._token}-{number}"
@@ -405,17 +425,18 @@ class JitStore:
                 tensor = torch.empty_strided(entry.shape, entry.stride, dtype=dtype, device=device)
             tensors[entry.name] = tensor
         reader.fill(layout, tensors, collectives.device_for(self._device))
+        if "tensors" in record:  # earlier releases have them all in the shares
+            tensors |= tensor_bytes.unpack(record["tensors"], self._device)
         for entry in layout.entries:
             if entry.name.startswith("optimizer."):
                 sources.add_optimizer_tensor(entry, tensors[entry.name], to_device=entry.name not in record["on_cpu"])
-            elif entry.name in own and own[entry.name] is not tensors[entry.name]:
-                own[entry.name].detach().copy_(tensors[entry.name])
-        deferred, large = tensor_bytes.join(
-            record["deferred"], [t for n, t in tensors.items() if n.startswith(DEFERRED)]
-        )
+        for name, tensor in tensors.items():
+            if name in own and own[name] is not tensor and not name.startswith("optimizer."):
+                own[name].detach().copy_(tensor)
+        count = sum(name.startswith(DEFERRED) for name in tensors)
+        deferred, large = tensor_bytes.join(record["deferred"], [tensors[f"{DEFERRED}{n}"] for n in range(count)])
         sources.load_deferred_state(deferred)
-        for name in large.keys() & sources.extra.keys():
-            sources.extra[name].load_state_dict(large[name])
+        self._state.load_large(large)
         self._state.restore(small_state)
         return checkpoint.stage
 
@@ -456,6 +477,21 @@ def _newest_arrived(commit: Commit | None, tick: Callable[[], None]) -> Commit |
         time.sleep(POLL_INTERVAL)
         tick()
     return commit
+
+
+def _divide_unreplicated(tensors: dict[str, torch.Tensor]) -> tuple[dict[str, torch.Tensor], list[torch.Tensor]]:
+    """Of the tensors that DDP does not keep equal, returns the smallest for the record, and the others."""
+    in_record = {}
+    others = []
+    total = 0
+    names = [name for name in tensors if name.startswith((BUFFER, DEFERRED))]
+    for name in sorted(names, key=lambda name: tensors[name].nbytes):
+        total += tensors[name].nbytes
+        if total <= MAX_RECORD_BYTES:
+            in_record[name] = tensors[name]
+        else:
+            others.append(tensors[name])
+    return in_record, others
 
 
 def _check_plain(tensors: dict[str, torch.Tensor]) -> None:

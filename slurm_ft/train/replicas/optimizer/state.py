@@ -107,6 +107,8 @@ class ReplicatedState(TrainingState):
     def readable_during_pass(self) -> bool:
         """Returns whether another thread may call `for_peer` during a backward pass. FSDP1 moves the parameters' data
         then, and FSDP2 reshards in `state_dict()`, which an EMA that contains the model would call."""
+        if self.module_state.names:  # a pass may be in the middle of changing it
+            return False
         modules = set(self.model.modules())
         if any(isinstance(module, torch.distributed.fsdp.FullyShardedDataParallel) for module in modules):
             return False
@@ -147,6 +149,7 @@ class ReplicatedState(TrainingState):
             state["state"] = reserved
         return {
             "model": self.weights(),
+            "modules": self.module_state.for_peer(),
             "optimizers": optimizers,
             "groups": [[[names[p] for p in group["params"]] for group in o.param_groups] for o in self.optimizers],
             "trainable": [name for parameter, name in names.items() if parameter.requires_grad],
@@ -157,6 +160,7 @@ class ReplicatedState(TrainingState):
 
     def load_from_peer(self, state: State) -> None:
         self.load_weights(state["model"])
+        self.module_state.load(state["modules"])
         # The peer may have unfrozen layers at a step that this process never ran.
         parameters = self.parameters(self.model)
         trainable = set(state["trainable"])

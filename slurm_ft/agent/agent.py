@@ -504,7 +504,7 @@ class Agent:
         self._rendezvous = message["first_host"], message["port"]
         use_keeper = message["kept"]
         self._keeper.allowed = use_keeper
-        settings = attempt, *self._rendezvous, use_keeper
+        settings = attempt, *self._rendezvous, use_keeper, message.get("given_up_step")
         plans = self._planner.plans(*settings)
         replan = partial(self._planner.launched_plans, *settings)
         self._launched = LaunchedRanks(

@@ -15,7 +15,7 @@ from statistics import median
 from typing import Any, cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
-from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN
+from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN, is_announcement
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.vote_errors import specificity
 from slurm_ft.util.truncation import truncate
@@ -266,7 +266,9 @@ class ReportAggregator:
 
     def _on_progress(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
         phase = truncate(str(packet.get("phase") or ""), MAX_PHASE_LENGTH)
-        if phase and packet.get("source"):
+        if is_announcement(packet):
+            self._on_announcement(phase, packet, origin)
+        elif phase and packet.get("source"):
             self._on_restored(state, phase, packet, origin)
         elif phase:
             self._on_phase(state, phase, origin)
@@ -278,6 +280,12 @@ class ReportAggregator:
         if isinstance(step, int):
             state.on_step(step, time.monotonic() - origin["age"])
         state.on_metrics(packet.get("loss"), packet.get("tokens"))
+
+    def _on_announcement(self, phase: str, packet: Packet, origin: RankOrigin) -> None:
+        """Passes the report on, even if the node's phase would hide it."""
+        self.flush()  # the steps so far belong to the training before
+        state = _select(packet, "source", "source_step") if packet.get("source") else {}
+        self.send(cast(Phase, {"type": "phase", "phase": phase, **state, **origin}))
 
     def _on_restored(self, state: _RankState, phase: str, packet: Packet, origin: RankOrigin) -> None:
         """Reports where a rank has got its state. Unlike other phases, this is reported for each rank."""

@@ -127,13 +127,15 @@ class Planner:
         name = f"slurm-ft-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
         return prepare_container(self.spec, self.paths, host, name, self.platform)
 
-    def plans(self, attempt: int, first_host: str, port: int, use_keeper: bool = True) -> list[RankPlan]:
+    def plans(
+        self, attempt: int, first_host: str, port: int, use_keeper: bool = True, given_up_step: int | None = None
+    ) -> list[RankPlan]:
         """Returns a plan for each rank on this node.
 
         The replica's ranks rendezvous at `first_host:port`. If `use_keeper` is False, they do not resume from the
-        keeper's state.
+        keeper's state. They set a state of the training step `given_up_step` aside.
         """
-        plans = self._plans(attempt, first_host, port, use_keeper)
+        plans = self._plans(attempt, first_host, port, use_keeper, given_up_step)
         replica = self.spec.replica
         if needs_launcher_hook(replica.command):
             return [self._with_hook(plan) for plan in plans]
@@ -141,13 +143,15 @@ class Planner:
             return [replace(plan, environment=with_launcher_hook(plan.environment)) for plan in plans]
         return plans
 
-    def launched_plans(self, attempt: int, first_host: str, port: int, use_keeper: bool, count: int) -> list[RankPlan]:
+    def launched_plans(
+        self, attempt: int, first_host: str, port: int, use_keeper: bool, given_up_step: int | None, count: int
+    ) -> list[RankPlan]:
         """Like `plans`, for the `count` ranks that the user's launcher starts on each node."""
         overrides = {name: value for name, value in self.spec.replica.environment.items() if name != "WORLD_SIZE"}
         replica = replace(self.spec.replica, ranks_per_host=count, environment=overrides)
         host = replace(self.spec.host, rank_cpus="")  # the ranks inherit their task's CPUs
         planner = replace(self, spec=replace(self.spec, replica=replica, host=host))
-        return planner._plans(attempt, first_host, port, use_keeper)
+        return planner._plans(attempt, first_host, port, use_keeper, given_up_step)
 
     def _with_hook(self, plan: RankPlan) -> RankPlan:
         """Prepares a command that may start a launcher."""
@@ -182,7 +186,9 @@ class Planner:
             cpus = [(masks[n % len(masks)] & allowed) or default for n, default in enumerate(cpus)]
         return cpus, bool(gpu_cpus)
 
-    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool) -> list[RankPlan]:
+    def _plans(
+        self, attempt: int, first_host: str, port: int, use_keeper: bool, given_up_step: int | None
+    ) -> list[RankPlan]:
         replica = self.spec.replica
         cpus, pinned = self._cpus()
         argv = rank_argv(self._staged.command(replica.command), sys.executable, replica.hooks)
@@ -193,6 +199,8 @@ class Planner:
             environment = self._environment(attempt, local_rank, first_host, port)
             if not use_keeper:
                 environment |= {env.KEEPER: "", env.KEEPER_MODE: "off"}
+            if given_up_step is not None:
+                environment[env.GIVEN_UP_STEP] = str(given_up_step)
             # The user's own Lighthouse may also serve replicas outside this run.
             if self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
@@ -286,7 +294,8 @@ class Planner:
         no_proxy_hosts = [*self.hosts, first_host]
         if self.compile_cache:
             environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
-        environ.pop(env.STATE_ADDRESS, None)  # that of an outer run
+        for name in (env.STATE_ADDRESS, env.GIVEN_UP_STEP):  # those of an outer run
+            environ.pop(name, None)
         if self.network.address:
             environ = {GLOO: self.network.interface, **environ, env.STATE_ADDRESS: self.network.address}
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))

@@ -66,6 +66,8 @@ class ClusterEffects:
             "port": replica.agents[0],
             "kept": replica.failure is None or not replica.failure.diverged,
         }
+        if replica.step_to_skip is not None:
+            command["given_up_step"] = replica.step_to_skip
         self.peers.send_to_replica(replica, command)
 
     def clear_ranks(self, replica: Replica) -> None:

@@ -162,6 +162,8 @@ class Supervisor:
                 self._launch(self.state.replicas[replica], free)
             case actions.TakeSpare(replica, bad, spare, trial):
                 self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial))
+            case actions.GiveUpState(replica, step, why):
+                self.record(Kind.STATE_GIVEN_UP, replica, step=step, why=why)
             case actions.DropAgent(replica, host):
                 self._drop_agent(self.state.replicas[replica], host)
             case actions.SaveAndStop(code, why, within, reason):

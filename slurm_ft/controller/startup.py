@@ -164,6 +164,7 @@ class Startup:
             attempts=previous_start.get("attempts", {})
             | {str(replica.id): replica.attempt for replica in previous.replicas},
             steps=previous_start.get("steps", {}) | {str(replica.id): replica.step for replica in previous.replicas},
+            saved_steps={str(owner): step for owner, step in previous.saved_steps.items()},
             trained=previous.trained,
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,

@@ -7,7 +7,7 @@ from typing import Any
 from slurm_ft.controller.earlier_jobs import Resume
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.core import notes
+from slurm_ft.core import notes, phases
 from slurm_ft.core.commits import Commits, expand_commits
 from slurm_ft.core.divergence import resume_source
 from slurm_ft.core.events import Event, Kind
@@ -58,11 +58,14 @@ class TrainingTracker:
         self.sample(replica)
 
     def on_phase(self, replica: int, report: protocol.Phase) -> None:
-        if report.get("source"):
+        if phases.is_resume(report):
             self._restored[replica] = report["attempt"]
+        if report["phase"] in phases.TRAINING_STARTS:  # the steps so far belong to the training before
+            self.sample(replica, last=True)
         is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
         # The phases of a start or a recovery get events of their own, because the report shows their exact times.
-        is_routine = is_training and self._is_current(replica, report["attempt"]) and not report.get("source")
+        is_plain = not phases.is_resume(report) and not phases.is_announcement(report)
+        is_routine = is_plain and is_training and self._is_current(replica, report["attempt"])
         if is_routine:
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
         else:

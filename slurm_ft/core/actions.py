@@ -31,6 +31,15 @@ class TakeSpare:
 
 
 @dataclass(frozen=True)
+class GiveUpState:
+    """Have the replica's next attempt set its state of training step `step` aside, and resume from an older one."""
+
+    replica: int
+    step: int
+    why: str
+
+
+@dataclass(frozen=True)
 class DropAgent:
     """Stop waiting for an unreachable node to reconnect."""
 
@@ -119,6 +128,7 @@ class EndRun:
 Action = (
     LaunchStep
     | TakeSpare
+    | GiveUpState
     | Park
     | Delay
     | StartRanks

@@ -1,14 +1,17 @@
-"""Works out from the history of a run whether a node, an outage or the program has caused a replica's failure."""
+"""Works out from the history of a run whether a node, an outage, a state or the program has caused a failure."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from slurm_ft.core import known_errors, repeated_failures, restart_levels
+from slurm_ft.core import known_errors, repeated_failures, restart_levels, resumes
 from slurm_ft.core.repeated_failures import PastFailure
-from slurm_ft.core.restart_levels import Remedy, Situation
+from slurm_ft.core.restart_levels import GIVE_UP, Remedy, Situation
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import SPARE, Replica, RunState, State
+
+MIN_FAILED_RESUMES = 2
+"""A state is blamed only after this many attempts have failed from it. One failure may be a coincidence."""
 
 
 class Suspect(NamedTuple):
@@ -37,7 +40,7 @@ def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tup
         trial_since=replica.trials.get(suspect.host),
         outage=outage.seconds if outage and failure and outage.last >= failure.t else None,
         progressed=replica.progressed,
-        jit_resume=bool(failure and failure.jit_resume),
+        falls_back=bool(failure and replica.given_up and replica.given_up.t >= failure.t),
     )
     return restart_levels.choose(now, situation, policy), bad_host or suspect.host
 
@@ -106,6 +109,38 @@ def persistent_failure(now: float, state: RunState, policy: Policy) -> str:
         return ""
     next_remedy, _ = remedy(now, replica, state, policy)
     return "" if next_remedy.level == SPARE else why
+
+
+def why_give_up_state(now: float, replica: Replica, state: RunState, policy: Policy) -> str:
+    """Returns why a replica whose rank has just failed should give up the state that it had loaded, or ''.
+
+    This is the last remedy before the replica or the run ends. Without a fallback, it is better to end: a bug would
+    recur after all the training has been repeated, and whoever fixes it wants the state.
+    """
+    loaded = replica.loaded
+    last = state.last_failure_of(replica.id)
+    if loaded is None or last is None or last.resumed is None:
+        return ""
+    failed_resumes = sum(past.replica == replica.id and past.resumed == loaded.step for past in state.failures)
+    fallback_has_failed = replica.given_up is not None and loaded.step <= replica.given_up.step
+    if failed_resumes < MIN_FAILED_RESUMES or fallback_has_failed:
+        return ""
+    if _points_to_node(replica, state) or not resumes.has_fallback(replica, loaded, state):
+        return ""
+    next_remedy, _ = remedy(now, replica, state, policy)
+    is_last_remedy = next_remedy.level == GIVE_UP or persistent_failure(now, state, policy)
+    if next_remedy.level == SPARE or not is_last_remedy:
+        return ""
+    return f"{failed_resumes} attempts resumed from it and failed before their first update ({last.signature})"
+
+
+def _points_to_node(replica: Replica, state: RunState) -> bool:
+    """Returns whether an older state might be trained on a bad node, at the cost of a healthy one."""
+    if state.has_donor:  # a peer has a newer state, so nothing is lost
+        return False
+    has_several_nodes = len(state.replicas) * len(replica.hosts) > 1
+    fails_on_one_node = has_several_nodes and bool(_suspect(replica, state).host)
+    return fails_on_one_node or not state.faulty.isdisjoint(replica.hosts)
 
 
 def _enough_replicas_train(replicas: list[Replica], policy: Policy) -> bool:

@@ -53,6 +53,8 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
     for_recovery = state if state.spares else replace(state, spares=move_decisions.last_resort_spares(state))
 
+    if give_up := restart_decisions.give_up_state(now, for_recovery, policy):
+        return [give_up], {give_up.replica: give_up.why}
     why_end = run_end.why_run_must_end(now, for_recovery, policy)
     actions, reasons = _supervise(now, for_recovery, policy, why_end)
     move, move_reasons = move_decisions.decide(now, state, policy, stopping=bool(why_end))

@@ -79,6 +79,7 @@ class Kind(StrEnum):
     CHECKPOINT_ENDED = "checkpoint_ended"
     JIT_STARTED = "jit_started"  # the remaining ranks write a just-in-time checkpoint
     JIT_ENDED = "jit_ended"
+    STATE_GIVEN_UP = "state_given_up"  # training keeps failing from a state, so an older one is tried
 
     PHASE = "phase"
     PHASES = "phases"

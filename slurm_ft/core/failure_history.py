@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_failures
+from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_failures, resumes
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.repeated_failures import PastFailure
-from slurm_ft.core.replica_transitions import is_failed_jit_resume, ran_long
+from slurm_ft.core.replica_transitions import ran_long
 from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import RANKS_RUN, Failure, Outage, Replica, RunState, State
 
@@ -41,7 +41,7 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
 def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
     step = event.data.get("train_step")
     signature = ""
-    if event.kind is Kind.RANK_FAILED and not is_failed_jit_resume(before, event):  # else the program is not at fault
+    if event.kind is Kind.RANK_FAILED:
         signature = repeated_failures.signature(event.data, ran_long=step is None and ran_long(before, event))
     return PastFailure(
         t=event.t,
@@ -50,6 +50,7 @@ def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
         signature=signature,
         step=step if isinstance(step, int) else None,
         cause=cause,
+        resumed=resumes.suspected_step(before, event) if signature and not cause else None,
     )
 
 

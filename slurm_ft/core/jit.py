@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from slurm_ft.core import notes
+from slurm_ft.core import notes, phases
 from slurm_ft.core.events import Event, Kind, get_int
-
-MAX_RESUMES = 2
-"""After this many resumes without a new update, the ranks fall back to the last ordinary checkpoint."""
-SOURCES = ("jit", "snapshot", "neighbour")
-"""The sources of state to which MAX_RESUMES applies. Sharded state has snapshots instead of JIT checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -23,8 +18,7 @@ class JitStatus:
         writing: Whether it is in progress.
         since: When it started or, if it is over, ended.
         complete: Whether it has succeeded.
-        step: The training step of the latest complete checkpoint, or of the snapshot that the replica resumed from.
-        saved_by: The attempt that first saved this step.
+        step: The training step of the latest complete checkpoint.
     """
 
     attempt: int = 0
@@ -33,7 +27,6 @@ class JitStatus:
     since: float = 0.0
     complete: bool = False
     step: int | None = None
-    saved_by: int = 0
 
     def observe(self, event: Event) -> JitStatus:
         data = event.data
@@ -45,17 +38,7 @@ class JitStatus:
             since=event.t,
             complete=bool(data.get("complete")),
         )
-        step = get_int(data, "step")
-        return replace(after, step=step, saved_by=after.attempt) if after.complete and step != self.step else after
-
-    def resumed(self, attempt: int, step: int | None) -> JitStatus:
-        """Records a resume from one of SOURCES, which an earlier job may have written."""
-        return self if step == self.step else replace(self, step=step, saved_by=attempt - 1)
-
-    def may_have_caused(self, attempt: int, step: int | None) -> bool:
-        """Returns whether an attempt that failed at training step `step` had resumed from the checkpoint and got no
-        further. Such a failure is not held against the program, which has yet to try its ordinary checkpoint."""
-        return self.step is not None and 0 < attempt - self.saved_by <= MAX_RESUMES and (step or 0) <= self.step
+        return replace(after, step=get_int(data, "step")) if after.complete else after
 
 
 @dataclass
@@ -85,6 +68,6 @@ class JitIndex:
             }
         elif event.replica in self.current:
             is_superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
-            is_passed_over = kind is Kind.PHASE and data.get("source") == "disk"
+            is_passed_over = kind is Kind.PHASE and phases.is_resume(data) and data.get("source") == "disk"
             if is_superseded or is_passed_over:
                 del self.current[event.replica]

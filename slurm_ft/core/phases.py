@@ -18,11 +18,33 @@ CHECKPOINT = "checkpoint"
 AFTER_TRAINING = "finished"
 """The phase of a rank whose training loop has returned. The script may continue for hours."""
 
-STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", "restore"})
+RESTORE = "restore"
+"""With a `source`, a rank is about to load that state."""
+RESUMED = ("healed", "resumed")
+"""A rank has verified the state from `source`. With `resumed`, that source lacks a part of the state."""
+
+NEW_TRAINING = "new"
+"""A training starts that is certainly new, or continues an interrupted one."""
+REPEATED_TRAINING = "repeat"
+"""A training starts from the beginning, although an earlier attempt has run it or may have."""
+TRAINING_STARTS = (NEW_TRAINING, REPEATED_TRAINING)
+
+STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", RESTORE})
 """Phases without training steps, in which a replica gets a longer hang timeout."""
 
 RankPhases = Mapping[tuple[int, int], str]
 """Maps (replica, rank) to the phase that it last reported."""
+
+
+def is_announcement(report: Mapping[str, Any]) -> bool:
+    """Returns whether a phase report only says what comes next. It is logged, but the rank stays in its phase."""
+    announces_load = report.get("phase") == RESTORE and bool(report.get("source"))
+    return announces_load or report.get("phase") in TRAINING_STARTS
+
+
+def is_resume(report: Mapping[str, Any]) -> bool:
+    """Returns whether a phase report says where a rank has got its state."""
+    return bool(report.get("source")) and not is_announcement(report)
 
 
 def to_record(phases: RankPhases) -> dict[str, Any]:

@@ -26,7 +26,10 @@ OUTLIER_FACTOR = 3
 
 @dataclass(frozen=True)
 class PastFailure:
-    """One failure of a replica. `step` is the training step, or None if it is unknown or training had not started."""
+    """One failure of a replica. `step` is the training step, or None if it is unknown or training had not started.
+
+    `resumed` is the training step of the state that the attempt had loaded, if that may be the cause.
+    """
 
     t: float
     replica: int
@@ -34,6 +37,7 @@ class PastFailure:
     signature: str
     step: int | None
     cause: str = ""
+    resumed: int | None = None
 
 
 def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:

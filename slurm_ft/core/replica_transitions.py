@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from slurm_ft.core import known_errors
-from slurm_ft.core.events import Event, Kind, get_int, get_reason, occurred_at
+from slurm_ft.core.events import Event, Kind, get_reason, occurred_at
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
 from slurm_ft.core.state import (
@@ -103,6 +103,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         restarts=restarts,
         done_ranks=frozenset(),
         committed=None,
+        loaded=None,
         phases={},
     )
 
@@ -135,7 +136,7 @@ def _launcher(replica: Replica, event: Event) -> Replica:
 
 
 def _progressed(replica: Replica, event: Event) -> Replica:
-    return replica.to(State.TRAINING, event.t, streak=0, ever_joined=True, progressed=event.t)
+    return replica.to(State.TRAINING, event.t, streak=0, ever_joined=True, progressed=event.t, step_to_skip=None)
 
 
 def _rank_done(replica: Replica, event: Event) -> Replica:
@@ -159,13 +160,6 @@ def _reconnected(replica: Replica, event: Event) -> Replica:
 def ran_long(replica: Replica, event: Event) -> bool:
     """Returns whether the ranks had run for long enough to count as progress, even if they reported none."""
     return replica.state in RANKS_RUN and event.t - replica.since > ASSUME_PROGRESS_AFTER
-
-
-def is_failed_jit_resume(replica: Replica, event: Event) -> bool:
-    """Returns whether the just-in-time checkpoint that the attempt resumed from may have caused this failure."""
-    if event.kind is not Kind.RANK_FAILED:
-        return False
-    return replica.jit.may_have_caused(replica.attempt, get_int(event.data, "train_step"))
 
 
 def _parse_failure(event: Event, launch: bool) -> Failure:
@@ -218,7 +212,6 @@ def _suspects_of_launch(replica: Replica) -> tuple[str, ...]:
 def _fail(replica: Replica, event: Event, then: State) -> Replica:
     """Records the event as the attempt's failure, and moves the replica to the state `then`."""
     failure = _parse_failure(event, launch=replica.state is State.LAUNCHING)
-    failure = replace(failure, jit_resume=is_failed_jit_resume(replica, event))
     failed = _with_failure(replica, failure).to(then, event.t)
     trained_silently = replica.state is State.RUNNING and ran_long(replica, event) and not event.data.get("hung")
     if trained_silently:

@@ -5,7 +5,8 @@
 3. blame.py sums up what is known about the failure, and restart_levels.py picks the cheapest remedy within the budgets:
    in place, in a new job step, or on a spare node.
 4. A replica that lacks a node and has no spare is parked for as long as missing_nodes.py allows.
-5. A replica without a remedy is given up. run_end.py decides what that means for the run.
+5. If nothing else is left and the state that it resumes from may be the cause, that state is given up, once.
+6. A replica without a remedy is given up. run_end.py decides what that means for the run.
 
 A restart takes several calls, because each returns one action and the next sees its result.
 """
@@ -13,7 +14,17 @@ A restart takes several calls, because each returns one action and the next sees
 from __future__ import annotations
 
 from slurm_ft.core import blame, missing_nodes
-from slurm_ft.core.actions import Choice, ClearRanks, Delay, EndStep, LaunchStep, Park, StartRanks, TakeSpare
+from slurm_ft.core.actions import (
+    Choice,
+    ClearRanks,
+    Delay,
+    EndStep,
+    GiveUpState,
+    LaunchStep,
+    Park,
+    StartRanks,
+    TakeSpare,
+)
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy
 from slurm_ft.core.spec import Policy
@@ -34,6 +45,18 @@ def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Cho
         case State.PARKED:
             return _unpark(now, replica, state, policy)
     return _apply_remedy(now, replica, state, policy)
+
+
+def give_up_state(now: float, state: RunState, policy: Policy) -> GiveUpState | None:
+    """Must be asked before run_end.py, because it averts the end of the run."""
+    if state.stop or state.training_is_finished:
+        return None
+    for replica in state.replicas:
+        if replica.state is not State.BROKEN or replica.loaded is None:
+            continue
+        if why := blame.why_give_up_state(now, replica, state, policy):
+            return GiveUpState(replica.id, replica.loaded.step, why)
+    return None
 
 
 def due(replica: Replica, policy: Policy) -> float:

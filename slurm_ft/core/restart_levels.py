@@ -1,7 +1,7 @@
 """The restart policy that replicas, meshes and Monarch share: a pure function from a failure to its remedy.
 
 1. A node that is known to be bad is replaced by a spare.
-2. Restarts cost no budget during an outage, or on the way from a bad just-in-time checkpoint to an ordinary one.
+2. Restarts cost no budget during an outage, and neither does the one that follows giving up a state.
 3. Otherwise the cheapest restart that has budget left is used: in place, then in a new job step. A spare starts with
    full budgets.
 4. Before the program is blamed, a failure that was seen on one node only is tried on a spare. If the budgets run out
@@ -42,8 +42,8 @@ class Situation:
     """Seconds for which a storage or network outage has lasted, if the failure is part of one."""
     progressed: float = math.inf
     """The time of the last progress. Later restarts count against the budgets however old they are."""
-    jit_resume: bool = False
-    """The attempt failed right after resuming from a just-in-time checkpoint."""
+    falls_back: bool = False
+    """The state that the attempt had resumed from has been given up."""
 
 
 @dataclass(frozen=True)
@@ -68,8 +68,8 @@ def choose(now: float, situation: Situation, policy: Policy) -> Remedy:
             continue
         if situation.outage is not None and situation.outage < policy.outage_timeout:
             return Remedy(level, f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s", free=True)
-        if situation.jit_resume:
-            return Remedy(level, "the state that it resumed from may be the cause", free=True)
+        if situation.falls_back:
+            return Remedy(level, "falling back to an older state", free=True)
         count = used(now, situation.restarts, level, budget, situation.progressed)
         if count < budget.restarts:
             return Remedy(level, f"{count} of {budget.restarts} {'job step ' if level == BY_STEP else ''}restarts used")

@@ -59,9 +59,8 @@ class Failure:
 
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
-    any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the just-in-time checkpoint that
-    the attempt resumed from may be the cause. `refused`: a rank has found that it would not continue the same training,
-    so the replica must not restart.
+    any. `nonfinite`: the node is blamed for non-finite gradients. `refused`: a rank has found that it would not
+    continue the same training, so the replica must not restart.
     """
 
     t: float
@@ -77,7 +76,6 @@ class Failure:
     diverged: bool = False
     cause: str = ""
     nonfinite: bool = False
-    jit_resume: bool = False
     refused: bool = False
 
     @property
@@ -104,6 +102,22 @@ class Outage:
     @property
     def seconds(self) -> float:
         return self.last - self.first
+
+
+@dataclass(frozen=True)
+class LoadedState:
+    """A state of training step `step` that ranks have begun to load from `source`."""
+
+    source: str
+    step: int
+
+
+@dataclass(frozen=True)
+class GivenUpState:
+    """A state of training step `step` that the controller gave up at time `t`."""
+
+    step: int
+    t: float
 
 
 @dataclass(frozen=True)
@@ -142,6 +156,9 @@ class Replica:
             holds the original value, followed by that of each successive launcher.
         jit: Its just-in-time checkpoints.
         survivors_armed: Whether the other nodes could write one when a node last became unreachable.
+        loaded: The state that this attempt has loaded, until it makes a new update or finishes the training.
+        given_up: The last state that was given up.
+        step_to_skip: The training step of that state, until the replica has resumed from another one or made progress.
     """
 
     id: int
@@ -181,6 +198,9 @@ class Replica:
     rank_counts: tuple[int, ...] = ()
     jit: JitStatus = field(default_factory=JitStatus)
     survivors_armed: bool = False
+    loaded: LoadedState | None = None
+    given_up: GivenUpState | None = None
+    step_to_skip: int | None = None
 
     @property
     def ranks(self) -> int:
@@ -333,6 +353,7 @@ class RunState:
         separate: Several replicas train without torchft, so each trains its own model.
         divergence: The current divergence of weights, if any.
         slow: Current and former stragglers.
+        saved_steps: The training step of each owner's last ordinary checkpoint, of this job or an earlier one.
         trained: A replica has made progress, in this job or an earlier one.
         removed: Nodes that Slurm has removed from the job.
         faulty: Nodes that had a hardware error or were found bad in an earlier job.
@@ -366,6 +387,7 @@ class RunState:
     divergence: Divergence | None = None
     slow: Mapping[str, Straggler] = field(default_factory=dict)
     writes: Writes = field(default_factory=Writes)
+    saved_steps: Mapping[int, int] = field(default_factory=dict)
     trained: bool = False
     removed: frozenset[str] = frozenset()
     faulty: frozenset[str] = frozenset()

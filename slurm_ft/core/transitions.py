@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import failure_history, host_transitions, jit, move_transitions, nonfinite, phases, saves
+from slurm_ft.core import failure_history, host_transitions, move_transitions, nonfinite, phases, resumes, saves
+from slurm_ft.core.checkpoints import owner_of
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
-from slurm_ft.core.phases import TRAIN
+from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.replica_transitions import TRANSITIONS, is_stale, ran_long, ranks_taken_over
 from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, State
@@ -69,6 +70,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         replicas,
         started=event.t,
         spares=tuple(data.get("spares", ())),
+        saved_steps={int(owner): step for owner, step in data.get("saved_steps", {}).items()},
         trained=bool(data.get("trained")),
         faulty=frozenset(data.get("bad_hosts", ())),
     )
@@ -103,6 +105,9 @@ def _stop_requested(state: RunState, event: Event) -> RunState:
 
 def _checkpoint(state: RunState, event: Event) -> RunState:
     interrupted_write = None if event.data.get("complete") and event.data.get("final") else state.interrupted_write
+    step = get_int(event.data, "step")
+    if event.data.get("complete") and step is not None:
+        state = replace(state, saved_steps={**state.saved_steps, owner_of(event): step})
     return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
 
 
@@ -173,6 +178,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.JIT_STARTED: _jit,
     Kind.JIT_ENDED: lambda state, event: move_transitions.jit_ended(_jit(state, event), event),
+    Kind.STATE_GIVEN_UP: resumes.given_up,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     **host_transitions.HANDLERS,
     **move_transitions.HANDLERS,
@@ -253,10 +259,12 @@ def _with_commit(replica: Replica, step: int, train_step: int | None) -> Replica
     has_advanced = replica.committed is not None and step > replica.committed
     if has_advanced and replica.writing:  # it trains again, so its checkpoint is finished
         phases = dict.fromkeys(phases, TRAIN)
-    return fast_replace(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases)
+    return fast_replace(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases, loaded=None)
 
 
 def _with_training_step(replica: Replica, step: object) -> Replica:
+    if replica.loaded and isinstance(step, int) and step > replica.loaded.step:
+        replica = fast_replace(replica, loaded=None)
     furthest = _furthest(replica, step)
     return replica if furthest == replica.furthest else fast_replace(replica, furthest=furthest)
 
@@ -269,9 +277,10 @@ def _furthest(replica: Replica, step: object) -> int | None:
 
 def _phase(state: RunState, replica: Replica, event: Event) -> RunState:
     data = event.data
-    if data.get("source") in jit.SOURCES and not state.uses_torchft:
-        resumed = replica.jit.resumed(replica.attempt, get_int(data, "source_step"))
-        state = state.with_replica(replace(replica, jit=resumed))
+    if data.get("source"):
+        state = state.with_replica(resumes.on_phase(replica, event))
+    if phases.is_announcement(data):
+        return state
     return _set_phases(state, [(replica.id, int(data.get("rank", 0)), str(data.get("phase", "")))])
 
 
@@ -292,6 +301,8 @@ def _set_phases(state: RunState, updates: Iterable[tuple[int, int, str]]) -> Run
             continue
         before = replicas[number]
         after = fast_replace(before, phases={**before.phases, rank: phase})
+        if phase == AFTER_TRAINING:  # what fails now is the rest of the script
+            after = fast_replace(after, loaded=None)
         replicas[number] = after
         if before.writing and not after.writing:  # this checkpoint makes up for the interrupted one
             interrupted_write = None

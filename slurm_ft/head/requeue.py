@@ -16,14 +16,15 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft import env
+from slurm_ft.core import phases
 from slurm_ft.core.commits import from_record
-from slurm_ft.core.events import Event, Kind, get_reason
+from slurm_ft.core.events import Event, Kind, get_int, get_reason
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
@@ -91,15 +92,48 @@ class SessionEnding:
 
 
 @dataclass
+class _Position:
+    """How far an attempt has got in the trainings of its command.
+
+    Attributes:
+        trainings: How many have announced their start.
+        step: The last training step of the current one.
+        start: The phase with which the current one was announced.
+        resumed: The training step of the last state that the attempt has resumed from.
+    """
+
+    trainings: int = 0
+    step: int = 0
+    start: str = ""
+    resumed: int | None = None
+
+    def observe_phase(self, report: Mapping[str, Any]) -> None:
+        if report.get("phase") in phases.TRAINING_STARTS:
+            self.trainings += 1
+            self.step = 0
+            self.start = report["phase"]
+        elif phases.is_resume(report):
+            self.resumed = get_int(report, "source_step")
+
+    def begins_new_training(self, step: int) -> bool:
+        """Returns whether `step` is the first of a new training, as opposed to one that was interrupted."""
+        continues = self.resumed is not None and step >= self.resumed
+        return self.start == phases.NEW_TRAINING and not self.step and not continues
+
+
+@dataclass
 class _SessionProgress:
-    """The progress of one session.
+    """The progress of one session. Its steps and saves leave out those of repeated trainings.
 
     Attributes:
         progressed: Whether a replica reported progress, or ran for long in a program that reports none.
         saved: Whether a checkpoint was completed.
         saved_step: The training step of the last one, if it is known.
         first_step: The first training step reported, or None.
-        highest_step: The highest training step reported.
+        highest_step: The highest training step reported, since the last new training began.
+        began_training: Whether a new training has made a step.
+        repeats: Whether a training was repeated.
+        positions: The position of each attempt, by replica and with the latest last.
     """
 
     progressed: bool = False
@@ -107,33 +141,62 @@ class _SessionProgress:
     saved_step: int | None = None
     first_step: int | None = None
     highest_step: int = 0
+    began_training: bool = False
+    repeats: bool = False
+    positions: dict[int, list[_Position]] = field(default_factory=dict)
+
+    @property
+    def furthest(self) -> tuple[int, int]:
+        """The most trainings that an attempt has announced, and the step that it reached in the last."""
+        announced = (each for attempts in self.positions.values() for each in attempts if each.trainings)
+        return max(((each.trainings, each.step) for each in announced), default=(0, 0))
 
     def observe(self, event: Event, ran_long: bool) -> None:
         if ran_long or event.kind is Kind.PROGRESSED:
             self.progressed = True
-        if event.kind in SAVE_EVENTS and event.data.get("complete") is True:
+        # An event of the whole run, such as the end of a save request, goes with the first replica.
+        attempts = self.positions.setdefault(event.replica or 0, [])
+        if event.kind is Kind.RANKS_STARTED or not attempts:
+            attempts.append(_Position())
+        position = attempts[-1]
+        if event.kind is Kind.PHASE:
+            position.observe_phase(event.data)
+        is_repeated = position.start == phases.REPEATED_TRAINING
+        self.repeats = self.repeats or is_repeated
+        if event.kind in SAVE_EVENTS and event.data.get("complete") is True and not is_repeated:
             self.saved = True
             self.saved_step = event.data.get("step")
         for step in _training_steps(event):
-            if self.first_step is None:
-                self.first_step = step
-            self.highest_step = max(self.highest_step, step)
+            if not is_repeated:
+                self._observe_step(step, position.begins_new_training(step))
+            position.step = step
 
-    def made_progress(self, before: int, saved_before: int | None) -> bool:
+    def _observe_step(self, step: int, begins_training: bool) -> None:
+        if begins_training:
+            self.began_training = True
+            self.highest_step = 0
+        if self.first_step is None:
+            self.first_step = step
+        self.highest_step = max(self.highest_step, step)
+
+    def made_progress(self, before: int, saved_before: int | None, furthest_before: tuple[int, int]) -> bool:
         """Returns whether the session advanced the run, which had reached training step `before`.
 
-        A session that starts from scratch and saves no checkpoint does not count, however far it gets. Neither does
+        Repeated trainings count only if they get further than in any earlier session. A program that announces no
+        trainings does not count if it starts from scratch and saves no checkpoint, however far it gets. Neither does
         saving the step `saved_before` again, as a run does that always fails there.
         """
         if not self.progressed:
             return False
+        if self.began_training or self.furthest > furthest_before:
+            return True
         repeats_save = self.saved_step is not None and self.saved_step == saved_before
         if self.saved and not repeats_save:
             return True
-        if not before or self.first_step is None:  # there are no steps to compare
-            return True
+        if self.first_step is None:  # there are no steps to compare
+            return not self.repeats
         has_resumed = self.first_step >= MIN_RESUME_FRACTION * before
-        return has_resumed and self.highest_step > before
+        return not before or (has_resumed and self.highest_step > before)
 
 
 def _training_steps(event: Event) -> list[int]:
@@ -185,10 +248,12 @@ def _count_idle(sessions: Iterable[_SessionProgress]) -> int:
     idle = 0
     reached = 0
     saved_step = None
+    furthest = (0, 0)
     for session in sessions:
-        idle = 0 if session.made_progress(reached, saved_step) else idle + 1
+        idle = 0 if session.made_progress(reached, saved_step, furthest) else idle + 1
         saved_step = session.saved_step
-        reached = max(reached, session.highest_step)
+        reached = session.highest_step if session.began_training else max(reached, session.highest_step)
+        furthest = max(furthest, session.furthest)
     return idle
 
 

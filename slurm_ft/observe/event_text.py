@@ -14,6 +14,7 @@ from typing import Any
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
+from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.saves import NOT_HANDLED
@@ -329,6 +330,12 @@ def _checkpoint_ended(data: Data) -> str | None:
     return f"{what} failed: {data['error']}" if data.get("error") else None
 
 
+def _state_given_up(data: Data) -> str:
+    return (
+        f"giving up the state of training step {data.get('step', '?')} as a last resort: {data.get('why', NO_REASON)}"
+    )
+
+
 def describe_jit(data: Data) -> str:
     """Describes the result of a just-in-time checkpoint."""
     if data.get("lost"):
@@ -346,7 +353,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.ADOPTED: lambda data: f"{plural(_count(data, 'agents'), 'agent')} reconnected to the new controller",
     Kind.STEP_LAUNCHED: _step_launched,
     Kind.RANKS_STARTED: _ranks_started,
-    Kind.PHASE: lambda data: f"healed from {describe_source(data)}" if data.get("phase") == "healed" else None,
+    Kind.PHASE: lambda data: f"{data['phase']} from {describe_source(data)}" if data.get("phase") in RESUMED else None,
     Kind.PROGRESSED: _progressed,
     Kind.TORCHFT_ERROR: lambda data: f"rank {data.get('rank', '?')}: torchft reports {data.get('error', '?')}",
     Kind.RANK_FAILED: _rank_failed,
@@ -374,6 +381,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.JIT_STARTED: lambda _: "writing a just-in-time checkpoint",
     Kind.JIT_ENDED: describe_jit,
+    Kind.STATE_GIVEN_UP: _state_given_up,
     Kind.INJECTED: _injected,
     Kind.KEEPER: _keeper,
     Kind.SEPARATE: lambda data: describe_separate(_count(data, "replicas"), _count(data, "hosts")),

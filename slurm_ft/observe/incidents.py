@@ -16,6 +16,7 @@ from typing import Any
 from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, Kind, get_number
+from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.srun_errors import NODE_FAILURE
@@ -382,8 +383,8 @@ class IncidentTracker:
             incident.record_stage("relaunched", t)
         if incident.relaunched_attempt is None or data.get("attempt") != incident.relaunched_attempt:
             return
-        if kind is Kind.PHASE and data.get("phase") in ("imported", "joined", "healed"):
-            incident.record_stage(str(data["phase"]), t)
+        if kind is Kind.PHASE and data.get("phase") in ("imported", "joined", *RESUMED):
+            incident.record_stage("healed" if data["phase"] in RESUMED else str(data["phase"]), t)
             if data.get("source"):  # the last source wins: outdated state from the keeper is replaced by a peer's
                 incident.source = str(data["source"])
                 incident.source_step = data.get("source_step")

@@ -53,7 +53,7 @@ class Phase(_RankReport):
 
     type: Literal["phase"]
     phase: str | None
-    source: NotRequired[str]  # where the rank has restored its state from
+    source: NotRequired[str]  # where the rank restores its state from, or has restored it from
     source_step: NotRequired[int | None]
     donor: NotRequired[str]
 
@@ -479,6 +479,7 @@ class Start(_Message):
     port: int
     every: float  # heartbeat interval in seconds
     kept: bool  # ranks may restore their state from the keeper
+    given_up_step: NotRequired[int]  # ranks must set their state of this training step aside
 
 
 class Clear(_Message):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from slurm_ft.core.commits import Commits, Group, from_event, from_record, mean
 from slurm_ft.core.events import Event, Kind, get_float, get_int, occurred_at
+from slurm_ft.core.phases import RESUMED
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
@@ -76,7 +77,7 @@ class Run:
             self.quorums.append((occurred_at(event), quorum))
         elif event.kind is Kind.MEMBER:
             self.members[str(data.get("id"))] = replica
-        elif event.kind is Kind.PHASE and data.get("phase") == "healed":
+        elif event.kind is Kind.PHASE and data.get("phase") in RESUMED:
             self._healed.add(replica)
             self.donors |= {(replica, attempt): str(data["donor"])} if data.get("donor") else {}
 

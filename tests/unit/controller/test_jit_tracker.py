@@ -13,7 +13,6 @@ from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
-from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.head import requeue
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.group import StepGroup
@@ -137,21 +136,6 @@ def test_survivors_write_as_soon_as_a_node_is_unreachable_and_keep_running():
     assert commands == [(b"0", {"type": "early_jit"})] and not world.asked
     node.write_early()
     assert to_ranks == [(0, "early_jit")] and node.state == "armed"
-
-
-@pytest.mark.parametrize("source", ["jit", "snapshot"])
-def test_a_crash_loop_ends_the_run_only_after_the_fallback(source):
-    world = Training()
-    for attempt in range(1, 6):
-        assert (world.replica(0).attempt, world.asked) == (attempt, {})
-        if source == "jit":
-            world.report(0, "")
-        elif attempt > 1:
-            world.take(Kind.PHASE, 0, phase="healed", source=source, source_step=7)
-        world.crash(0, 7)
-        world.wait(30)
-    world.settle()
-    assert world.code == EXIT_PERMANENT
 
 
 def test_a_checkpoint_at_a_stop_counts_as_saved():

@@ -79,6 +79,26 @@ def test_diverged_replica_does_not_restore_from_the_keeper(tmp_path: Path, parte
     controller.recorder.writer.close()
 
 
+@pytest.mark.parametrize("step", [None, 20])
+def test_only_a_given_up_step_reaches_the_ranks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int | None
+) -> None:
+    monkeypatch.setenv(env.GIVEN_UP_STEP, "5")  # of an outer run
+    spec = RunSpec("r", ReplicaSpec(("true",)), cluster="local")
+    paths = RunPaths(tmp_path / "r")
+    paths.create()
+    sent: list[dict[str, Any]] = []
+    controller = Controller(paths, spec, LocalLauncher(), FakeServer(sent), "s")  # type: ignore[arg-type]
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
+    controller.supervisor.effects.start_ranks(
+        Replica(0, ("local0",), step=1, attempt=2, step_to_skip=step, addresses={0: "a"}, agents={0: 1})
+    )
+    planner = Planner(paths, spec, 0, ["local0"], 0, "sock", "http://l", "", 0)
+    (plan,) = planner.plans(2, "a", 1, True, sent[0].get("given_up_step"))
+    assert plan.environment.get(env.GIVEN_UP_STEP) == (step and str(step))
+    controller.recorder.writer.close()
+
+
 class FakeServer:
     """Records the commands sent."""
 

@@ -110,6 +110,43 @@ def test_session_without_a_higher_step_or_checkpoint_is_idle(
     assert requeue.plan(end, (), job(), True, "12").requeue is (idle < 2)
 
 
+def session_of(story: str) -> list[Event]:
+    """The words are `new`, `repeat`, `from:STEP` for a resume, `save:STEP`, `restart`, and training steps."""
+    log = [event(Kind.RUN_STARTED), event(Kind.PROGRESSED)]
+    for word in story.split():
+        name, _, step = word.partition(":")
+        if name == "from":
+            log.append(event(Kind.PHASE, phase="healed", source="jit", source_step=int(step)))
+        elif name == "save":
+            log.append(event(Kind.JIT_ENDED, complete=True, step=int(step)))
+        elif name == "restart":
+            log.append(event(Kind.RANKS_STARTED))
+        elif name.isdigit():
+            log.append(event(Kind.PROGRESS, step=int(name)))
+        else:
+            log.append(event(Kind.PHASE, phase=name))
+    return log
+
+
+@pytest.mark.parametrize(
+    ("stories", "idle"),
+    [
+        pytest.param(["new 1 50 save:50", "repeat 1 48 save:48", "repeat 1 49 save:49"], 2, id="starts over"),
+        pytest.param(["new 1 50 save:50", "repeat 1 60"], 0, id="starts over and gets further"),
+        pytest.param(["new 1 90 new 1 90 new 5", "repeat 1 90 save:90 repeat 1 70 save:70"], 1, id="repeats a sweep"),
+        pytest.param(["new 1 90 new 30", "repeat 1 20 restart repeat 1 20 restart repeat 1 20"], 1, id="restarts"),
+        pytest.param(["new 1 90 new 30", "repeat 1 90 repeat 1 90 repeat 1"], 0, id="repeats and gets further"),
+        pytest.param(["new 1 90", "from:90 new 1 40", "from:40 new 1 40"], 0, id="a new training in each job"),
+        pytest.param(["new 1 90 new 1 20", "from:90 new from:20 21 30"], 0, id="continues a later training"),
+        pytest.param(["new 1 90 new 1 20 save:20", "repeat 1 90 save:90 new from:20 save:20"], 1, id="stuck"),
+        pytest.param(["new 1 27", "new from:20 21 25", "from:20 new 21 26"], 2, id="continues and gets no further"),
+    ],
+)
+def test_repeated_work_is_no_progress(stories: list[str], idle: int) -> None:
+    log = [each for story in stories for each in session_of(story)]
+    assert requeue.summarize_last_session(log, 75).idle == idle
+
+
 def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
     def at(t: float, kind: Kind, **data: Any) -> Event:
         return Event(t, kind, 0 if kind is not Kind.RUN_STARTED else None, data)

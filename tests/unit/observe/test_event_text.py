@@ -1,11 +1,14 @@
 """Which events the live output shows, and how it names the three kinds of step."""
 
+from dataclasses import replace
+
 import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.event_text import EventFormatter, describe_source
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.live import INDENT
 from tests.histories import History, failed_run, healed_run, write_run
 
@@ -80,3 +83,18 @@ def test_a_heal_is_shown_once_for_all_ranks_of_a_replica():
         for rank in range(8):
             history.at(1, Kind.PHASE, replica, attempt=attempt, rank=rank, phase="healed", source_step=step)
     assert messages(history.events)[1:] == [f"healed from a peer (sync step {step})" for _, _, step in heals]
+
+
+@pytest.mark.parametrize("phase", ["healed", "resumed", "restore"])
+def test_only_a_verified_state_is_a_resume(phase):
+    events = [
+        replace(event, data={**event.data, "phase": phase, "source": "jit", "source_step": 7})
+        if event.data.get("phase") == "healed"
+        else event
+        for event in healed_run()
+    ]
+    is_resume = phase != "restore"
+    shown = [message for message in messages(events) if "just-in-time" in message]
+    assert shown == ([f"{phase} from a just-in-time checkpoint (training step 7)"] if is_resume else [])
+    (incident,) = Ledger(events).incidents.all
+    assert ("healed" in incident.stages, incident.source == "jit") == (is_resume, is_resume)

@@ -186,6 +186,18 @@ def test_resuming_with_another_version_is_noted(tmp_path: Path) -> None:
     assert f"slurm-ft {__version__} now supervises this run, which started with 0.1.0" in notes
 
 
+def test_a_job_inherits_the_step_of_the_last_checkpoint(tmp_path: Path) -> None:
+    history = History()
+    history.observe(
+        Event(1.0, Kind.RUN_STARTED, None, {"session": "earlier", "replicas": [["a"]], "ranks_per_host": 1})
+    )
+    history.observe(Event(2.0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 10}))
+    controller = make_controller(tmp_path, FakeServer())
+    controller.startup.start_session(history, [f"n{n}" for n in range(controller.startup.spec.hosts)], "2", "n0")
+    assert controller.recorder.writer.flush(30)
+    assert controller.supervisor.state.saved_steps == {0: 10}
+
+
 def test_heartbeat_interval_applies_right_after_the_hello(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(controllers, "heartbeat_interval", lambda hosts: 10.0)
     controller = make_controller(tmp_path, FakeServer())

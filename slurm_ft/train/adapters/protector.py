@@ -228,7 +228,7 @@ class Protector:
 
     def check_calls(self, expected: Iterable[str], called: Collection[str]) -> None:
         """Like `check_hooks`, for hooks that the loop must have called by now."""
-        if self.jit or self._kept:
+        if self._step_state:
             missing = next((hook for hook in expected if hook not in called), "")
             self.check_hooks(missing and f"the training loop of {self._package} does not use {missing} as expected")
 
@@ -277,13 +277,17 @@ class Protector:
         self._load(step)
         self.set_phase("train")
 
-    def start(self, sources: TrainingState, step: int, unsupported: str = "") -> None:
-        """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
+    def start(self, sources: TrainingState, step: int, unsupported: str = "", can_replay: bool = False) -> None:
+        """Starts protecting the state, and restores it if one newer than the framework's `step` exists.
+
+        With `can_replay`, the framework's checkpoints get the ranks' small state although the state is `unsupported`.
+        """
         self._has_started = True
         self._saver.register()
         why = collectives.replica().first_error(unsupported or parallelism.unsupported(sources))
         if why:
             self._use_checkpoints(why, MORE_CHECKPOINTS)
+            self._step_state = StepState(sources, None) if can_replay else None
         else:
             self._create_stores(sources)
         stage = self._restore(sources, step)
@@ -372,6 +376,11 @@ class Protector:
         self._recovery.verify()
         self._recovery.report(self.lacking)
         self.set_phase(self._phase)
+
+    @property
+    def resumes_from_checkpoint(self) -> bool:
+        """Whether the state comes from the framework's checkpoint. It is known after the start."""
+        return self._resumed is not None and self._resumed.source == DISK
 
     @property
     def replaying(self) -> bool:

@@ -1,9 +1,12 @@
-"""Recognizes framework checkpoints whose writer was killed."""
+"""Recognizes the framework checkpoints from which training can resume, and keeps them through Trainer's rotation."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import shutil
+import zipfile
 from pathlib import Path
 
 from slurm_ft.train.notices import warn
@@ -12,10 +15,27 @@ from slurm_ft.train.recovery.file_formats import is_truncated
 
 TRAINER_STATE = "trainer_state.json"
 """Trainer writes this file last."""
+OPTIMIZER_FILES = ("*optim*", "global_step*")
+"""Such as optimizer.pt, FSDP's optimizer.bin and optimizer_0/, and DeepSpeed's directory."""
+REQUESTED = "slurm-ft-requested.txt"
+REQUESTED_TEXT = "slurm-ft keeps this checkpoint to resume from it. It takes no place in save_total_limit.\n"
+FULL_ENTRY = "lr_schedulers"
+"""Lightning omits this entry from a checkpoint of weights. Unlike `optimizer_states`, every strategy keeps its name."""
+WITHOUT_MASKS = "slurm_ft_without_masks"
+"""The entry that marks a Lightning checkpoint from which a pruned model cannot be rebuilt."""
 
 
 def trainer_step(path: str | Path) -> int | None:
-    """Returns the training step of a Trainer checkpoint, or None if it is missing or torn."""
+    """Returns the training step of a Trainer checkpoint, or None if it is missing, torn or without the optimizer."""
+    return written_step(path) if has_optimizer(path) else None
+
+
+def has_optimizer(path: str | Path) -> bool:
+    return any(any(Path(path).glob(pattern)) for pattern in OPTIMIZER_FILES)
+
+
+def written_step(path: str | Path) -> int | None:
+    """Like `trainer_step`, but accepts a checkpoint that has only the weights."""
     try:
         step = int(json.loads(Path(path, TRAINER_STATE).read_bytes())["global_step"])
     except (FileNotFoundError, NotADirectoryError, ValueError):
@@ -32,10 +52,61 @@ def trainer_checkpoints(output_dir: str) -> list[Path]:
     return sorted(folders, key=lambda folder: int(folder.name.rpartition("-")[2]), reverse=True)
 
 
+def is_requested(folder: Path) -> bool:
+    """Returns whether a Trainer checkpoint would not exist without slurm-ft."""
+    return (folder / REQUESTED).exists()
+
+
+def set_requested(folder: Path, requested: bool) -> None:
+    with contextlib.suppress(OSError):  # an unmarked checkpoint merely counts as the script's
+        if requested:
+            (folder / REQUESTED).write_text(REQUESTED_TEXT)
+        else:
+            (folder / REQUESTED).unlink()
+
+
+def rotate(output_dir: str, limit: int, best: str | None, resume_point: str | None) -> None:
+    """Keeps the checkpoints that Trainer's `save_total_limit` would keep without slurm-ft, and the resume point.
+
+    Requested checkpoints get only the places that the script's own leave free.
+    """
+    folders = [folder.resolve() for folder in trainer_checkpoints(output_dir) if not folder.is_symlink()]
+    folders.sort(key=lambda folder: folder.stat().st_mtime, reverse=True)  # an earlier run may have higher numbers
+    requested = [folder for folder in folders if is_requested(folder)]
+    scripts = [folder for folder in folders if folder not in requested]
+    kept = set(scripts[:1])
+    if best and Path(best).resolve() in folders:
+        kept.add(Path(best).resolve())
+    for folder in (*scripts, *requested):
+        if folder in kept or len(kept) < limit:
+            kept.add(folder)
+        elif resume_point and folder == Path(resume_point).resolve():
+            set_requested(folder, True)
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
 def is_lightning_checkpoint(path: str | Path) -> bool:
-    """Returns whether a Lightning checkpoint exists and is complete. One in remote storage is taken on trust."""
+    """Returns whether training can resume from a Lightning checkpoint. One in remote storage is taken on trust."""
     if "://" in str(path):
         return True
+    if not is_written(path):
+        return False
+    entries = _pickled_entries(Path(path))
+    return entries is None or (FULL_ENTRY.encode() in entries and WITHOUT_MASKS.encode() not in entries)
+
+
+def _pickled_entries(path: Path) -> bytes | None:
+    """Returns a Lightning checkpoint without its tensors, and does not unpickle it. None stands for another format."""
+    files = [*path.glob("meta.pt"), *path.glob("*/*model_states.pt")] if path.is_dir() else [path]
+    with contextlib.suppress(zipfile.BadZipFile, IndexError), zipfile.ZipFile(files[0]) as archive:
+        pickles = [name for name in archive.namelist() if name.endswith("/data.pkl")]
+        return archive.read(pickles[0])
+    return None
+
+
+def is_written(path: str | Path) -> bool:
+    """Returns whether a Lightning checkpoint exists and is not torn."""
     if Path(path).is_dir():  # FSDP and DeepSpeed write these files last
         return any(Path(path, name).exists() for name in ("meta.pt", "latest"))
     return Path(path).exists() and not is_truncated(Path(path))
@@ -43,3 +114,7 @@ def is_lightning_checkpoint(path: str | Path) -> bool:
 
 def set_torn_aside(path: Path) -> None:
     warn(f"torn:{path.name}", f"the checkpoint {path} is incomplete, and was moved to {set_aside(path)}")
+
+
+def warn_of_partial(path: str | Path, lacking: str) -> None:
+    warn("partial_checkpoint", f"ignoring {path}, which the script asks for: it lacks {lacking}")

@@ -20,6 +20,7 @@ import torch
 from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import lightning_outputs
 from slurm_ft.train.adapters import protector as protectors
+from slurm_ft.train.adapters.lightning_changes import PRUNING, SWA
 from slurm_ft.train.adapters.lightning_replay import LightningReplay
 from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.patches import lightning as patches
@@ -28,6 +29,7 @@ from slurm_ft.train.recovery.journal import Entry
 from slurm_ft.train.recovery.opening import Given, hyperparameters
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import data_position, datasets
+from slurm_ft.train.state.rng import random_states
 from slurm_ft.train.state.shards import State
 
 LENGTH = ("max_steps", "max_epochs")
@@ -37,6 +39,10 @@ LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
 """Names under which scripts log their training loss. Lightning has no name of its own for it."""
 POSITION = "slurm_ft_position"
 """The entry of a checkpoint that holds its epoch, and the number of batches that were trained in that epoch."""
+IS_RANDOM = "slurm_ft_is_random"
+"""The entry that says whether the training steps draw random numbers."""
+RESCUED = "slurm-ft-replaced.ckpt"
+"""The newest complete checkpoint, if the script has written one with less to its path."""
 
 
 def install(pl: Any) -> None:
@@ -113,9 +119,12 @@ def _total_steps(trainer: Any) -> int:
 
 def _find_requested(protector: Protector, requested: Any) -> Candidate | None:
     """Returns the checkpoint that the script asks for. Its step is unknown, and counts as 0."""
-    torn = requested and os.path.exists(requested) and not files.is_lightning_checkpoint(requested)
-    if torn and protector.checkpoints.has(os.path.abspath(requested)):
+    is_own = requested and os.path.exists(requested) and protector.checkpoints.has(os.path.abspath(requested))
+    if is_own and not files.is_written(requested):
         files.set_torn_aside(Path(requested))
+        return None
+    if is_own and not files.is_lightning_checkpoint(requested):
+        files.warn_of_partial(requested, "the optimizer or the pruning masks")
         return None
     return Candidate(DISK, 0, path=str(requested)) if requested else None
 
@@ -137,6 +146,8 @@ class LightningAdapter:
         """Whether Lightning is about to read an epoch from its start, although it has resumed within that epoch."""
         self._defaulted = lightning_outputs.without_directory(trainer)
         self._position = (0, 0)
+        self._is_random = False
+        self._first_rng: State = {}  # before the epoch's first batch, until a step has drawn a random number
         self._rewritten: set[str] = set()
         self._sigterm: Any = None
         self._loaded_path: str | None = None
@@ -193,10 +204,18 @@ class LightningAdapter:
         self._is_training = True
         self.replay.check_start()
         if not self._has_begun:
+            self.replay.changes.restore()
             self.protector.start_without_hooks(trainer.global_step)
             self.begin()
         self.protector.compare(self._conditions)
+        # A checkpoint that was written without slurm-ft is only where the user has started this training.
+        if self.protector.resumes_from_checkpoint and self._position != (0, 0):
+            self.protector.lacking.extend(self._lacking())
         self.protector.verify(self._loaded_path)
+
+    def on_train_epoch_start(self, *args: Any, **kwargs: Any) -> None:
+        self.replay.has_step_in_epoch = False
+        self._first_rng = {}
 
     def on_before_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         self.replay.check_update()
@@ -205,6 +224,8 @@ class LightningAdapter:
         self, trainer: Any, module: Any, batch: Any, batch_idx: int, *args: Any, **kwargs: Any
     ) -> None:
         self._position = trainer.current_epoch, batch_idx + 1
+        if not (self._is_random or self._first_rng or self.protector.replaying):
+            self._first_rng = random_states()
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *args: Any, **kwargs: Any) -> None:
         if self.replay.hooks.is_ending_batch:
@@ -221,8 +242,12 @@ class LightningAdapter:
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
         checkpoint[POSITION] = self._position
+        checkpoint[IS_RANDOM] = self._is_random or (bool(self._first_rng) and self._first_rng != random_states())
+        self.replay.changes.save(checkpoint, self.protector.answering)
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
+        self._is_random = checkpoint.get(IS_RANDOM, True)
+        self.replay.changes.load(checkpoint)
         if self.must_skip_data:
             self._position = checkpoint.get(POSITION, self._position)
             patches.complete_last_batch(self._pl, checkpoint)
@@ -241,8 +266,28 @@ class LightningAdapter:
         patches.remember_last_save(self._trainer)
         self.step = self._trainer.global_step
         self._rewritten = self.protector.checkpoints.begun_since(self.step)
-        self.protector.describe_checkpoints(any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks)))
+        are_written = any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks))
+        self.protector.describe_checkpoints(are_written and not self.replay.changes.callbacks(PRUNING))
         self._restore_sigterm()
+
+    def _lacking(self) -> Iterator[str]:
+        """Names what training has changed, and the loaded checkpoint does not restore."""
+        trainer = self._trainer
+        yield from self.replay.changes.lacking()
+        if self.replay.has_unsynchronized_weights():
+            yield "the other ranks' copies of the unfrozen layers, which DDP does not synchronize"
+        if self.protector.replaying:
+            return
+        if self._is_random:
+            yield "the RNG states"
+        if _shuffles(trainer.train_dataloader):
+            yield "the order of the data"
+        if self.is_in_saved_epoch:
+            has_begun = (trainer.current_epoch >= swa.swa_start for swa in self.replay.changes.callbacks(SWA))
+            if any(has_begun):  # Lightning skips the hook in which SWA builds it
+                yield "the schedule of SWA"
+        elif any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):  # it steps after the save
+            yield "the last step of ReduceLROnPlateau"
 
     def _conditions(self) -> dict[str, str]:
         """Returns what a restart must not change. The data loaders exist only when training starts."""
@@ -262,6 +307,25 @@ class LightningAdapter:
     def _is_rewritten(self, path: str) -> bool:
         """An earlier attempt has written this file in a step that is repeated. It is replaced, and gets no `-v1`."""
         return os.path.abspath(path) in self._rewritten
+
+    def saves_whole_model(self) -> bool:
+        return self.protector.answering or not self.replay.changes.pruned()
+
+    def rescue(self, path: str) -> None:
+        """Precedes a write from which training cannot resume. Moves the resume point if it is at `path`."""
+        checkpoints = self.protector.checkpoints
+        group = collectives.replica()
+        rescued = os.path.abspath(Path(path).with_name(RESCUED))
+
+        def move() -> tuple[int, Any] | None:
+            newest = checkpoints.candidates(files.is_lightning_checkpoint)
+            if not (newest and newest[0].path == os.path.abspath(path) and os.path.isfile(path)):
+                return None
+            os.replace(path, rescued)
+            return newest[0].step, checkpoints.record(newest[0].path)
+
+        if moved := group.broadcast(move):
+            checkpoints.add(moved[0], rescued, moved[1])
 
     def before_save(self, path: str) -> bool:
         """Returns whether the file must be written."""
@@ -294,6 +358,9 @@ class LightningAdapter:
     def end_step(self, outputs: Any) -> None:
         """Follows a batch. Ignores one that only accumulates gradients, and the replay of a step."""
         protector = self.protector
+        if self._first_rng and self._first_rng != random_states():
+            self._is_random = True
+            self._first_rng = {}
         if self._trainer.global_step <= self.step:
             return
         self.step = self._trainer.global_step
@@ -336,6 +403,17 @@ class LightningAdapter:
         monitoring = [callback for callback in trainer.checkpoint_callbacks if getattr(callback, "monitor", None)]
         self.protector.needs([getattr(callback, "best_model_path", None) for callback in monitoring])
         self.protector.finish(trainer.global_step, collectives.replica().all(resumable))
+
+
+def _shuffles(loaders: Any) -> bool:
+    """Returns whether the order of the data depends on RNG states. DistributedSampler's follows from the epoch."""
+    if isinstance(loaders, Mapping):
+        loaders = list(loaders.values())
+    if isinstance(loaders, (list, tuple)):
+        return any(map(_shuffles, loaders))
+    data = torch.utils.data
+    sampler = getattr(getattr(loaders, "batch_sampler", None), "sampler", None)
+    return isinstance(sampler, (data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler))
 
 
 def _number(value: Any) -> float | None:

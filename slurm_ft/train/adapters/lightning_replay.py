@@ -10,6 +10,9 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
+
+from slurm_ft.train.adapters.lightning_changes import FINETUNING, SWA, ChangingState, EpochChanges
 from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Protector
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
@@ -19,10 +22,9 @@ from slurm_ft.train.state import data_position, parallelism
 from slurm_ft.train.state.rank_state import LARGE, RankState
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, module_buffers
+from slurm_ft.train.state.training_state import TrainingState
 
-CHANGES_BETWEEN_EPOCHS = (
-    "StochasticWeightAveraging", "BaseFinetuning", "ModelPruning", "LearningRateFinder", "BatchSizeFinder",
-)  # fmt: skip
+TUNERS = ("LearningRateFinder", "BatchSizeFinder")
 
 
 class LightningReplay:
@@ -35,6 +37,8 @@ class LightningReplay:
         self.adapter = adapter
         self.protector: Protector = adapter.protector
         self.hooks = patches.Hooks(pl, trainer, self)
+        self.changes = EpochChanges(pl, trainer)
+        self.has_step_in_epoch = False
         self.position = data_position.DataPosition()
         self.averaging: list[Any] = []
         """The WeightAveraging callbacks."""
@@ -58,7 +62,10 @@ class LightningReplay:
         owners = trainer.lightning_module, *trainer.callbacks
         has_hooks = any(self._overrides(owner, "on_train_batch_end") for owner in owners)
         self._exchange = any(collectives.replica().gather(bool(has_hooks or self.averaging)))
-        protector.start(self._sources, trainer.global_step, self._unsupported())
+        self.changes.restore()
+        unsupported = self._unsupported()
+        can_replay = not (unsupported or parallelism.unsupported(self._sources))
+        protector.start(self._sources, trainer.global_step, unsupported or self.changes.describe(), can_replay)
         self.adapter.begin()
         has_large_state = any(name.startswith(LARGE) for name in RankState(self._sources).capture())
         self._has_unreplayable_state = self._sources.calls_script or has_large_state
@@ -77,6 +84,8 @@ class LightningReplay:
         averages = [patches.averaged_model(self._pl, callback).module for callback in self.averaging]
         model = trainer.model if deepspeed.is_engine(trainer.model) else module
         self._sources = parallelism.find_sources([model, *averages], trainer.optimizers, self._parts())
+        if self.changes.describe():
+            self._sources = ChangingState(self._sources)
         self._sources.framework = Part(self._hook_state, self._load_hook_state)
         self._sources.calls_script = bool(self._checkpoint_hooks("on_save_checkpoint"))
         self._sources.position = self.position
@@ -87,11 +96,19 @@ class LightningReplay:
         return owner is not self.adapter and not module.startswith(f"{self._pl.__name__}.")
 
     def _unsupported(self) -> str:
-        trainer = self._trainer
-        for name in CHANGES_BETWEEN_EPOCHS:
-            if any(isinstance(callback, getattr(self._pl.callbacks, name, ())) for callback in trainer.callbacks):
-                return f"{name} changes the model or optimizer between epochs"
-        return "training_step reads its own batches" if patches.reads_own_batches(trainer.lightning_module) else ""
+        """Returns why no step of this training can be replayed, or ""."""
+        if tuner := next(filter(self.changes.callbacks, TUNERS), ""):
+            return f"{tuner} changes the model or optimizer between epochs"
+        reads_own_batches = patches.reads_own_batches(self._trainer.lightning_module)
+        return "training_step reads its own batches" if reads_own_batches else ""
+
+    def has_unsynchronized_weights(self) -> bool:
+        """DDP ignores the weights that were frozen when it began. Once they train, each rank has its own."""
+        is_ddp = isinstance(self._trainer.model, torch.nn.parallel.DistributedDataParallel)
+        unfreezes = bool(self.changes.callbacks(FINETUNING))
+        if not (is_ddp and unfreezes):
+            return False
+        return parallelism.replicating_wrappers(TrainingState([self._trainer.model], self._trainer.optimizers)) is None
 
     def _parts(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -99,7 +116,9 @@ class LightningReplay:
         parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
         parts["loaders"] = Part(lambda: self._rng_before_loaders, self._load_rng_before_loaders)
         parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
-        owners = {callback.state_key: callback for callback in trainer.callbacks if callback is not self.adapter}
+        # SWA's state has a whole model, and changes only when an epoch starts. Lightning's checkpoint restores it.
+        omitted = [self.adapter, *self.changes.callbacks(SWA)]
+        owners = {callback.state_key: callback for callback in trainer.callbacks if callback not in omitted}
         owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
         for name, owner in owners.items():
             if owner is not None:
@@ -166,7 +185,8 @@ class LightningReplay:
         What `on_save_checkpoint` hooks add is not captured at each step, and neither is large state. After the step's
         hooks, such as at the end of the epoch, it may have advanced, and the replay would advance it again.
         """
-        return self.hooks.is_ending_batch or not self._has_unreplayable_state
+        has_changed_since = bool(self.changes.describe()) and not self.has_step_in_epoch
+        return self.hooks.is_ending_batch or not (self._has_unreplayable_state or has_changed_since)
 
     def set_up_data(self, creates_loaders: Callable[[], bool]) -> None:
         """Gives `train_dataloader()` the RNG states that it had before the restart, because it may split the data."""
@@ -223,8 +243,10 @@ class LightningReplay:
             for hook in hooks:
                 hook()
             return
+        self.has_step_in_epoch = True
         if replayed:
             protector.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+            self.changes.end_replay()
         else:
             self.check_step()
         protector.reach(trainer.global_step, UPDATED, self._exchange)

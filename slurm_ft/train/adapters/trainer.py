@@ -19,12 +19,13 @@ from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import protector as protectors
 from slurm_ft.train.adapters import resume_marker
 from slurm_ft.train.adapters.protector import Framework, Protector
-from slurm_ft.train.adapters.trainer_replay import TrainerReplay
+from slurm_ft.train.adapters.trainer_replay import TrainerReplay, reset_callbacks, synchronized_reference
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.opening import Given, hyperparameters
+from slurm_ft.train.runtime import collectives
 
 LENGTH = ("max_steps", "num_train_epochs")
 SETTINGS = (
@@ -111,7 +112,7 @@ def _find_requested(protector: Protector, output_dir: str, requested: Any) -> Ca
     that Trainer reports what is wrong with it. Also moves this training's torn checkpoints aside."""
     placeholders = resume_marker.remove(output_dir)
     folders = files.trainer_checkpoints(output_dir)
-    incomplete = itertools.takewhile(lambda folder: files.trainer_step(folder) is None, folders)
+    incomplete = itertools.takewhile(lambda folder: files.written_step(folder) is None, folders)
     # Any other folder may be an exported model, or the checkpoint that another run is writing.
     torn = [folder for folder in incomplete if protector.checkpoints.has(os.path.abspath(folder))]
     last = next((folder for folder in folders if folder not in torn), None)
@@ -122,10 +123,14 @@ def _find_requested(protector: Protector, output_dir: str, requested: Any) -> Ca
     if requested is True or (requested and Path(requested).resolve() in removed):
         path = last
         requested = not removed
-    step = files.trainer_step(path) if path else None
-    if step is not None:
-        return Candidate(DISK, step, path=str(path))
-    return Candidate(DISK, 0) if requested else None
+    step = files.written_step(path) if path else None
+    if step is None:
+        return Candidate(DISK, 0) if requested else None
+    # The weights of another training may be where the user wants this one to start.
+    if not files.has_optimizer(path) and protector.checkpoints.has(os.path.abspath(path)):
+        files.warn_of_partial(path, "the optimizer")
+        return None
+    return Candidate(DISK, step, path=str(path))
 
 
 class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
@@ -162,6 +167,7 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             # Its last checkpoint is written again, and the rotation would delete those of a later training.
             self._cleanup.callback(setattr, trainer.args, "save_total_limit", trainer.args.save_total_limit)
             trainer.args.save_total_limit = None
+        self._cleanup.enter_context(patches.around_checkpoints(trainer, self._saving))
         if self.protector.hooked:
             self._cleanup.enter_context(self.replay.hooks.attached())
         return self._cleanup
@@ -187,7 +193,24 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     def verify(self) -> None:
         if not self._is_verified:
             self._is_verified = True
+            if self.protector.resumes_from_checkpoint:
+                self.protector.lacking.extend(self._lacking())
             self.protector.verify(self._loaded_path)
+
+    def _lacking(self) -> Iterator[str]:
+        """Names what training has changed, and the loaded checkpoint does not restore."""
+        trainer = self._trainer
+        args = trainer.args
+        if self._loaded_path and not files.has_optimizer(self._loaded_path):
+            yield "the optimizer"
+        if synchronized_reference(trainer) is not None and trainer.state.global_step >= args.ref_model_sync_steps:
+            yield "the reference model"
+        if self.protector.replaying:
+            return
+        if args.ignore_data_skip and trainer.state.epoch % 1:
+            yield "the position in the data"
+        if not args.restore_callback_states_from_checkpoint:
+            yield from (f"the state of {name}" for name in reset_callbacks(trainer))
 
     def _describe_checkpoints(self, args: Any, state: Any) -> None:
         interval = ""
@@ -278,6 +301,40 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     def checkpoint_path(self) -> str:
         return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self._trainer.state.global_step}")
 
+    @contextlib.contextmanager
+    def _saving(self) -> Iterator[None]:
+        """Wraps the writing of a checkpoint."""
+        args = self._trainer.args
+        limit = args.save_total_limit
+        if args.save_only_model:
+            # New weights alone would spoil a complete checkpoint in the same folder.
+            is_complete = functools.partial(files.has_optimizer, self.checkpoint_path())
+            args.save_only_model = not collectives.replica().broadcast(is_complete)
+        if self._rotates():
+            args.save_total_limit = None
+        try:
+            yield
+        finally:
+            args.save_total_limit = limit
+
+    def _rotates(self) -> bool:
+        """Returns whether this rank deletes old checkpoints in place of Trainer, which treats all of them alike."""
+        args = self._trainer.args
+        has_limit = (args.save_total_limit or 0) > 0
+        if not (has_limit and args.should_save):
+            return False
+        folders = files.trainer_checkpoints(args.output_dir)
+        return self._has_request or self._only_model or any(map(files.is_requested, folders))
+
+    def _rotate(self) -> None:
+        args = self._trainer.args
+        newest = self.protector.checkpoints.candidates(lambda path: files.trainer_step(path) is not None)
+        resume_point = newest[0].path if newest else None
+        with contextlib.suppress(FileNotFoundError):  # with save_on_each_node, another rank may be deleting them too
+            files.rotate(
+                args.output_dir, args.save_total_limit, self._trainer.state.best_model_checkpoint, resume_point
+            )
+
     def end_save(self) -> bool:
         """Follows the writing of a checkpoint. Returns whether it has succeeded."""
         args = self._trainer.args
@@ -285,13 +342,18 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         step = self._trainer.state.global_step
         error = protector.write_error() if self._has_request else ""
         protector.change_phase("train")
+        rotates = self._rotates()
+        if args.should_save:
+            files.set_requested(Path(self.checkpoint_path()), protector.answering)
         if not error and not args.save_only_model:
             protector.saved(step, self.checkpoint_path())
+        if not error and rotates:
+            self._rotate()
+        args.save_only_model = self._only_model
         if args.load_best_model_at_end:
             protector.needs([self._trainer.state.best_model_checkpoint])
         if self._has_request:
             self._has_request = False
-            args.save_only_model = self._only_model
             protector.answer(step, error)
         return not error
 

@@ -97,7 +97,7 @@ class TrainerReplay:
                 name = type(callback).__name__
                 parts[f"{name}.{sum(key.startswith(name) for key in parts)}"] = _callback_part(callback)
         model = trainer.model_wrapped if self._updates_in_backward else trainer.model
-        reference = trainer.ref_model if getattr(trainer.args, "sync_ref_model", False) else None  # TRL's
+        reference = synchronized_reference(trainer)
         sources = parallelism.find_sources([m for m in (model, reference) if m is not None], [trainer.optimizer], parts)
         sources.frozen = _base_weights(trainer.model)
         sources.framework = Part(lambda: trainer.state.log_history[: self._logged], self._load_history)
@@ -200,6 +200,21 @@ class TrainerReplay:
         self.adapter.end_step(self._trainer.control, self._loss_on_host.result() if self._loss_on_host else 0.0)
         self._loss_on_host = None
         self._loss = 0.0
+
+
+def synchronized_reference(trainer: Any) -> Any:
+    """Returns TRL's reference model if training changes it, or None. Trainer's checkpoints omit it."""
+    return getattr(trainer, "ref_model", None) if getattr(trainer.args, "sync_ref_model", False) else None
+
+
+def reset_callbacks(trainer: Any) -> Iterator[str]:
+    """Names the callbacks whose state differs from that in the loaded checkpoint."""
+    for callback in trainer.callback_handler.callbacks:
+        name = type(callback).__name__
+        saved = trainer.state.stateful_callbacks.get(name)
+        is_saved = isinstance(callback, trainer_callback.ExportableState) and isinstance(saved, dict)
+        if is_saved and saved.get("attributes") != callback.state().get("attributes"):
+            yield name
 
 
 def _base_weights(model: Any) -> set[int]:

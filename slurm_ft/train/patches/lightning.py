@@ -108,6 +108,10 @@ def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractC
     def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
         # Ranks may name different files, such as in directories with the time. Rank 0's is the one that is written.
         path = trainer.strategy.broadcast(str(filepath))
+        weights_only = args[0] if args else kwargs.get("weights_only")
+        is_resume_point = not weights_only and adapter.saves_whole_model()
+        if not is_resume_point:
+            adapter.rescue(path)
         with (
             protector.phase("checkpoint"),
             collecting_errors("lightning", pl.strategies.Strategy, "save_checkpoint") as errors,
@@ -117,8 +121,7 @@ def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractC
         has_failed = trainer.strategy.reduce_boolean_decision(bool(errors), all=False)
         if errors:  # raised only now, behind the collectives in which the other ranks wait
             raise errors[0]
-        weights_only = args[0] if args else kwargs.get("weights_only")
-        if not weights_only and not has_failed:
+        if is_resume_point and not has_failed:
             if trainer.is_global_zero:
                 private.forbid_foreign_writes(Path(path))  # so that `trusting` applies to it
             protector.saved(trainer.global_step, path, adapter.replay.can_replay_from_here())
@@ -367,6 +370,11 @@ class Hooks:
         ]
         if hasattr(trainer.fit_loop, "setup_data"):
             patches.append(routed(trainer.fit_loop, "setup_data", self._setup_data))
+        # A replay enters its epoch again, but the checkpoint has the layers and groups that were added then.
+        for callback in self._replay.changes.callbacks("BaseFinetuning"):
+            patches.append(routed(callback, "on_train_epoch_start", self._unless_replaying))
+        for callback in self._replay.changes.callbacks("StochasticWeightAveraging"):
+            patches.append(routed(callback, "on_train_epoch_start", self._start_swa_epoch))
         if self._replay.averaging:
             patches.append(wrapped("lightning", self._pl.callbacks.WeightAveraging, "_swap_models", self._swap))
         with contextlib.ExitStack() as stack:
@@ -443,6 +451,17 @@ class Hooks:
     def _unless_replaying(self, original: Any, *args: Any, **kwargs: Any) -> None:
         if not self._protector.replaying:
             original(*args, **kwargs)
+
+    def _start_swa_epoch(self, original: Any, trainer: Any, module: Any) -> None:
+        """SWA's extra epoch for BatchNorm starts by replacing the weights and statistics. Its replay must not."""
+        callbacks = self._replay.changes.callbacks("StochasticWeightAveraging")
+        is_extra_epoch = any(trainer.current_epoch > callback.swa_end for callback in callbacks)
+        tensors = [*module.named_parameters(), *module.named_buffers()]
+        keeps_model = self._protector.replaying and is_extra_epoch
+        loaded = {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors} if keeps_model else {}
+        original(trainer, module)
+        for name, value in loaded.items():
+            operator.attrgetter(name)(module).data.copy_(value)
 
     def _advance(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         self.called.add(ADVANCE)

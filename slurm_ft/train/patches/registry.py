@@ -460,7 +460,8 @@ PATCHES = {
         target="Trainer.fit and Strategy.setup_optimizers. During it: _run_stage, _run_sanity_check, "
         "_call_callback_hooks, _call_lightning_module_hook, setup_data, advance, backward, optimizer_step, "
         "update_lr_schedulers, update_train_step_metrics, save_checkpoint, load_checkpoint, file_exists, "
-        "_swap_models, and __iter__, __next__ and reset of its loaders",
+        "_swap_models, on_train_epoch_start of SWA and fine-tuning callbacks, "
+        "and __iter__, __next__ and reset of its loaders",
         reason="Reports progress, saves on request and resumes. If the loops have the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),

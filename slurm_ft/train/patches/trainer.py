@@ -80,6 +80,20 @@ def without_batches(trainer: Any) -> contextlib.AbstractContextManager[None]:
     return wrapped("trainer", trainer, "get_batch_samples", no_batches)
 
 
+def around_checkpoints(
+    trainer: Any, context: Callable[[], contextlib.AbstractContextManager[None]]
+) -> contextlib.AbstractContextManager[None]:
+    """Makes Trainer write each checkpoint, and delete the old ones, within `context()`."""
+
+    def save(original: Any, *args: Any, **kwargs: Any) -> Any:
+        with context():
+            return original(*args, **kwargs)
+
+    if not hasattr(trainer, "_save_checkpoint"):
+        return contextlib.nullcontext()
+    return wrapped("trainer", trainer, "_save_checkpoint", save)
+
+
 def has_own_loop(module: Any, trainer: Any) -> bool:
     """Returns whether a subclass or another package has replaced the loop, instead of calling the original."""
     for name in ("_inner_training_loop", "_run_epoch"):

@@ -294,6 +294,7 @@ def test_loader_skips_by_index_and_reports_an_inexact_resume(capsys, fetched, ex
 def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
     pytest.importorskip("safetensors.torch").save_file({"w": torch.ones(100)}, tmp_path / "model.safetensors")
     torch.save(torch.ones(100), tmp_path / "rng_state_1.pth")
+    torch.save({}, tmp_path / "optimizer.pt")
     (tmp_path / "trainer_state.json").write_text(json.dumps({"global_step": 7}))
     assert checkpoint_files.trainer_step(tmp_path) == 7
     data = (tmp_path / name).read_bytes()

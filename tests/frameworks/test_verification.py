@@ -180,7 +180,7 @@ def test_csv_log_has_each_step_once(script, version, monkeypatch):
     assert logs[-1][0] <= 7
 
 
-def lightning_training(script, module_class):
+def lightning_training(script, module_class, **options):
     """Returns a `train` for the script, with a module that creates its own data loader."""
 
     def train(folder):
@@ -194,12 +194,15 @@ def lightning_training(script, module_class):
                     script.before_step(self.global_step + 1)
                 return self.net(**batch)["loss"] * getattr(self, "scale", 1.0)
 
+            training_step = getattr(module_class, "training_step", training_step)
+
             def configure_optimizers(self):
                 return torch.optim.SGD(self.parameters(), 0.1)
 
         checkpoints = script.pl.callbacks.ModelCheckpoint(folder)
         module = Module()
-        script.pl.Trainer(max_epochs=3, logger=False, callbacks=checkpoints, enable_progress_bar=False).fit(module)
+        quiet = {"logger": False, "enable_progress_bar": False}
+        script.pl.Trainer(max_epochs=3, callbacks=checkpoints, **quiet, **options).fit(module)
         return module.net
 
     return train

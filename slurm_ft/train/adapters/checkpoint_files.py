@@ -19,8 +19,6 @@ OPTIMIZER_FILES = ("*optim*", "global_step*")
 """Such as optimizer.pt, FSDP's optimizer.bin and optimizer_0/, and DeepSpeed's directory."""
 REQUESTED = "slurm-ft-requested.txt"
 REQUESTED_TEXT = "slurm-ft keeps this checkpoint to resume from it. It takes no place in save_total_limit.\n"
-FULL_ENTRY = "lr_schedulers"
-"""Lightning omits this entry from a checkpoint of weights. Unlike `optimizer_states`, every strategy keeps its name."""
 WITHOUT_MASKS = "slurm_ft_without_masks"
 """The entry that marks a Lightning checkpoint from which a pruned model cannot be rebuilt."""
 
@@ -93,7 +91,9 @@ def is_lightning_checkpoint(path: str | Path) -> bool:
     if not is_written(path):
         return False
     entries = _pickled_entries(Path(path))
-    return entries is None or (FULL_ENTRY.encode() in entries and WITHOUT_MASKS.encode() not in entries)
+    # A sharded optimizer has files of its own. Lightning saves the schedulers' entry if and only if it saves those.
+    required = b"lr_schedulers" if Path(path).is_dir() else b"optimizer_states"
+    return entries is None or (required in entries and WITHOUT_MASKS.encode() not in entries)
 
 
 def _pickled_entries(path: Path) -> bytes | None:

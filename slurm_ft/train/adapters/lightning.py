@@ -235,14 +235,17 @@ class LightningAdapter:
         self.end_step(outputs)
 
     def on_validation_start(self, *args: Any, **kwargs: Any) -> None:
+        self._first_rng = {}  # starting any data loader draws a number
         self.protector.change_phase("eval")
 
     def on_validation_end(self, *args: Any, **kwargs: Any) -> None:
         self.protector.change_phase("train")
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
-        checkpoint[POSITION] = self._position
-        checkpoint[IS_RANDOM] = self._is_random or (bool(self._first_rng) and self._first_rng != random_states())
+        epoch, batches = self._position
+        checkpoint[POSITION] = epoch, patches.fetched_batches(trainer) or batches
+        self._note_random_numbers()
+        checkpoint[IS_RANDOM] = self._is_random
         self.replay.changes.save(checkpoint, self.protector.answering)
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
@@ -274,8 +277,6 @@ class LightningAdapter:
         """Names what training has changed, and the loaded checkpoint does not restore."""
         trainer = self._trainer
         yield from self.replay.changes.lacking()
-        if self.replay.has_unsynchronized_weights():
-            yield "the other ranks' copies of the unfrozen layers, which DDP does not synchronize"
         if self.protector.replaying:
             return
         if self._is_random:
@@ -288,6 +289,11 @@ class LightningAdapter:
                 yield "the schedule of SWA"
         elif any(config.reduce_on_plateau for config in trainer.lr_scheduler_configs):  # it steps after the save
             yield "the last step of ReduceLROnPlateau"
+
+    def _note_random_numbers(self) -> None:
+        if self._first_rng and self._first_rng != random_states():
+            self._is_random = True
+            self._first_rng = {}
 
     def _conditions(self) -> dict[str, str]:
         """Returns what a restart must not change. The data loaders exist only when training starts."""
@@ -321,7 +327,10 @@ class LightningAdapter:
             newest = checkpoints.candidates(files.is_lightning_checkpoint)
             if not (newest and newest[0].path == os.path.abspath(path) and os.path.isfile(path)):
                 return None
-            os.replace(path, rescued)
+            try:
+                os.replace(path, rescued)
+            except OSError:  # the script's write may still succeed
+                return None
             return newest[0].step, checkpoints.record(newest[0].path)
 
         if moved := group.broadcast(move):
@@ -344,6 +353,11 @@ class LightningAdapter:
         """False once Lightning has moved on to the next epoch. With a stream, its count of batches goes on."""
         return self._position == (0, 0) or self._position[0] == self._trainer.current_epoch
 
+    @property
+    def saved_batches(self) -> int:
+        """How many batches of its epoch the loaded checkpoint has trained. Valid until the next batch starts."""
+        return self._position[1]
+
     def _skip_data(self, loader: Any) -> None:
         """Reads past the batches that the checkpoint has trained, unless the hooks have skipped them."""
         trainer = self._trainer
@@ -358,9 +372,7 @@ class LightningAdapter:
     def end_step(self, outputs: Any) -> None:
         """Follows a batch. Ignores one that only accumulates gradients, and the replay of a step."""
         protector = self.protector
-        if self._first_rng and self._first_rng != random_states():
-            self._is_random = True
-            self._first_rng = {}
+        self._note_random_numbers()
         if self._trainer.global_step <= self.step:
             return
         self.step = self._trainer.global_step

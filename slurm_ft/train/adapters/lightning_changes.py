@@ -13,6 +13,7 @@ import torch
 from torch.nn.utils import prune
 
 from slurm_ft.train.adapters.checkpoint_files import WITHOUT_MASKS
+from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.state.training_state import BUFFER, TrainingState
 
@@ -54,6 +55,7 @@ class EpochChanges:
         self._trainer = trainer
         self._pruned_by_script: set[str] = set()
         self._loaded: State = {}
+        self._has_unfrozen = False
 
     def callbacks(self, name: str) -> list[Any]:
         return find_callbacks(self._pl, self._trainer, name)
@@ -97,22 +99,18 @@ class EpochChanges:
         for name, (_, mask, _) in pruned.items():
             owner, attribute = _locate(module, name)
             prune.custom_from_mask(owner, attribute, mask.to(getattr(owner, attribute).device))
-        if pruned:
-            self._share_lottery_tickets()
+        for callback in self.callbacks(PRUNING):
+            # On the CPU, the first reset makes the weights share memory with their initial values, which then train.
+            if pruned and patches.has_reset_weights(callback, self._trainer.current_epoch):
+                callback.apply_lottery_ticket_hypothesis()
         for name, (original, _, _) in pruned.items():
             module.get_parameter(f"{name}_orig").data.copy_(original)
         saved_flags = self._loaded.get(FLAGS, {})
+        frozen = (name for name, parameter in module.named_parameters() if not parameter.requires_grad)
+        self._has_unfrozen = any(map(saved_flags.get, frozen))
         for name, owner, flag in _flags(module):
             if name in saved_flags:
                 setattr(owner, flag, saved_flags[name])
-
-    def _share_lottery_tickets(self) -> None:
-        """On the CPU, the first reset makes the weights share memory with their initial values, which then train."""
-        for callback in self.callbacks(PRUNING):
-            resets = getattr(callback, "_use_lottery_ticket_hypothesis", False)
-            epochs = range(self._trainer.current_epoch)
-            if any(map(resets, epochs)) if callable(resets) else resets:
-                callback.apply_lottery_ticket_hypothesis()
 
     def end_replay(self) -> None:
         """The next pruning ranks the weights as they were in the last forward pass, which the replay has repeated."""
@@ -120,10 +118,21 @@ class EpochChanges:
             owner, attribute = _locate(self._trainer.lightning_module, name)
             setattr(owner, attribute, last.to(getattr(owner, attribute).device))
 
+    def complete_averaging(self) -> None:
+        """Lightning skips the loop after a checkpoint of the last epoch, and with it SWA's `on_train_end`."""
+        trainer = self._trainer
+        for callback in self.callbacks(SWA):
+            if trainer.fit_loop.done and trainer.current_epoch - 1 == callback.swa_end:
+                callback.on_train_end(trainer, trainer.lightning_module)
+
     def lacking(self) -> Iterator[str]:
-        """Names what the loaded checkpoint omits, because the script or an earlier release has written it."""
+        """Names what the loaded checkpoint omits."""
         if self.callbacks(FINETUNING) and FLAGS not in self._loaded:
             yield "the list of unfrozen layers"
+        is_ddp = isinstance(self._trainer.model, torch.nn.parallel.DistributedDataParallel)
+        if self._has_unfrozen and is_ddp and self._trainer.world_size > 1:
+            # DDP ignores the weights that were frozen when it began. Once they train, each rank has its own.
+            yield "the other ranks' unsynchronized copies of the unfrozen layers"
         if WITHOUT_MASKS in self._loaded:
             yield "the pruning masks"
 

@@ -10,9 +10,7 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import torch
-
-from slurm_ft.train.adapters.lightning_changes import FINETUNING, SWA, ChangingState, EpochChanges
+from slurm_ft.train.adapters.lightning_changes import SWA, ChangingState, EpochChanges
 from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Protector
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
@@ -22,7 +20,6 @@ from slurm_ft.train.state import data_position, parallelism
 from slurm_ft.train.state.rank_state import LARGE, RankState
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, module_buffers
-from slurm_ft.train.state.training_state import TrainingState
 
 TUNERS = ("LearningRateFinder", "BatchSizeFinder")
 
@@ -72,6 +69,8 @@ class LightningReplay:
         self._first_step = trainer.global_step
         if protector.replaying:
             self._loop.restart_epoch(self._before_batch)
+        elif self.adapter.must_skip_data:
+            self.changes.complete_averaging()
         self._step = trainer.global_step
         return True
 
@@ -101,14 +100,6 @@ class LightningReplay:
             return f"{tuner} changes the model or optimizer between epochs"
         reads_own_batches = patches.reads_own_batches(self._trainer.lightning_module)
         return "training_step reads its own batches" if reads_own_batches else ""
-
-    def has_unsynchronized_weights(self) -> bool:
-        """DDP ignores the weights that were frozen when it began. Once they train, each rank has its own."""
-        is_ddp = isinstance(self._trainer.model, torch.nn.parallel.DistributedDataParallel)
-        unfreezes = bool(self.changes.callbacks(FINETUNING))
-        if not (is_ddp and unfreezes):
-            return False
-        return parallelism.replicating_wrappers(TrainingState([self._trainer.model], self._trainer.optimizers)) is None
 
     def _parts(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -197,6 +188,8 @@ class LightningReplay:
             load_random_states(current)
         elif creates_loaders():
             self._rng_before_loaders = current
+        if self.adapter.must_skip_data and not self.protector.replaying:
+            self._loop.leave_finished_epoch()
 
     def begin_batch(self) -> None:
         loop = self._loop
@@ -205,13 +198,15 @@ class LightningReplay:
         self.adapter.must_skip_data = False
         if position.restored:
             loop.load_state_dict(self._before_batch)
-            with loop.repositioning() as (start, ahead):
+            with loop.repositioning(loop.batches_done) as (start, ahead):
                 position.rewind(loop.loaders, start, ahead)
         elif is_first_after_resume and not data_position.is_stateful(loop.loaders):
             # Lightning would repeat the epoch's data.
-            with loop.repositioning() as (start, _), self.protector.phase("restore"):
-                position.start_epoch(loop.loaders, loop.batches_done)
-                data_position.skip(loop.loaders, start, loop.batches_done)
+            reads_own_batches = patches.reads_own_batches(self._trainer.lightning_module)
+            batches = self.adapter.saved_batches if reads_own_batches else loop.batches_done
+            with loop.repositioning(batches) as (start, _), self.protector.phase("restore"):
+                position.start_epoch(loop.loaders, batches)
+                data_position.skip(loop.loaders, start, batches)
         self._before_batch = loop.state_dict()
 
     def check_start(self) -> None:

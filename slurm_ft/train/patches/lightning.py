@@ -246,8 +246,20 @@ def averaged_model(pl: Any, callback: Any) -> Any:
     return callback._average_model
 
 
+def has_reset_weights(pruning: Any, epoch: int) -> bool:
+    """Returns whether a ModelPruning callback has returned the weights to their initial values before `epoch`."""
+    resets = getattr(pruning, "_use_lottery_ticket_hypothesis", False)
+    return any(map(resets, range(epoch))) if callable(resets) else bool(resets)
+
+
 def reads_own_batches(module: Any) -> bool:
     return "dataloader_iter" in inspect.signature(module.training_step).parameters
+
+
+def fetched_batches(trainer: Any) -> int | None:
+    """Returns how many batches of this epoch a `training_step` has read by itself, or None if that is unknown."""
+    fetcher = getattr(trainer.fit_loop, "_data_fetcher", None)
+    return getattr(fetcher, "fetched", None) if reads_own_batches(trainer.lightning_module) else None
 
 
 class FitLoop:
@@ -286,6 +298,14 @@ class FitLoop:
             if hasattr(inner, "on_iteration_done"):  # it clears the further flags of the versions that have it
                 inner.on_iteration_done()
 
+    def leave_finished_epoch(self) -> None:
+        """With `max_steps`, Lightning would follow a checkpoint from the end of an epoch with an empty epoch."""
+        progress = self._loop.epoch_progress.current
+        epoch = self._loop.epoch_loop
+        if progress.ready == progress.processed:
+            for inner in (self._loop, epoch, epoch.val_loop):
+                inner._restarting = False
+
     def restart_epoch(self, state: State) -> None:
         """Makes the loop enter the epoch of `state` again, including its `on_train_epoch_start` hooks."""
         self.load_state_dict(state)
@@ -294,14 +314,22 @@ class FitLoop:
             tracker.started -= 1
 
     @contextlib.contextmanager
-    def repositioning(self) -> Iterator[tuple[Callable[[], Iterator[Any]], int]]:
-        """Yields a function that restarts the fetcher without telling the adapter, and how far it reads ahead."""
+    def repositioning(self, batches: int) -> Iterator[tuple[Callable[[], Iterator[Any]], int]]:
+        """Yields a function that restarts the fetcher without telling the adapter, and how far it reads ahead.
+
+        The caller takes it behind that many `batches`.
+        """
         fetcher = self._loop._data_fetcher
-        ahead = fetcher.prefetch_batches if fetcher.length is None else 0
+        yields_iterators = reads_own_batches(self._trainer.lightning_module)
+        ahead = fetcher.prefetch_batches if fetcher.length is None and not yields_iterators else 0
+
+        def start() -> Any:
+            return next(iter(fetcher)) if yields_iterators else iter(fetcher)
+
         fetcher.slurm_ft_repositioning = True
-        yield functools.partial(iter, fetcher), ahead
+        yield start, ahead
         del fetcher.slurm_ft_repositioning
-        fetcher.fetched = self.batches_done + ahead
+        fetcher.fetched = batches + ahead
 
 
 class EpochTotals:

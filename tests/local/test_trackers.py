@@ -118,8 +118,9 @@ print(json.dumps(ids))
 
 @pytest.mark.tier("long")
 def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> None:
-    variables = {"WANDB_RUN_ID": "r-0-0", "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
-    variables |= {"SLURM_FT_RUN": str(tmp_path), "SLURM_FT_ATTEMPT": "1"}
+    assigned = "r-0123abcd-0-0"
+    variables = {"WANDB_RUN_ID": assigned, "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
+    variables |= {"SLURM_FT_RUN": str(tmp_path / "r"), "SLURM_FT_ATTEMPT": "1"}
     out = subprocess.run(
         [sys.executable, "-c", SEVERAL],
         env=os.environ | OFFLINE | variables,
@@ -128,7 +129,8 @@ def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> No
         timeout=60,
     )
     first, second, chosen, forked = json.loads(out.stdout)
-    assert (first, second, chosen) == ("r-0-0", "r-0-0-2", "mine")
-    assert not forked.startswith("r-0-0"), "W&B cannot combine resume with fork_from"
+    assert (first, second, chosen) == (assigned, f"{assigned}-2", "mine")
+    assert not forked.startswith(assigned), "W&B cannot combine resume with fork_from"
     steps = {file.stem: newest_step(file) for file in wandb_files(tmp_path)}
-    assert steps.items() >= {"run-r-0-0": 0, "run-r-0-0-2": 1, "run-mine": 2}.items(), "empty rows do not count"
+    expected = {f"run-{assigned}": 0, f"run-{assigned}-2": 1, "run-mine": 2}
+    assert steps.items() >= expected.items(), "empty rows do not count"

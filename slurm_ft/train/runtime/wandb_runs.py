@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import itertools
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -38,7 +39,9 @@ def _hide_from_children(*_: object) -> None:
 def _assigned_id() -> str:
     """Returns the ID that the agent has assigned to this rank, or '' if the user or a sweep has chosen one."""
     run_id = os.environ.get(env.WANDB_ID, "")
-    return run_id if run_id.endswith(f"-{os.environ.get(env.REPLICA)}-{os.environ.get('RANK')}") else ""
+    name = re.sub(r"[^A-Za-z0-9_.-]", "_", os.path.basename(os.environ.get(env.RUN, "")))[:40]  # as agent/planner.py
+    assigned = rf"{re.escape(name)}-[0-9a-f]{{8}}-{os.environ.get(env.REPLICA)}-{os.environ.get('RANK')}"
+    return run_id if re.fullmatch(assigned, run_id) else ""
 
 
 def claim(settings: Any) -> str:

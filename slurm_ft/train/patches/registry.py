@@ -6,6 +6,7 @@ import contextlib
 import re
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.train.notices import log_warning, warn
@@ -41,61 +42,55 @@ class Patch(NamedTuple):
         return re.findall(r"\w+", self.target)
 
 
-PYTHON = "python"
-"""Stands for the standard library."""
+_python = partial(Patch, package="python")
+"""The package "python" stands for the standard library."""
+_torch = partial(Patch, package="torch")
+_torchft = partial(Patch, package="torchft")
+_torchtitan = partial(Patch, package="torchtitan")
 
 PATCHES = {
-    "audit_hook": Patch(
-        package=PYTHON,
+    "audit_hook": _python(
         target="sys.addaudithook",
         reason="Observes which files the program opens, renames and removes, and which variables it sets.",
         without="files are not pinned, and a restart may overwrite checkpoints",
     ),
-    "pinned_reads": Patch(
-        package=PYTHON,
+    "pinned_reads": _python(
         target="builtins.open, io.open, tokenize._builtin_open, SourceFileLoader.get_code, "
         "multiprocessing.spawn.get_preparation_data",
         reason="Serves pinned copies. Only in a restart, and not with `--no-pin-files`.",
         without="a restart picks up edits",
     ),
-    "deleted_files": Patch(
-        package=PYTHON,
+    "deleted_files": _python(
         target="os.stat, os.lstat, os.access",
         reason="Shows a pinned file that has been deleted. Only in a restart that has such a file.",
         without="a restart misses the file",
     ),
-    "python_seeds": Patch(
-        package=PYTHON,
+    "python_seeds": _python(
         target="random.Random.__init__",
         reason="Gives the program's unseeded generators the same seeds in every attempt.",
         without="an unseeded script draws other random numbers after a restart",
     ),
-    "locks": Patch(
-        package=PYTHON,
+    "locks": _python(
         target="os.open",
         reason="Records the lock files of torch's extension builds and of filelock.",
         without="a restart waits forever for the lock of a killed rank",
     ),
-    "shared_memory": Patch(
-        package=PYTHON,
+    "shared_memory": _python(
         target="multiprocessing's BaseProcess.start, register, unregister and shm_open",
         reason="Records the rank's workers, and the shared memory and semaphores that it creates.",
         without="a killed rank's files stay in /dev/shm",
     ),
-    "variables": Patch(
-        package=PYTHON,
+    "variables": _python(
         target="os.environ.__getitem__ and __iter__",
         reason="Observes which variables the program reads, to confirm a guessed layout and to learn imports.",
         without="a wrong layout is not corrected, and restarts behind a wrapper are slower",
     ),
-    "exits": Patch(
-        package=PYTHON,
+    "exits": _python(
         target="os._exit, os.execv, os.execve",
         reason="Notices a successful end without a return. Only behind a wrapper or with a preset.",
         without="such an end counts as a failure",
     ),
-    "excepthook": Patch(
-        package=PYTHON,
+    "excepthook": _python(
         target="sys.excepthook",
         reason="Reports an uncaught exception to the agent, and starts a just-in-time checkpoint.",
         without="a survivor may exit before it has saved",
@@ -106,311 +101,262 @@ PATCHES = {
         reason="Gives unseeded generators the same seeds in every attempt.",
         without="an unseeded script draws other random numbers after a restart",
     ),
-    "updates": Patch(
-        package="torch",
+    "updates": _torch(
         target="one global hook before optimizer steps, and with a preset one after them",
         reason="Counts training steps.",
         without="slurm-ft sees no progress unless the program reports it",
     ),
-    "saves": Patch(
-        package="torch",
+    "saves": _torch(
         target="torch.save, safetensors.torch.serialize_file",
         reason="Observes which checkpoints the program writes.",
         without="a restart that starts over may overwrite the program's checkpoints",
     ),
-    "loads": Patch(
-        package="torch",
+    "loads": _torch(
         target="torch.load, UntypedStorage.from_file, safetensors.torch.safe_open",
         reason="Observes whether the program has loaded a checkpoint.",
         without="slurm-ft cannot tell whether a restarted program resumed or started over",
     ),
-    "replica_store": Patch(
-        package="torch",
+    "replica_store": _torch(
         target="TCPStore.__init__ and the env:// rendezvous handler",
         reason="Has rank 0 serve the store at MASTER_PORT once the ranks need it, in place of torchrun's agent.",
         without="a torchft Manager finds no store",
     ),
-    "ddp_teardown": Patch(
-        package="torch",
+    "ddp_teardown": _torch(
         target="DistributedDataParallel.__init__",
         reason="Releases the process group after the reducer.",
         without="a rank that uses gloo can deadlock when it frees its model",
     ),
-    "ddp_tracking": Patch(
-        package="torch",
+    "ddp_tracking": _torch(
         target="DistributedDataParallel.__init__",
         reason="Records which parameters must be equal in all ranks of a replica.",
         without="diverged ranks within a replica go unnoticed",
     ),
-    "worker_sigterm": Patch(
-        package="torch",
+    "worker_sigterm": _torch(
         target="torch.utils.data._utils.signal_handling._set_worker_signal_handlers",
         reason="Keeps a data loader's workers alive where a preemption sends SIGTERM to all processes.",
         without="a rank can fail at the start of the grace time, before it has saved",
     ),
-    "uncompiled_hooks": Patch(
-        package="torch",
+    "uncompiled_hooks": _torch(
         target="torch._C._dynamo.eval_frame.set_code_exec_strategy",
         reason="Keeps torch.compile from tracing the hooks that pin files and seed generators.",
         without="compilation takes longer if a compiled function opens a file",
     ),
-    "torch_seed": Patch(
-        package="torch",
+    "torch_seed": _torch(
         target="torch.default_generator",
         reason="Gives the CPU's default generator the same seed in every attempt.",
         without="an unseeded script draws other random numbers after a restart",
     ),
-    "gpu_seeds": Patch(
-        package="torch",
+    "gpu_seeds": _torch(
         target="torch.cuda._lazy_call",
         reason="Gives the GPUs' default generators the same seeds in every attempt.",
         without="an unseeded script draws other random numbers on the GPU after a restart",
     ),
-    "nccl_errors": Patch(
-        package="torch",
+    "nccl_errors": _torch(
         target="_new_process_group_helper and ProcessGroup.split_group",
         reason="Turns off torch's handling of NCCL errors. slurm-ft ends the rank instead, once it has saved.",
         without="torch may end a survivor before it has written its just-in-time checkpoint",
     ),
-    "env_rendezvous": Patch(
-        package="torch",
+    "env_rendezvous": _torch(
         target="the env:// rendezvous handler",
         reason="Gives each init_process_group() its own prefix in the replica's store.",
         without="a second init_process_group() can read stale addresses and hang",
     ),
-    "file_rendezvous": Patch(
-        package="torch",
+    "file_rendezvous": _torch(
         target="the file:// rendezvous handler",
         reason="Gives each replica and attempt its own rendezvous file.",
         without="ranks can read the addresses of a killed rank or of another replica",
     ),
-    "set_timeout": Patch(
-        package="torch",
+    "set_timeout": _torch(
         target="torch.distributed.set_timeout",
         reason="Adds this function to torch 2.13, for `titan`.",
         without="torchtitan fails after its first training step",
         required=True,
     ),
-    "microbatches": Patch(
-        package="torch",
+    "microbatches": _torch(
         target="the pipeline schedule's step",
         reason="Accepts inputs that are already split into microbatches on torch 2.13, for `titan`.",
         without="pipeline parallelism fails",
         required=True,
     ),
-    "fsdp_all_reduce": Patch(
-        package="torch",
+    "fsdp_all_reduce": _torch(
         target="FSDPParamGroup._all_reduce_hook",
         reason="Averages gradients across replicas during the backward pass, for `titan --mode per-step`.",
         without="replicas train different models",
         required=True,
     ),
-    "optimizer_hook_order": Patch(
-        package="torch",
+    "optimizer_hook_order": _torch(
         target="Optimizer._optimizer_step_post_hooks",
         reason="Commits the kept state of `titan` before torchft's hook waits for peers.",
         without="the keeper can hold a state whose step count does not match its weights",
         required=True,
     ),
-    "grad_scaler": Patch(
-        package="torch",
+    "grad_scaler": _torch(
         target="GradScaler.scale, unscale_ and step",
         reason="Lets ReplicatedOptimizer average gradients before the overflow check, and replicate the scale.",
         without="replicas skip different steps and use different loss scales",
         required=True,
     ),
-    "loss_scaling": Patch(
-        package="torch",
+    "loss_scaling": _torch(
         target="GradScaler._lazy_init_scale_growth_tracker",
         reason="Tells the Manager of a torchft script that a loss scaler handles non-finite gradients.",
         without="an overflow before a commit vote counts as a fault",
     ),
-    "loader_prefetch": Patch(
-        package="torch",
+    "loader_prefetch": _torch(
         target="DataLoader.__iter__",
         reason="Discards the batches that workers prefetched from a StepSampler before a heal.",
         without="a restarted replica trains batches of earlier steps",
     ),
-    "subclasses": Patch(
-        package="torchft",
+    "subclasses": _torchft(
         target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",
         reason="Replaces them with the subclasses in slurm_ft.train.ft and slurm_ft.train.local_sgd.",
         without="commits are not fenced against network partitions, and a dead peer can crash or stall a rank",
     ),
-    "manager_tracking": Patch(
-        package="torchft",
+    "manager_tracking": _torchft(
         target="Manager.__init__, and ProcessGroup.configure or reconfigure",
         reason="Applies the run's timeouts, and tracks the members and connections of each quorum.",
         without="a rank waits for the process group timeout when a peer's node is lost",
     ),
-    "quorum_handles": Patch(
-        package="torchft",
+    "quorum_handles": _torchft(
         target="ProcessGroup.reconfigure",
         reason="Detects a Lighthouse that is too old for the ranks of a nightly build.",
         without="replicas cannot connect",
         required=True,
     ),
-    "manager_detection": Patch(
-        package="torchft",
+    "manager_detection": _torchft(
         target="Manager.__init__",
         reason="Detects that a submitit function uses torchft.",
         without="the submitit plugin cannot stop a replica before it joins a quorum",
         required=True,
     ),
-    "quorum_hooks": Patch(
-        package="torchft",
+    "quorum_hooks": _torchft(
         target="ManagerClient._quorum and Manager._apply_pending_state_dict",
         reason="Adds the state's lineage to quorum requests, and counts heals.",
         without="two results of one sync step can both survive a network partition",
         required=True,
     ),
-    "stable_replica_id": Patch(
-        package="torchft",
+    "stable_replica_id": _torchft(
         target="torchft.manager.uuid",
         reason="Keeps a replica's ID across restarts on the same node.",
         without="the quorum after a restart waits for the old heartbeat to expire",
     ),
-    "store_client": Patch(
-        package="torchft",
+    "store_client": _torchft(
         target="process_group.create_store_client",
         reason="Connects to a quorum's store in short tries that can be aborted.",
         without="a rank can wait for a dead replica's store beyond its timeout",
     ),
-    "timer_cleanup": Patch(
-        package="torchft",
+    "timer_cleanup": _torchft(
         target="process_group.context_timeout",
         reason="Cancels the abort timer of an NCCL collective that raises.",
         without="after one failure, stale timers abort one healthy process group after another",
     ),
-    "nccl_setup": Patch(
-        package="torchft",
+    "nccl_setup": _torchft(
         target="ProcessGroupNCCL._create_pg and abort",
         reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
         without="torch's NCCL watchdog can kill a rank when a peer dies",
     ),
-    "launch_order": Patch(
-        package="torchft",
+    "launch_order": _torchft(
         target="Manager.start_quorum",
         reason="Waits for the quorum if a replica of several ranks uses NCCL, so that they launch in one order.",
         without="collectives within and between replicas can deadlock",
     ),
-    "abortable_work": Patch(
-        package="torchft",
+    "abortable_work": _torchft(
         target="ProcessGroupGloo._wrap_work",
         reason="Stops waiting for a collective once its process group is aborted.",
         without="a partly sent collective blocks until the process group timeout",
     ),
-    "deferred_server": Patch(
-        package="torchft",
+    "deferred_server": _torchft(
         target="manager.ManagerServer and manager.ManagerClient",
         reason="Holds back the heartbeats of a restarted replica until it is ready to join a quorum.",
         without="healthy replicas wait while a restarted one loads, compiles and fetches its state",
     ),
-    "progress_timeout": Patch(
-        package="torchft",
+    "progress_timeout": _torchft(
         target="the process group's _wrap_work, _opts_hook and _run_context",
         reason="Replaces the fixed timeout of a collective with a limit on the time without progress.",
         without="a slow replica or a long state transfer can fail every sync step",
     ),
-    "ddp_hook": Patch(
-        package="torchft",
+    "ddp_hook": _torchft(
         target="DistributedDataParallel._comm_hook",
         reason="Finishes the backward pass after a failed all-reduce.",
         without="a peer that dies during an all-reduce crashes a rank",
     ),
-    "first_error_only": Patch(
-        package="torchft",
+    "first_error_only": _torchft(
         target="Manager._logger.exception",
         reason="Logs only the first traceback of a sync step.",
         without="a dead peer causes one traceback per parameter",
     ),
-    "http_address": Patch(
-        package="torchft",
+    "http_address": _torchft(
         target="HTTPTransport.address",
         reason="Advertises an address that peers can reach instead of the hostname.",
         without="healing fails where hostnames do not resolve, as between Kubernetes pods",
     ),
-    "state_writes": Patch(
-        package="torchft",
+    "state_writes": _torchft(
         target="recv_checkpoint, _apply_pending_state_dict, before_prefetch, restore_parameters and _perform_sync",
         reason="Marks the kept state as inconsistent before torchft writes to it.",
         without="a restarted rank can resume from partly written weights",
         required=True,
     ),
-    "sync_retry": Patch(
-        package="torchft",
+    "sync_retry": _torchft(
         target="_step_post_hook of DiLoCo and LocalSGD, and _clear_local_parameters",
         reason="Retries a failed sync step with the locally trained weights, and lets a restarted replica heal early.",
         without="all replicas lose a sync interval when one dies during a sync step",
         required=True,
     ),
-    "status_page": Patch(
-        package="torchft",
+    "status_page": _torchft(
         target="the Lighthouse status page",
         reason="Reads the live replicas from HTML, because torchft has no API for them.",
         without="a quorum can commit without a live peer that has a newer state",
     ),
-    "synchronous_quorum": Patch(
-        package="torchtitan",
+    "synchronous_quorum": _torchtitan(
         target="TorchFTManager.__init__",
         reason="Gets the quorum before the forward pass instead of in a background thread.",
         without="a donor can crash, because it reads weights for a peer while FSDP gathers them",
     ),
-    "peer_state": Patch(
-        package="torchtitan",
+    "peer_state": _torchtitan(
         target="TorchFTCheckpointManager.__init__",
         reason="Sends healing peers the current state, without a collective.",
         without="a healed replica gets the initial learning rate and diverges",
         required=True,
     ),
-    "cpu_device": Patch(
-        package="torchtitan",
+    "cpu_device": _torchtitan(
         target="tools.utils.device_module",
         reason="Substitutes the CPU on a node without an accelerator.",
         without="torchtitan fails without a GPU",
         required=True,
     ),
-    "token_buffers": Patch(
-        package="torchtitan",
+    "token_buffers": _torchtitan(
         target="HuggingFaceTextDataset.state_dict and ChatDataset.state_dict",
         reason="Copies the token buffers into the state, for `titan`.",
         without="a data loader with workers can repeat a document after a restart",
     ),
-    "loss_reporting": Patch(
-        package="torchtitan",
+    "loss_reporting": _torchtitan(
         target="MetricsProcessor.log",
         reason="Captures the loss of `titan`, and skips training steps that a heal discards.",
         without="the run's status shows no loss",
     ),
-    "metric_loggers": Patch(
-        package="torchtitan",
+    "metric_loggers": _torchtitan(
         target="MetricsProcessor._build_metric_logger",
         reason="Writes the metrics of all attempts of `titan` to one directory.",
         without="TensorBoard shows each attempt as a separate run",
     ),
-    "split_step": Patch(
-        package="torchtitan",
+    "split_step": _torchtitan(
         target="Trainer.forward_backward_step, OptimizersContainer.zero_grad and MetricsProcessor.reset",
         reason="Lets `titan` check, average and commit a gradient between the backward pass and the update.",
         without="replicas train different models",
         required=True,
     ),
-    "checkpoint_hooks": Patch(
-        package="torchtitan",
+    "checkpoint_hooks": _torchtitan(
         target="private methods of CheckpointManager",
         reason="Saves at sync steps only, and adds data positions and DiLoCo's outer momentum.",
         without="`titan` cannot resume correctly from torchtitan's checkpoints",
         required=True,
     ),
-    "titan_interface": Patch(
-        package="torchtitan",
+    "titan_interface": _torchtitan(
         target="torchtitan's Trainer and its components, such as the optimizer's zero_grad",
         reason="Gives `titan` one interface to torchtitan 0.3 and 0.4.",
         without="`titan` cannot start",
         required=True,
     ),
-    "config_parser": Patch(
-        package="torchtitan",
+    "config_parser": _torchtitan(
         target="ConfigManager._load_config",
         reason="Applies torchtitan's command-line options to the config that `titan` has prepared.",
         without="`titan` cannot start",
@@ -428,8 +374,7 @@ PATCHES = {
         reason="Applies the cache directory of a `titan` rank that was forked from the zygote.",
         without="replicas share one dataset cache and can corrupt it",
     ),
-    "torchrun": Patch(
-        package="torch",
+    "torchrun": _torch(
         target="torchrun's launch_agent",
         reason="Starts the launcher's processes as ranks of the replica.",
         without="the launcher's ranks are not observed, and it cannot use spare nodes",

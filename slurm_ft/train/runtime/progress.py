@@ -29,12 +29,12 @@ from typing import Any
 
 from slurm_ft.train.events import Event
 from slurm_ft.train.notices import forward_warnings
+from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate
 
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
 PACKET_BYTES = 60_000
-MAX_TEXT_LENGTH = 4096
-"""Equals PATH_MAX, so no path is truncated. A text of this length fits in a packet however JSON escapes it."""
+"""A text of MAX_FIELD_LENGTH fits in a packet however JSON escapes it."""
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
@@ -47,15 +47,7 @@ def _to_scalar(value: Any) -> Any:
     try:
         return value.item()
     except Exception:
-        return _truncated(str(value))
-
-
-def _truncated(value: Any) -> Any:
-    """Shortens a long string. util/truncation.py is out of reach: a rank may run an older Python."""
-    if not isinstance(value, str) or len(value) <= MAX_TEXT_LENGTH:
-        return value
-    marker = f" [truncated from {len(value)} characters]"
-    return value[: MAX_TEXT_LENGTH - len(marker)] + marker
+        return truncate(str(value), MAX_FIELD_LENGTH)
 
 
 class Channel:
@@ -91,8 +83,8 @@ class Channel:
         if self._on_training and shows_training:
             with contextlib.suppress(IndexError):  # another thread was faster
                 self._on_training.pop()()
-        fields = {name: _truncated(value) for name, value in fields.items()}
-        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
+        texts = {name: truncate(value, MAX_FIELD_LENGTH) for name, value in fields.items() if isinstance(value, str)}
+        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields, **texts}, default=_to_scalar).encode()
         with self._lock:
             if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
                 return

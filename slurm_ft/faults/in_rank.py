@@ -1,6 +1,6 @@
 """Faults that a rank injects into itself at its agent's command.
 
-Ranks load this file by path, because their Python may not have slurm-ft. Use only the standard library.
+Ranks import this module, so it needs only the standard library.
 """
 
 from __future__ import annotations

@@ -14,13 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
-import importlib.util
 import json
 import logging
 import os
 import signal
 import socket
-import sys
 import threading
 import time
 from collections import deque
@@ -117,21 +115,9 @@ class Channel:
                 if handler is not None:  # use a thread, so that a slow handler does not delay later commands
                     threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()
                 else:
-                    _faults().execute(command)
+                    from slurm_ft.faults import in_rank  # most runs inject no fault
 
-
-def _faults() -> Any:
-    """Returns the fault injection module. It is loaded by path, because its package needs a newer Python than ranks
-    do."""
-    name = "slurm_ft.faults.in_rank"
-    if name not in sys.modules:
-        package = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-        spec = importlib.util.spec_from_file_location(name, os.path.join(package, "faults", "in_rank.py"))
-        assert spec is not None and spec.loader is not None
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        sys.modules[name] = module
-    return sys.modules[name]
+                    in_rank.execute(command)
 
 
 _channel: Channel | None = None

@@ -46,7 +46,7 @@ import slurm_ft.train
 for module in pkgutil.walk_packages(slurm_ft.train.__path__, "slurm_ft.train."):
     importlib.import_module(module.name)
 import slurm_ft.agent.zygote.server, slurm_ft.agent.zygote.preloader, slurm_ft.agent.containers.entrypoint
-slurm_ft.train.runtime.progress._faults()
+import slurm_ft.faults.in_rank
 """
 
 

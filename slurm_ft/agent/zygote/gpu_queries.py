@@ -3,7 +3,7 @@
 Packages such as torchao choose their kernels by the compute capability. A child process looks that up and exits. Any
 other use of a GPU reaches the real driver, and preloader.py then rejects the import.
 
-This file is loaded by path and uses only the standard library.
+Like preloader.py, this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import weakref
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
 from typing import Any
+
+from slurm_ft.train.patches import import_hooks
 
 MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 IDENTITY = ("uuid", "pci_")
@@ -94,11 +96,11 @@ def current_device() -> int:
 
 
 def _get_device_properties(device: Any = None) -> Any:
-    return __import__("sys").modules["_slurm_ft_gpu_queries"].properties(device)
+    return __import__("sys").modules["slurm_ft.agent.zygote.gpu_queries"].properties(device)
 
 
 def _current_device() -> Any:
-    return __import__("sys").modules["_slurm_ft_gpu_queries"].current_device()
+    return __import__("sys").modules["slurm_ft.agent.zygote.gpu_queries"].current_device()
 
 
 def _install(torch: ModuleType) -> None:
@@ -123,8 +125,8 @@ def _restore() -> None:
 
 
 @contextlib.contextmanager
-def answered(import_hooks: ModuleType) -> Iterator[None]:
-    """Answers the queries of the imports in this block. `import_hooks` is train/patches/import_hooks.py."""
+def answered() -> Iterator[None]:
+    """Answers the queries of the imports in this block."""
     import_hooks.after_import("torch", _install)
     try:
         yield

@@ -9,22 +9,24 @@ The agent sends a list of steps (preload.py):
     ?NAME           the same, with an unknown value: the following imports must not read it
     ?               the program has seeded `random`: the following imports must not draw from it
 
-This file is loaded by path and uses only the standard library.
+The zygote runs this module in the program's Python, so it needs only the standard library.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import importlib.util
 import os
 import random
 import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from types import ModuleType
 from typing import Any
+
+from slurm_ft.agent.zygote import gpu_queries
+from slurm_ft.train.patches import environ as environ_patches
+from slurm_ft.util import procfs
 
 SEEDED = "?"
 
@@ -47,19 +49,6 @@ COMPUTE_DEVICES = ("/dev/kfd", "/dev/nvidia-uvm")
 
 variables_read: set[str] = set()
 _unseeded: list[random.Random] = []
-
-
-def _load(name: str, path: str) -> ModuleType:
-    """Loads one of slurm-ft's files without its package. `path` is relative to this file."""
-    spec = importlib.util.spec_from_file_location(name, os.path.normpath(os.path.join(os.path.dirname(__file__), path)))
-    assert spec is not None and spec.loader is not None
-    module = sys.modules[name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-_gpu_queries = _load("_slurm_ft_gpu_queries", "gpu_queries.py")
-_import_hooks = _load("_slurm_ft_import_hooks", "../../train/patches/import_hooks.py")
 
 
 class UnsafeImport(Exception):
@@ -111,7 +100,7 @@ def _import(step: str, unknown: set[str]) -> str:
     count = len(sys.modules)
     threads = set(threading.enumerate())
     state = random.getstate()
-    with _observe() as reads, _gpu_queries.answered(_import_hooks):
+    with _observe() as reads, gpu_queries.answered():
         try:
             __import__(module, fromlist=[name] if name else [])
         except ModuleNotFoundError:
@@ -128,7 +117,7 @@ def _import(step: str, unknown: set[str]) -> str:
         return "draws random numbers after the program has set a seed"
     if started := set(threading.enumerate()) - threads:
         return f"starts a thread ({started.pop().name})"
-    if _gpu_queries.is_answer_kept():
+    if gpu_queries.is_answer_kept():
         return "keeps the properties of a GPU"
     return "initializes a GPU" if len(sys.modules) != count and _gpu_initialized() else ""
 
@@ -137,45 +126,32 @@ def _import(step: str, unknown: set[str]) -> str:
 def _observe() -> Iterator[list[tuple[str, str]]]:
     """Yields a list of (variable, module that has read it), and collects generators that are created without a seed."""
     reads: list[tuple[str, str]] = []
-    environ: Any = type(os.environ)
     generator: Any = random.Random
-    originals = getitem, iterate, initialize = environ.__getitem__, environ.__iter__, generator.__init__
-    listed: list[str] = []
+    initialize = generator.__init__
 
-    def record_iteration(self: Any) -> Any:
-        listed[:] = iterate(self)
-        return iterate(self)
-
-    def record_read(self: Any, key: str) -> Any:
-        if listed[:1] == [key]:  # a copy of the whole environment, as for a subprocess, says nothing about one variable
-            del listed[0]
-        else:
-            listed.clear()
-            frame = sys._getframe(1)
-            while frame.f_code.co_name != "<module>" and frame.f_back is not None:
-                frame = frame.f_back
-            reads.append((os.fsdecode(key), frame.f_globals.get("__name__", "")))
-        return getitem(self, key)
+    def record_read(name: str) -> None:
+        frame = sys._getframe()
+        while frame.f_code.co_name != "<module>" and frame.f_back is not None:
+            frame = frame.f_back
+        reads.append((os.fsdecode(name), frame.f_globals.get("__name__", "")))
 
     def record_generator(self: random.Random, x: Any = None) -> None:
         initialize(self, x)
         if x is None:
             _unseeded.append(self)
 
-    environ.__getitem__ = record_read
-    environ.__iter__ = record_iteration
+    environ_patches.before_read.subscribe(record_read)
     generator.__init__ = record_generator
     try:
         yield reads
     finally:
-        environ.__getitem__, environ.__iter__, generator.__init__ = originals
+        environ_patches.unsubscribe(record_read)
+        generator.__init__ = initialize
 
 
 def _gpu_initialized() -> bool:
-    for descriptor in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{descriptor}") in COMPUTE_DEVICES:
-                return True
+    if any(target in COMPUTE_DEVICES for target in procfs.descriptors().values()):
+        return True
     version = sys.modules.get("torch.version")
     if not (getattr(version, "cuda", None) or getattr(version, "hip", None)):
         return False

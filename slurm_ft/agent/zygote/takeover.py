@@ -26,8 +26,9 @@ from slurm_ft import env
 from slurm_ft.agent.zygote.preloader import RANK_VARIABLES
 from slurm_ft.train.preload import stand_in
 from slurm_ft.train.preload.packages import DRAWS_ONCE, LATE_VARIABLES, is_own, is_read_natively
+from slurm_ft.util import procfs
+from slurm_ft.util.processes import die_with_parent
 
-PR_SET_PDEATHSIG = 1
 JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Slurm sends these to all processes. The zygote must survive them, because its children die with it."""
 SHOWN_VARIABLES = (env.ATTEMPT, env.REPLICA)
@@ -48,7 +49,7 @@ class Takeover:
         self._agent = agent
         self._environment = environment
         self._read = read
-        self._opened_by_imports = set(_open_descriptors()) - {0, 1, 2, agent.fileno()}
+        self._opened_by_imports = procfs.descriptors().keys() - {0, 1, 2, agent.fileno()}
         self._children: dict[int, socket.socket | None] = {}  # None once the stand-in has died
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._wakeup, self._wakeup_writer = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -145,9 +146,7 @@ class Takeover:
     def _become(
         self, request: Mapping[str, Any], descriptors: Sequence[int], connection: socket.socket, zygote: int
     ) -> None:
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != zygote:
-            os._exit(128 + signal.SIGKILL)
+        die_with_parent(zygote)()
         os.setsid()
         signal.set_wakeup_fd(-1)
         for each in self._sockets():
@@ -183,10 +182,6 @@ class Takeover:
 def _say(text: str) -> None:
     with contextlib.suppress(OSError):  # a full disk must not end the zygote, and with it its children
         os.write(2, os.fsencode(f"slurm-ft zygote of {sys.argv[-1]}: {text}\n"))
-
-
-def _open_descriptors() -> list[int]:
-    return [int(name) for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
 
 
 def _move_descriptors(received: Sequence[int], numbers: Sequence[int]) -> None:

@@ -4,8 +4,9 @@ The public names are imported on first use. Importing this package needs neither
 only the base install.
 """
 
-import importlib
 from typing import TYPE_CHECKING
+
+from slurm_ft.util.lazy import lazy_names
 
 __version__ = "0.2.0"
 
@@ -29,26 +30,6 @@ __all__ = [
     "endpoint",
 ]
 
-_API = {
-    "Actor": "slurm_ft.mesh",
-    "Allocation": "slurm_ft.mesh",
-    "Budget": "slurm_ft.core.spec",
-    "Cluster": "slurm_ft.api",
-    "HostSpec": "slurm_ft.core.spec",
-    "LaunchError": "slurm_ft.errors",
-    "Permanent": "slurm_ft.errors",
-    "Policy": "slurm_ft.core.spec",
-    "ProcessMesh": "slurm_ft.mesh",
-    "ReplicaSpec": "slurm_ft.core.spec",
-    "Run": "slurm_ft.api",
-    "RunFailed": "slurm_ft.errors",
-    "RunSpec": "slurm_ft.core.spec",
-    "SlurmFTError": "slurm_ft.errors",
-    "TryAgain": "slurm_ft.errors",
-    "current_rank": "slurm_ft.mesh",
-    "endpoint": "slurm_ft.mesh",
-}
-
 if TYPE_CHECKING:
     from slurm_ft.api import Cluster, Run
     from slurm_ft.core.spec import Budget, HostSpec, Policy, ReplicaSpec, RunSpec
@@ -56,11 +37,16 @@ if TYPE_CHECKING:
     from slurm_ft.mesh import Actor, Allocation, ProcessMesh, current_rank, endpoint
 else:
     # Hidden from type checkers, which would otherwise accept any misspelled name.
-    def __getattr__(name: str) -> object:
-        if name not in _API:
-            raise AttributeError(f"module 'slurm_ft' has no attribute {name!r}")
-        return getattr(importlib.import_module(_API[name]), name)
+    __getattr__ = lazy_names(
+        __name__,
+        {
+            "api": ("Cluster", "Run"),
+            "core.spec": ("Budget", "HostSpec", "Policy", "ReplicaSpec", "RunSpec"),
+            "errors": ("LaunchError", "Permanent", "RunFailed", "SlurmFTError", "TryAgain"),
+            "mesh": ("Actor", "Allocation", "ProcessMesh", "current_rank", "endpoint"),
+        },
+    )
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_API])
+    return sorted([*globals(), *__all__])

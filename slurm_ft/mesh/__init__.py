@@ -13,8 +13,9 @@ Only workers and the client thread that requests a result unpickle data. Both re
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from slurm_ft.util.lazy import lazy_names
 
 if TYPE_CHECKING:
     from slurm_ft.mesh.actor import Actor, endpoint
@@ -71,44 +72,31 @@ __all__ = [
 
 # Names are imported on first use, so that workers and actor definitions do not load ZeroMQ.
 _MODULES = {
-    "Action": "decisions",
-    "Actor": "actor",
-    "ActorError": "errors",
-    "ActorMesh": "actor_mesh",
-    "Allocation": "allocation",
-    "Arrival": "caller",
-    "CallTimeout": "errors",
-    "Context": "worker_context",
-    "Endpoint": "actor_mesh",
-    "Extent": "extent",
-    "Future": "future",
-    "MeshError": "errors",
-    "MeshFailure": "errors",
-    "MeshView": "worker_context",
-    "NotPicklable": "errors",
-    "Options": "caller",
-    "PayloadTooLarge": "errors",
-    "Point": "extent",
-    "ProcessMesh": "process_mesh",
-    "Region": "extent",
-    "ResultError": "errors",
-    "Stream": "caller",
-    "SupervisionError": "errors",
-    "ValueMesh": "values",
-    "context": "worker_context",
-    "current_mesh": "worker_context",
-    "current_rank": "worker_context",
-    "endpoint": "actor",
+    "actor": ("Actor", "endpoint"),
+    "actor_mesh": ("ActorMesh", "Endpoint"),
+    "allocation": ("Allocation",),
+    "caller": ("Arrival", "Options", "Stream"),
+    "decisions": ("Action",),
+    "errors": (
+        "ActorError",
+        "CallTimeout",
+        "MeshError",
+        "MeshFailure",
+        "NotPicklable",
+        "PayloadTooLarge",
+        "ResultError",
+        "SupervisionError",
+    ),
+    "extent": ("Extent", "Point", "Region"),
+    "future": ("Future",),
+    "process_mesh": ("ProcessMesh",),
+    "values": ("ValueMesh",),
+    "worker_context": ("Context", "MeshView", "context", "current_mesh", "current_rank"),
 }
 
-
 if not TYPE_CHECKING:  # type checkers would accept any misspelled name
-
-    def __getattr__(name: str) -> Any:
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    __getattr__ = lazy_names(__name__, _MODULES)
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_MODULES])
+    return sorted([*globals(), *__all__])

@@ -9,6 +9,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from slurm_ft.train.runtime.progress import report, report_phase
+from slurm_ft.util.lazy import lazy_names
 
 __all__ = [
     "GlobalBatchLoader", "LastSave", "ReplicatedOptimizer", "StepSampler", "StreamLoader", "keep", "last_save",
@@ -16,15 +17,12 @@ __all__ = [
 ]  # fmt: skip
 
 _MODULES = {
-    "GlobalBatchLoader": "data.global_batch",
-    "LastSave": "recovery.last_save",
-    "ReplicatedOptimizer": "replicas.optimizer.replicated",
-    "StepSampler": "data.sampler",
-    "StreamLoader": "data.stream",
-    "last_save": "recovery.last_save",
-    "on_save": "recovery.on_save",
-    "save_requested": "recovery.on_save",
-    "saved": "recovery.on_save",
+    "data.global_batch": ("GlobalBatchLoader",),
+    "data.sampler": ("StepSampler",),
+    "data.stream": ("StreamLoader",),
+    "recovery.last_save": ("LastSave", "last_save"),
+    "recovery.on_save": ("on_save", "save_requested", "saved"),
+    "replicas.optimizer.replicated": ("ReplicatedOptimizer",),
 }
 
 if TYPE_CHECKING:
@@ -41,10 +39,7 @@ else:
         """Keeps a training state in memory that outlives this process. See `slurm_ft.train.kept.keep`."""
         return importlib.import_module("slurm_ft.train.kept").keep(*args, **kwargs)
 
-    def __getattr__(name):
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    __getattr__ = lazy_names(__name__, _MODULES)
 
 
 def __dir__() -> list[str]:

@@ -123,7 +123,7 @@ class Reporter:
         if not is_due or channel is None:
             return
         states = [Protection(**{**self._common, **own})._asdict() for own in self._states.values() or [{}]]
-        fields = {"states": states, "world": _world_size(), "settled": self._settled}
+        fields = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
             channel.send("protection", **fields)
@@ -140,7 +140,8 @@ def is_called_by(modules: tuple[str, ...]) -> bool:
     return any(str(frame.f_globals.get("__name__")).startswith(modules) for frame, _ in traceback.walk_stack(None))
 
 
-def _world_size() -> int:
+def world_size() -> int:
+    """Returns the size of the default process group, or 1 if there is none."""
     group = sys.modules.get("torch.distributed")
     return int(group.get_world_size()) if group and group.is_available() and group.is_initialized() else 1
 

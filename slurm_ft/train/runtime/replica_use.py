@@ -16,7 +16,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import automatic, ending, progress
-from slurm_ft.train.runtime.protection import WARM_UP_STEPS, is_called_by
+from slurm_ft.train.runtime.protection import WARM_UP_STEPS, is_called_by, world_size
 
 REPLICA_VARIABLES = frozenset(
     {"REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS", "SLURM_FT_REPLICA", "SLURM_FT_MIN_REPLICAS", "TORCHFT_LIGHTHOUSE"}
@@ -76,8 +76,7 @@ class _ReplicaUse:
         if self._reported:
             return
         self._steps = step
-        group = sys.modules["torch"].distributed
-        self._world_size = group.get_world_size() if group.is_available() and group.is_initialized() else 1
+        self._world_size = world_size()
         if self._steps > WARM_UP_STEPS or not self._may_be_warming_up():
             self._on_training()
 

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
+from slurm_ft.train.runtime.protection import world_size
 
 MAX_OVERHEAD = 0.0005
 """The fraction of training time that fingerprints may take."""
@@ -164,7 +165,7 @@ class WeightMonitor(logging.Handler):
         try:
             if step >= STEPS and not self._training:
                 self._training = True
-                self._report("stepped", world=self._group_size())
+                self._report("stepped", world=world_size())
             if self._pending:
                 self._fetch(*self._pending)
             elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
@@ -172,10 +173,6 @@ class WeightMonitor(logging.Handler):
         except Exception:  # an unsupported tensor type disables fingerprints and must not stop training
             self._enabled = False
             self._pending = None
-
-    def _group_size(self) -> int:
-        group = self._torch.distributed
-        return int(group.get_world_size()) if group.is_available() and group.is_initialized() else 1
 
     def _sample(self, vote: Vote, parameters: Sequence[Any]) -> None:
         began = time.thread_time()  # CPU time, so that other load on the node does not count
@@ -217,7 +214,7 @@ class WeightMonitor(logging.Handler):
         """
         if self._ranks == 1 or any(map(is_shard, parameters)):
             return self._ranks == 1
-        if self._group_size() == 1:
+        if world_size() == 1:
             return True
         spanning = [wrapper for wrapper in live_ddp_wrappers() if wrapper.process_group.size() == self._ranks]
         return any(p is parameters[0] for wrapper in spanning for p in wrapper.parameters())

@@ -24,7 +24,7 @@ from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
-from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
+from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
@@ -184,17 +184,11 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
     for signum, (_, code) in SIGNALS.items():
         is_warning = code == EXIT_TRY_AGAIN
         signal.signal(signum, signal.SIG_IGN if is_warning else partial(_request_stop, paths))
-    watch = LeaseWatch()
-    while True:
-        claim = None  # an unreadable lease restarts the timeout
-        with contextlib.suppress(OSError):
-            claim = leases.newest(paths.lease)
-        if claim is not None and claim.ended is not None:
-            return claim.ended
-        if watch.unchanged(time.monotonic(), claim) > spec.policy.orphan_timeout:
-            print_status("no head is supervising this run any more")
-            return EXIT_TRY_AGAIN
-        time.sleep(RENEW)
+    ended = leases.wait_for_end(paths.lease, spec.policy.orphan_timeout, RENEW)
+    if ended is None:
+        print_status("no head is supervising this run any more")
+        return EXIT_TRY_AGAIN
+    return ended
 
 
 def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:

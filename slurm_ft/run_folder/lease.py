@@ -143,6 +143,20 @@ class LeaseWatch:
         return now - self._since
 
 
+def wait_for_end(folder: Path, orphan_timeout: float, interval: float) -> int | None:
+    """Returns the run's exit code once it has ended, or None if no head renews the lease for `orphan_timeout`."""
+    watch = LeaseWatch()
+    while True:
+        claim = None  # an unreadable lease restarts the timeout
+        with contextlib.suppress(OSError):
+            claim = newest(folder)
+        if claim is not None and claim.ended is not None:
+            return claim.ended
+        if watch.unchanged(time.monotonic(), claim) > orphan_timeout:
+            return None
+        time.sleep(interval)
+
+
 class Lease:
     """The holder's handle on one epoch. It writes only that epoch's file, so it is harmless after a failover."""
 

@@ -27,7 +27,6 @@ from slurm_ft import env
 from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.launch.staging.mirror import FOLDERS, broadcast_path
 from slurm_ft.run_folder import lease
-from slurm_ft.run_folder.lease import LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.util import procfs
@@ -173,20 +172,6 @@ def find_processes(text: str) -> list[int]:
     return pids
 
 
-def wait_for_run_end(run: RunPaths, orphan_timeout: float) -> None:
-    """Blocks until the run has ended or its lease has not been renewed for `orphan_timeout` seconds."""
-    watch = LeaseWatch()
-    while True:
-        claim = None  # an unreadable lease restarts the timeout
-        with contextlib.suppress(OSError):
-            claim = lease.newest(run.lease)
-        if claim is not None and claim.ended is not None:
-            return
-        if watch.unchanged(time.monotonic(), claim) > orphan_timeout:
-            return
-        time.sleep(LEASE_POLL_INTERVAL)
-
-
 def remove(copy: Path) -> None:
     """Waits until no process uses the staged copy, then deletes it."""
     while find_processes(f"{env.COPY}={copy}"):
@@ -222,7 +207,7 @@ def main() -> None:
     try:
         install(options.copy, options.sent, options.archive, options.sha256)
         print(f"{host}: ready", flush=True)
-        wait_for_run_end(RunPaths(options.run_dir), options.orphan_timeout)
+        lease.wait_for_end(RunPaths(options.run_dir).lease, options.orphan_timeout, LEASE_POLL_INTERVAL)
     except (StagingError, OSError) as error:
         print(f"{host}: no copy: {error}", flush=True)
     finally:

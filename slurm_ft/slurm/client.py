@@ -213,12 +213,10 @@ class SlurmClient:
 
     def partitions(self) -> list[dict[str, str]] | Unreachable:
         """Returns the fields of each partition. Those that are not set are ''."""
-        result = self._commands.execute("scontrol", "--all", "--oneliner", "show", "partition")
-        if isinstance(result, Unreachable):
-            return result
-        if result.code:
-            return Unreachable(result.error_line)
-        lines = [line for line in result.out.replace("=(null)", "=").splitlines() if line.startswith("PartitionName=")]
+        out = self._commands.output("scontrol", "--all", "--oneliner", "show", "partition")
+        if isinstance(out, Unreachable):
+            return out
+        lines = [line for line in out.replace("=(null)", "=").splitlines() if line.startswith("PartitionName=")]
         return [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
 
     def qos(self) -> list[dict[str, str]] | Unreachable:
@@ -242,10 +240,8 @@ class SlurmClient:
 
     def node_names(self) -> frozenset[str] | Unreachable:
         """Returns the nodes of all partitions that the user can see."""
-        result = self._commands.execute("sinfo", "--noheader", "--Node", "--format=%N")
-        if isinstance(result, Unreachable):
-            return result
-        return Unreachable(result.error_line) if result.code else frozenset(result.out.split())
+        out = self._commands.output("sinfo", "--noheader", "--Node", "--format=%N")
+        return out if isinstance(out, Unreachable) else frozenset(out.split())
 
     def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
         """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
@@ -319,13 +315,7 @@ class SlurmClient:
 
     def comment(self, job_id: int | str, text: str) -> Done | Unreachable:
         """Sets the Comment field of a pending or running job."""
-        name = _validate_id(job_id)
-        result = self._execute_permitted(
-            f"comment job {name}", "scontrol", "update", f"JobId={name}", f"Comment={text}"
-        )
-        if isinstance(result, Unreachable):
-            return result
-        return Unreachable(result.error_line) if result.code else Done()
+        return self._update(job_id, "comment", f"Comment={text}")
 
     def node_request(self, job_id: int | str, like: Collection[str]) -> NodeRequest | Unreachable:
         """Returns which nodes a job asks for and could get. The nodes in `like` are known to suit it."""
@@ -356,9 +346,11 @@ class SlurmClient:
 
     def exclude(self, job_id: int | str, hosts: Collection[str]) -> Done | Unreachable:
         """Replaces the excluded nodes of a pending job."""
+        return self._update(job_id, "update", f"ExcNodeList={compress(sorted(hosts))}")
+
+    def _update(self, job_id: int | str, verb: str, setting: str) -> Done | Unreachable:
         name = _validate_id(job_id)
-        setting = f"ExcNodeList={compress(sorted(hosts))}"
-        result = self._execute_permitted(f"update job {name}", "scontrol", "update", f"JobId={name}", setting)
+        result = self._execute_permitted(f"{verb} job {name}", "scontrol", "update", f"JobId={name}", setting)
         if isinstance(result, Unreachable):
             return result
         return Unreachable(result.error_line) if result.code else Done()

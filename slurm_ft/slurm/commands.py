@@ -81,6 +81,13 @@ class Commands:
             return Unreachable(f"{program} could not be run: {error.strerror or error}")
         return CommandResult(process.returncode, decode_output(process.stdout), decode_output(process.stderr))
 
+    def output(self, program: str, *arguments: str) -> str | Unreachable:
+        """Like `execute`, but returns only the standard output. A command that fails is Unreachable too."""
+        result = self.execute(program, *arguments)
+        if isinstance(result, Unreachable):
+            return result
+        return Unreachable(result.error_line) if result.code else result.out
+
 
 def command_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns `environ` with the C locale and without variables that change what Slurm commands print or select."""

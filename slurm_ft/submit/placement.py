@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.launch.local import launcher as local
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.slurm.commands import command_environment
+from slurm_ft.slurm.commands import Commands
 from slurm_ft.slurm.hostlist import expand
 
 LOOPBACK = "127.0.0.1"
@@ -71,16 +70,8 @@ def head_address(host: str, environ: Mapping[str, str], others: Sequence[str] = 
 
 
 def _node_address(host: str, environ: Mapping[str, str]) -> str | None:
-    try:
-        out = subprocess.run(
-            ["scontrol", "--oneliner", "show", "node", host],
-            env=command_environment(environ),
-            capture_output=True,
-            timeout=30,
-        ).stdout.decode(errors="replace")
-    except (OSError, subprocess.TimeoutExpired):
-        return None
-    match = re.search(r"\bNodeAddr=(\S+)", out)
+    out = Commands(environ=environ).output("scontrol", "--oneliner", "show", "node", host)
+    match = re.search(r"\bNodeAddr=(\S+)", out) if isinstance(out, str) else None
     return match.group(1) if match else None
 
 

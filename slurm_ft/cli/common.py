@@ -74,18 +74,9 @@ DRY_RUN_HELP = "Print what would be done without doing it."
 VERBOSE_HELP = "Also print routine events, such as job steps starting, quorum changes and each rank's exit."
 
 
-def runs_option(function: F) -> F:
-    return click.option("--runs", "runs_folder", metavar="DIR", default="runs", show_default=True, help=RUNS_HELP)(
-        function
-    )
-
-
-def json_option(function: F) -> F:
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(function)
-
-
-def dry_run_option(function: F) -> F:
-    return click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP)(function)
+runs_option = click.option("--runs", "runs_folder", metavar="DIR", default="runs", show_default=True, help=RUNS_HELP)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+dry_run_option = click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP)
 
 
 def print_json(value: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.torchft_internals import ClientProxy
-from slurm_ft.train.patches.wrapping import replace
+from slurm_ft.train.patches.wrapping import wrapped
 
 PLACEHOLDER = "deferred"
 ADDRESS_KEY = "slurm-ft/manager_addr"
@@ -44,12 +44,8 @@ class DeferredServer:
 
         with contextlib.ExitStack() as stack:
             with applying("deferred_server"):
-                for name, factory in (("ManagerClient", client), ("ManagerServer", server)):
-                    original = getattr(module, name)
-                    stack.callback(setattr, module, name, original)
-                    replace(
-                        "deferred_server", module, name, functools.wraps(original)(functools.partial(factory, original))
-                    )
+                stack.enter_context(wrapped("deferred_server", module, "ManagerClient", client))
+                stack.enter_context(wrapped("deferred_server", module, "ManagerServer", server))
             yield
 
     def start(self, manager: Any, timeout: timedelta) -> None:

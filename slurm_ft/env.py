@@ -1,6 +1,7 @@
 """The environment variables that slurm-ft reads or sets.
 
-Code uses the constants, and the docs are generated from `VARIABLES`. This module does not read the environment.
+Code uses the constants, and the docs are generated from `VARIABLES`, here and in settings/config.py, which has the
+variables that override settings. This module does not read the environment.
 """
 
 from __future__ import annotations
@@ -190,7 +191,6 @@ VARIABLES = (
     Variable("SLURM_JOB_NODELIST", "srun", "the replica's nodes as a hostlist; only in a Slurm job"),
     Variable("SLURM_NODELIST", "srun", "the replica's nodes as a hostlist; only in a Slurm job"),
     Variable("SLURM_STEP_NODELIST", "srun", "the replica's nodes as a hostlist; only in a Slurm job"),
-    Variable(RUNS, "user", "the parent directory of run folders; `runs` by default"),
     Variable(
         LOG_LEVEL,
         "user",
@@ -210,27 +210,6 @@ VARIABLES = (
         "the transport for healing from a peer: auto, tcp or fabric; set by `--state-transport`",
     ),
     Variable(SITE, "user", "the site's settings: a file, or a shipped profile's name (slurm-ft config --profiles)"),
-    Variable(PARTITION, "user", "the default for the option of the same name"),
-    Variable(ACCOUNT, "user", "the default for the option of the same name"),
-    Variable(QOS, "user", "the default for the option of the same name"),
-    Variable(TIME, "user", "the default for the option of the same name"),
-    Variable(GPUS_PER_NODE, "user", "the default for the option of the same name"),
-    Variable(CPUS_PER_NODE, "user", "the default for the option of the same name"),
-    Variable(MEM, "user", "the default for the option of the same name"),
-    Variable(SPARES, "user", "the default for the option of the same name"),
-    Variable(GPU_CPUS, "user", "the default for the option of the same name"),
-    Variable(SCRATCH_ROOT, "user", "overrides the setting `scratch`"),
-    Variable(STATE_INTERFACE, "user", "the default for the option of the same name"),
-    Variable(STAGE, "user", "the default for the option of the same name"),
-    Variable(HEALTH_CHECK, "user", "the default for the option of the same name"),
-    Variable(SAVE_EVERY, "user", "the default for the option of the same name"),
-    Variable(ON_EVENT, "user", "the default for the option of the same name"),
-    Variable(IMAGE, "user", "the default for the option of the same name"),
-    Variable(CONTAINER_RUNTIME, "user", "the default for the option of the same name"),
-    Variable(SPARE_CHECK, "user", "overrides the setting `spare_check`"),
-    Variable(NODE_RECORDS, "user", "overrides the setting `node_records`"),
-    Variable(SHARE_RECORDS, "user", "overrides the setting `share_records`"),
-    Variable(BAD_NODES, "user", "overrides the setting `bad_nodes`"),
     Variable(ROOT, "module", "the install prefix; its etc/slurm-ft/config.toml is the site file, if present"),
     Variable(LINES, "submit", "the `# SLURM_FT` lines of a script, for the `slurm-ft run` in it"),
     Variable(CHAIN, "submit", "the number of this job in its chain, from 1"),

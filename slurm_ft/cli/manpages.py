@@ -18,6 +18,7 @@ from slurm_ft import __version__, env, errors
 from slurm_ft.cli.app import COMMANDS, cli
 from slurm_ft.cli.option_groups import option_groups
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.settings import config
 
 
 def every_command() -> Iterator[tuple[str, click.Command]]:
@@ -123,7 +124,8 @@ def overview() -> str:
     lines = [*_head("slurm-ft", "fault-tolerant PyTorch training inside one Slurm allocation")]
     lines += [".SH SYNOPSIS", ".B slurm\\-ft", "COMMAND [OPTIONS]", ".SH COMMANDS"]
     lines += _terms((f"slurm-ft-{name}", line) for name, line in COMMANDS.items())
-    lines += [".SH ENVIRONMENT", *_terms((item.name, item.meaning) for item in env.VARIABLES if item.set_by == "user")]
+    variables = (item for item in (*env.VARIABLES, *config.VARIABLES) if item.set_by == "user")
+    lines += [".SH ENVIRONMENT", *_terms((item.name, item.meaning) for item in variables)]
     codes = sorted(value for name, value in vars(errors).items() if name.startswith("EXIT_"))
     rows = [(str(code), exit_meaning(code)) for code in codes]
     lines += [".SH EXIT STATUS", *_terms([*rows, ("128 + n", "killed by signal n")])]

@@ -100,6 +100,9 @@ KEYS = (
     Key("allowed_sbatch_args", "texts", "options that --sbatch-arg may pass; empty allows all"),
 )
 BY_NAME = {key.name: key for key in KEYS}
+VARIABLES = tuple(
+    env.Variable(key.variables[0], "user", f"overrides the setting `{key.name}`") for key in KEYS if key.variables
+)
 FLAGS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 TABLES = ("network", "sources")
 

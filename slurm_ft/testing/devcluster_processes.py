@@ -34,7 +34,7 @@ class Process:
     """One process of the cluster. `role` is init, watcher, a daemon's name, slurmstepd, job or client."""
 
     pid: int
-    started: str
+    started: int
     role: str
     host: str
     name: str
@@ -43,17 +43,9 @@ class Process:
         return f"{self.pid} {self.name}"
 
 
-@dataclass(frozen=True)
-class _Row:
-    pid: int
-    parent: int
-    started: str
-    name: str
-
-
 def find(folder: Path) -> list[Process]:
     """Returns the live processes of the cluster in `folder`, except the caller."""
-    rows = {row.pid: row for pid in procfs.pids() if (row := _read_row(pid))}
+    rows = {pid: row for pid in procfs.pids() if (row := _read_row(pid))}
     known: dict[int, Process | None] = {}
     for pid in rows:
         _classify(pid, rows, known, folder)
@@ -100,7 +92,7 @@ def _open(process: Process) -> ProcessHandle | None:
     return handle
 
 
-def _classify(pid: int, rows: dict[int, _Row], known: dict[int, Process | None], folder: Path) -> Process | None:
+def _classify(pid: int, rows: dict[int, procfs.Stat], known: dict[int, Process | None], folder: Path) -> Process | None:
     if pid in known:
         return known[pid]
     row = rows.get(pid)
@@ -108,42 +100,47 @@ def _classify(pid: int, rows: dict[int, _Row], known: dict[int, Process | None],
         return None
     known[pid] = None  # also breaks cycles caused by PID reuse
     parent = _classify(row.parent, rows, known, folder)
-    known[pid] = _by_environment(row, _read_environment(pid), folder) or _by_parent(row, parent)
+    if found := _by_environment(pid, row.name, folder) or _by_parent(row.name, parent):
+        role, host = found
+        known[pid] = Process(pid, row.started, role, host, row.name)
     return known[pid]
 
 
-def _by_environment(row: _Row, environment: dict[str, str], folder: Path) -> Process | None:
-    if row.name == "slurmstepd":
-        host = _host_by_log(row.pid, folder)
-        return Process(row.pid, row.started, row.name, host, row.name) if host else None
+def _by_environment(pid: int, name: str, folder: Path) -> tuple[str, str] | None:
+    """Returns the role and the host of a process that belongs to the cluster by itself."""
+    if name == "slurmstepd":
+        host = _host_by_log(pid, folder)
+        return (name, host) if host else None
+    try:
+        environment = procfs.environ(pid)
+    except OSError:
+        return None
     if environment.get(CLUSTER_TAG) == str(folder):
         host = environment.get(HOST, "")
-        role = row.name if row.name in DAEMONS else "watcher" if host == WATCHER else "init"
-        return Process(row.pid, row.started, role, host, row.name)
+        role = name if name in DAEMONS else "watcher" if host == WATCHER else "init"
+        return role, host
     if environment.get("SLURM_CONF") != str(folder / "slurm.conf"):
         return None
     if host := environment.get("SLURMD_NODENAME", ""):
-        return Process(row.pid, row.started, "job", host, row.name)
-    return Process(row.pid, row.started, "client", "", row.name) if row.name in CLIENTS else None
+        return "job", host
+    return ("client", "") if name in CLIENTS else None
 
 
-def _by_parent(row: _Row, parent: Process | None) -> Process | None:
+def _by_parent(name: str, parent: Process | None) -> tuple[str, str] | None:
     # Children of a client, such as salloc's shell, belong to the user.
     if parent is None or parent.role == "client":
         return None
-    role = row.name if row.name in DAEMONS or row.name == "slurmstepd" else "job"
-    return Process(row.pid, row.started, role, parent.host, row.name)
+    role = name if name in DAEMONS or name == "slurmstepd" else "job"
+    return role, parent.host
 
 
-def _read_row(pid: int) -> _Row | None:
+def _read_row(pid: int) -> procfs.Stat | None:
     """Returns a process's name, parent and start time, or None if it has exited."""
     try:
         stat = procfs.stat(pid)
     except OSError:
         return None
-    if stat.is_zombie:
-        return None
-    return _Row(pid=pid, parent=stat.parent, started=str(stat.started), name=stat.name)
+    return None if stat.is_zombie else stat
 
 
 def _host_by_log(pid: int, folder: Path) -> str:
@@ -152,10 +149,3 @@ def _host_by_log(pid: int, folder: Path) -> str:
     targets = procfs.descriptors(pid).values()
     logs = [target.removesuffix(" (deleted)") for target in targets if target.startswith(start)]
     return logs[0].removeprefix(start).removesuffix(".log") if logs else ""
-
-
-def _read_environment(pid: int) -> dict[str, str]:
-    try:
-        return procfs.environ(pid)
-    except OSError:
-        return {}

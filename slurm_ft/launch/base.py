@@ -225,7 +225,10 @@ class Ended:
 
 
 class StepHandle(Protocol):
-    """A running job step. `wait` returns when its processes have exited or can no longer affect the run."""
+    """A running job step. `wait` returns when its processes have exited or can no longer affect the run.
+
+    A subclass that sees its processes exit and has no local client inherits the last two methods, which do nothing.
+    """
 
     pid: int
 
@@ -239,11 +242,11 @@ class StepHandle(Protocol):
 
     def mark_agents_exited(self) -> None:
         """Records that all agents announced their exit. This ends `wait` if no local process tracks the job step."""
-        ...
+        return
 
     def detach(self) -> None:
         """Stops the local client, such as srun, and leaves the job step running for another controller."""
-        ...
+        return
 
 
 class Supervisor(Protocol):

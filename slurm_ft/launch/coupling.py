@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from slurm_ft.launch.base import Ended, Request
+from slurm_ft.launch.base import Ended, Request, StepHandle
 from slurm_ft.launch.process import WatchedProcess
 
 POLL_INTERVAL = 0.1
@@ -22,7 +22,7 @@ MAX_POLL_RATE = 200.0
 """Reads per second of all job steps' logs together."""
 
 
-class CoupledStep:
+class CoupledStep(StepHandle):
     """Base class of job steps whose agents end together."""
 
     before_kill: Callable[[int, Ended], Awaitable[None]] | None = None

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch.base import Ended, KeeperRequest
+from slurm_ft.launch.base import Ended, KeeperRequest, StepHandle
 from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.process import WatchedProcess, describe_exit
 
@@ -29,7 +29,7 @@ def start_service(argv: list[str], environ: dict[str, str], log: Path) -> Watche
     return WatchedProcess(process.pid, process)
 
 
-class LocalKeeper:
+class LocalKeeper(StepHandle):
     """The StepHandle of a keeper that is a process on this machine."""
 
     def __init__(self, watched: WatchedProcess) -> None:
@@ -45,9 +45,3 @@ class LocalKeeper:
 
     async def kill(self, unreachable: bool = False) -> None:
         self._watched.signal(signal.SIGKILL)
-
-    def mark_agents_exited(self) -> None:
-        """Does nothing: a keeper has no agents."""
-
-    def detach(self) -> None:
-        """Does nothing: a local keeper has no client process."""

@@ -98,12 +98,6 @@ class KubernetesStep(CoupledStep):
         if self._force_delete_task is None:
             self._force_delete_task = asyncio.ensure_future(self._force_delete_later())
 
-    def mark_agents_exited(self) -> None:
-        """Does nothing: the API server reports when the pods exit."""
-
-    def detach(self) -> None:
-        """Does nothing: pods have no local client process."""
-
     async def _force_delete_later(self) -> None:
         """Force-deletes pods that remain after DELETE_TIMEOUT, because a lost node never confirms their exit."""
         await asyncio.sleep(DELETE_TIMEOUT)

@@ -95,12 +95,6 @@ class LocalStep(CoupledStep):
     async def kill(self, unreachable: bool = False) -> None:
         self._leader.signal(signal.SIGKILL)
 
-    def mark_agents_exited(self) -> None:
-        """Does nothing: `wait` observes the exit of the first process directly."""
-
-    def detach(self) -> None:
-        """Does nothing: a local job step has no client process."""
-
 
 @dataclass(frozen=True)
 class _Member:

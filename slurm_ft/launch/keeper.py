@@ -21,7 +21,7 @@ def start_local_keeper(request: KeeperRequest) -> LocalKeeper:
 
 
 def start_service(argv: list[str], environ: dict[str, str], log: Path) -> WatchedProcess:
-    """Starts a keeper or a similar service, or its srun client. Raises LaunchError."""
+    """Starts a keeper, a similar service or a local job step, or its srun client. Raises LaunchError."""
     try:
         process = start_detached(argv, environ, log)
     except OSError as error:

@@ -17,12 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import KEEPER_MODULE, Ended, KeeperRequest, Launcher, Request
 from slurm_ft.launch.coupling import CoupledStep
-from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
-from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper
+from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper, start_service
 from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
 from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.util import procfs
@@ -53,11 +51,7 @@ class LocalLauncher(Launcher):
     def launch(self, request: Request) -> LocalStep:
         agent = start_argv(self._staging_dir, request.agent_argv())
         argv = start_argv(self._staging_dir, [sys.executable, STEP_SCRIPT, *request.hosts, "--", *agent])
-        try:
-            process = start_detached(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log)
-        except OSError as error:
-            raise LaunchError(f"cannot start a local job step: {error}") from None
-        return LocalStep(request, WatchedProcess(process.pid, process))
+        return LocalStep(request, start_service(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log))
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         return check_argv(command), check_environment({**os.environ, env.HOST: host})

@@ -97,10 +97,9 @@ class Api:
 
     def get(self, kind: str, name: str) -> Manifest | None:
         """Returns the object, or None if it does not exist."""
-        manifest: Manifest | None = None
         with contextlib.suppress(FileNotFoundError):
-            manifest = self._json("GET", kind, "get", name)
-        return manifest
+            return dict(self._json("GET", kind, "get", name))
+        return None
 
     def patch(self, kind: str, name: str, change: Manifest) -> None:
         """Applies a merge patch to the object, if it exists."""
@@ -128,10 +127,7 @@ class Api:
 
     def events(self, name: str) -> list[Manifest]:
         """Returns the Kubernetes events of the objects named `name`."""
-        items: list[Manifest] = self._json(
-            "GET", "Event", "list", query={"fieldSelector": f"involvedObject.name={name}"}
-        )["items"]
-        return items
+        return list(self._json("GET", "Event", "list", query={"fieldSelector": f"involvedObject.name={name}"})["items"])
 
     def watch(self, selector: str, version: str) -> Iterator[tuple[str, Manifest]]:
         """Yields (ADDED | MODIFIED | DELETED | BOOKMARK, pod) until the watch ends. Raises WatchExpired."""
@@ -166,16 +162,9 @@ class Api:
         if partial:
             yield partial
 
-    def _json(
-        self,
-        verb: str,
-        kind: str,
-        action: str,
-        name: str = "",
-        query: Mapping[str, str] | None = None,
-        body: Any = None,
-    ) -> Any:
-        with self._call(verb, kind, action, name, query, body) as response:
+    def _json(self, verb: str, kind: str, action: str, name: str = "", **request: Any) -> Any:
+        """Like `_call`, but returns the parsed response."""
+        with self._call(verb, kind, action, name, **request) as response:
             try:
                 return json.loads(response.read())
             except self._network_errors as error:

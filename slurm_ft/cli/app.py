@@ -7,7 +7,6 @@ no command.
 from __future__ import annotations
 
 import contextlib
-import difflib
 import importlib
 import os
 import signal
@@ -18,8 +17,8 @@ import click
 from click.shell_completion import CompletionItem
 
 from slurm_ft import __version__
-from slurm_ft.errors import UsageError
 from slurm_ft.util import garbage, log_level
+from slurm_ft.util.spelling import require_known
 
 COMMANDS = {
     "submit": "Submit a training run to Slurm or Kubernetes, or start it locally.",
@@ -68,10 +67,8 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
-        if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
-            close = difflib.get_close_matches(name, COMMANDS, 1)
-            hint = f"did you mean `{close[0]}`?" if close else f"commands: {', '.join(COMMANDS)}"
-            raise UsageError(f"there is no command `{name}`", hint)
+        if not name.startswith("-") and not ctx.resilient_parsing:
+            require_known("command", name, COMMANDS)
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem[str]]:

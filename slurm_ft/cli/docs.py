@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import click
@@ -13,6 +12,7 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.util.installation import MANUAL
+from slurm_ft.util.spelling import require_known
 
 
 class Heading(NamedTuple):
@@ -32,12 +32,12 @@ def page_names() -> list[str]:
 
 def read(page: str, section: str = "") -> str:
     """Returns a page, or one section with its subsections. Raises UsageError if there is none of that name."""
-    _require("page", page, page_names())
+    require_known("page", page, page_names())
     lines = (MANUAL / f"{page}.md").read_text(encoding="utf-8").splitlines(keepends=True)
     if not section:
         return "".join(lines)
     headings = list(_headings(lines))
-    _require("section", section, [heading.anchor for heading in headings])
+    require_known("section", section, [heading.anchor for heading in headings])
     first = next(heading for heading in headings if heading.anchor == section)
     ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)
     return "".join(lines[first.line : next(ends, None)])
@@ -50,13 +50,6 @@ def _headings(lines: list[str]) -> Iterator[Heading]:
             in_code = not in_code
         elif not in_code and (match := re.match(r"(#+) (.*)", line)):
             yield Heading(number, len(match[1]), match[2])
-
-
-def _require(kind: str, name: str, known: Collection[str]) -> None:
-    if name not in known:
-        close = difflib.get_close_matches(name, known, 1)
-        hint = f"did you mean `{close[0]}`?" if close else f"{kind}s: {', '.join(known)}"
-        raise UsageError(f"there is no {kind} `{name}`", hint)
 
 
 def _print_contents() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from importlib.resources import files
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
+from slurm_ft.util.spelling import require_known
 
 EPILOG = """\b
 Examples:
@@ -35,10 +35,7 @@ def file_of(name: str) -> str:
 
 def text(name: str) -> str:
     """Returns a template's content. Raises UsageError for an unknown name."""
-    if name not in (known := names()):
-        close = difflib.get_close_matches(name, known, 1)
-        hint = f"did you mean `{close[0]}`?" if close else f"templates: {', '.join(known)}"
-        raise UsageError(f"there is no template `{name}`", hint)
+    require_known("template", name, names())
     return FOLDER.joinpath(file_of(name)).read_text(encoding="utf-8")
 
 

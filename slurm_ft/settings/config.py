@@ -12,7 +12,6 @@ click handles the options and receives all other layers as its default_map.
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 import string
@@ -29,6 +28,7 @@ from slurm_ft.core.spec import BAD_NODES, HostSpec
 from slurm_ft.core.timeout_settings import parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.presets import parse_presets
+from slurm_ft.util.spelling import require_known
 from slurm_ft.util.text_files import parse_toml, read_text_file
 from slurm_ft.util.units import parse_duration
 
@@ -243,10 +243,7 @@ def parse(text: str, origin: str) -> Layer:
         raise UsageError(f"{origin} is not TOML: {error}", 'values are written as name = "value"') from None
     known = [*BY_NAME, *TABLES, "timeouts", "presets", "profile"]
     for name in data:
-        if name not in known:
-            close = difflib.get_close_matches(name, known, 1)
-            hint = f"did you mean `{close[0]}`?" if close else f"settings: {', '.join(known)}"
-            raise UsageError(f"{origin}: there is no setting `{name}`", hint)
+        require_known("setting", name, known, f"{origin}: there is no")
     values = {name: _validate(BY_NAME[name], value, origin) for name, value in data.items() if name in BY_NAME}
     network, sources = (_validate_table(data.get(table, {}), table, origin) for table in TABLES)
     profile_name = data.get("profile", "")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from importlib.resources import files
 from typing import Any
 
 from slurm_ft.core.preset import Preset
 from slurm_ft.core.spec import SAVE_SIGNALS
 from slurm_ft.errors import UsageError
+from slurm_ft.util.spelling import require_known
 from slurm_ft.util.text_files import parse_toml
 
 DEFAULTS = {field.name: field.default for field in dataclasses.fields(Preset) if field.name != "name"}
@@ -28,8 +28,7 @@ def _parse_row(name: str, row: Mapping[str, Any], origin: str) -> Preset:
     context = f"{origin}: preset `{name}`"
     fields: dict[str, Any] = {}
     for field, value in row.items():
-        if field not in DEFAULTS:
-            raise UsageError(f"{context} has no field `{field}`", _suggest(field, DEFAULTS, "fields"))
+        require_known("field", field, sorted(DEFAULTS), f"{context} has no")
         is_list = isinstance(DEFAULTS[field], tuple)
         items = value if is_list and isinstance(value, list) else [value]
         if not all(isinstance(item, str) for item in items):
@@ -52,16 +51,10 @@ def bundled() -> dict[str, Preset]:
 def find_preset(name: str, configured: Mapping[str, Preset]) -> Preset:
     """Returns a preset of the settings files, or else a bundled one. Raises UsageError for an unknown name."""
     known = {**bundled(), **configured}
-    if name not in known:
-        raise UsageError(f"there is no preset `{name}`", _suggest(name, known, "presets"))
+    require_known("preset", name, sorted(known))
     return known[name]
 
 
 def fields_of(preset: Preset) -> dict[str, Any]:
     """Returns the fields that a settings file would have for this preset."""
     return {field: value for field, default in DEFAULTS.items() if (value := getattr(preset, field)) != default}
-
-
-def _suggest(name: str, known: Collection[str], kind: str) -> str:
-    close = difflib.get_close_matches(name.lower(), known, 1)
-    return f"did you mean `{close[0]}`?" if close else f"{kind}: {', '.join(sorted(known))}"

@@ -88,11 +88,8 @@ def _match_older(pid: int, attempt: AttemptId, proc: Path) -> Leftover | None:
 
 
 def _live_process(pid: int, proc: Path) -> Leftover | None:
-    try:
-        stat = procfs.stat(pid, proc)
-    except OSError:
-        return None
-    return None if stat.is_zombie else Leftover(pid, stat.started)
+    stat = procfs.live_stat(pid, proc)
+    return None if stat is None else Leftover(pid, stat.started)
 
 
 def kill_and_wait(processes: Iterable[Leftover], timeout: float, proc: Path = procfs.ROOT) -> list[Leftover]:

@@ -45,7 +45,7 @@ class Process:
 
 def find(folder: Path) -> list[Process]:
     """Returns the live processes of the cluster in `folder`, except the caller."""
-    rows = {pid: row for pid in procfs.pids() if (row := _read_row(pid))}
+    rows = {pid: row for pid in procfs.pids() if (row := procfs.live_stat(pid))}
     known: dict[int, Process | None] = {}
     for pid in rows:
         _classify(pid, rows, known, folder)
@@ -85,7 +85,7 @@ def _open(process: Process) -> ProcessHandle | None:
         handle = ProcessHandle(process.pid)
     except ProcessLookupError:
         return None
-    row = _read_row(process.pid)
+    row = procfs.live_stat(process.pid)
     if row is None or row.started != process.started:
         handle.close()
         return None
@@ -132,15 +132,6 @@ def _by_parent(name: str, parent: Process | None) -> tuple[str, str] | None:
         return None
     role = name if name in DAEMONS or name == "slurmstepd" else "job"
     return role, parent.host
-
-
-def _read_row(pid: int) -> procfs.Stat | None:
-    """Returns a process's name, parent and start time, or None if it has exited."""
-    try:
-        stat = procfs.stat(pid)
-    except OSError:
-        return None
-    return None if stat.is_zombie else stat
 
 
 def _host_by_log(pid: int, folder: Path) -> str:

@@ -63,10 +63,17 @@ def stat(pid: int, proc: Path = ROOT) -> Stat:
     )
 
 
+def live_stat(pid: int, proc: Path = ROOT) -> Stat | None:
+    """Returns None if the process has exited."""
+    try:
+        found = stat(pid, proc)
+    except OSError:
+        return None
+    return None if found.is_zombie else found
+
+
 def is_running(pid: int, proc: Path = ROOT) -> bool:
-    with contextlib.suppress(OSError):
-        return not stat(pid, proc).is_zombie
-    return False
+    return live_stat(pid, proc) is not None
 
 
 def usage(pid: int, proc: Path = ROOT) -> Usage:

@@ -101,12 +101,11 @@ class _Member:
     def find(pid: int, marker: str) -> _Member | None:
         """Returns process `pid` if it is alive and its marker starts with `marker`."""
         try:
-            stat = procfs.stat(pid)
             environ = procfs.environ(pid)
         except OSError:
             return None
         is_marked = environ.get(env.STEP, "").startswith(marker)
-        return _Member(pid, marker) if is_marked and not stat.is_zombie else None
+        return _Member(pid, marker) if is_marked and procfs.is_running(pid) else None
 
     def kill(self) -> None:
         """Kills the process, unless its PID has been reused."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import sys
@@ -49,6 +50,11 @@ class Configured(click.Command):
 def is_explicit(name: str, context: click.Context | None = None) -> bool:
     """Returns whether a parameter came from the command line rather than from a setting or default."""
     return (context or click.get_current_context()).get_parameter_source(name) is ParameterSource.COMMANDLINE
+
+
+def options(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Returns one decorator for several of click's parameters, which keep their order."""
+    return lambda function: functools.reduce(lambda wrapped, add: add(wrapped), reversed(decorators), function)
 
 
 def run_argument(function: F) -> F:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import functools
 import signal
 import sys
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
+from slurm_ft.cli import common
 from slurm_ft.cli.common import is_explicit, print_message
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.units import parse_memory
 from slurm_ft.util.units import MIB
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-_OPTIONS = (
+kubernetes_options = common.options(
     click.option("--volume", "volumes", multiple=True, metavar="CLAIM:/PATH",
                  help="Mount a PersistentVolumeClaim in every pod. The first holds the run folder. Repeatable."),
     click.option("--namespace", metavar="NAME", help="Kubernetes namespace.  [default: kubectl's current namespace]"),
@@ -39,10 +36,6 @@ SLURM_ONLY = (
     "time_limit", "partition", "account", "qos", "sbatch_args", "local_run_dir", "chain", "stage", "binds",
     "container_runtime", "copies",
 )  # fmt: skip
-
-
-def kubernetes_options(function: F) -> F:
-    return functools.reduce(lambda wrapped, option: option(wrapped), reversed(_OPTIONS), function)
 
 
 def _pod_memory(option: str, text: str | None, min_mib: int = 0) -> str:

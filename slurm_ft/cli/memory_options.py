@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from slurm_ft.cli import common
 from slurm_ft.core.memory import MODES
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.settings.option_types import Quantity
 from slurm_ft.util.units import parse_count
 
-OPTIONS = (
+memory_options = common.options(
     click.option("--parameters", type=Quantity("count", parse_count, positive=True),
                  help="Number of model parameters, such as 8B. Used to estimate GPU and host memory."),
     click.option("--mode", type=click.Choice(MODES),
@@ -20,9 +19,3 @@ OPTIONS = (
     click.option("--keeper", type=click.Choice(list(KEEPER_MODES)), help="The run's --keeper.  [default: off]"),
     click.option("--copies", type=click.IntRange(1, 2), metavar="N", help="The run's --copies.  [default: 1]"),
 )  # fmt: skip
-
-
-def memory_options(command: Any) -> Any:
-    for option in reversed(OPTIONS):
-        command = option(command)
-    return command

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import importlib.util
 import os
 import re
@@ -16,7 +15,8 @@ import click
 
 from slurm_ft import env
 from slurm_ft.agent.launchers import strip_launcher
-from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_explicit
+from slurm_ft.cli import common
+from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, is_explicit
 from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
 from slurm_ft.core.preset import Preset
 from slurm_ft.core.spec import (
@@ -42,7 +42,7 @@ from slurm_ft.util.installation import install_hint
 
 _DEFAULTS = Policy()
 
-_OPTIONS = (
+spec_options = common.options(
     click.option("--name", help="Name of the run.  [default: the program's name]"),
     click.option("--run-dir", type=click.Path(),
                  help="Run folder for logs and checkpoints. Reuse it to resume.  [default: RUNS/NAME-JOBID]"),
@@ -160,12 +160,7 @@ _OPTIONS = (
     click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP),
     click.argument("command", nargs=-1, type=click.UNPROCESSED),
 )  # fmt: skip
-
-
-def spec_options(function: F) -> F:
-    """Adds the options that `make_spec` reads."""
-    return functools.reduce(lambda wrapped, option: option(wrapped), reversed(_OPTIONS), function)
-
+"""Adds the options that `make_spec` reads."""
 
 HOST_SETTINGS = ("health_check", "gpu_cpus", "stage")
 SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every", "state_interface")

@@ -7,6 +7,7 @@ import logging
 
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.util.files import write_json
 
 logger = logging.getLogger(__name__)
 
@@ -19,12 +20,10 @@ def mark_finished(info: RankInfo, steps: int) -> None:
     if info.run is None or info.rank != 0:
         return
     file = info.titan_folder / "finished.json"
-    temporary = file.with_name(f"finished.{info.replica}.tmp")
     marker = {"steps": steps, "replica": info.replica, "session": session_id(info.run)}
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        temporary.write_text(json.dumps(marker) + "\n", encoding="utf-8")
-        temporary.replace(file)
+        write_json(file, marker)
     except OSError as error:
         logger.warning("cannot write the completion marker %s: %s", file, error.strerror or error)
 

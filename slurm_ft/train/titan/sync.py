@@ -10,7 +10,7 @@ import torch
 
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across
+from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across, unflatten
 from slurm_ft.train.replicas.healing.transport.wire import transport_key
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
@@ -87,7 +87,8 @@ class SyncManager(ft.Manager):
         if not super().should_commit(*args, **kwargs):
             return False
         if total is not None and total[-1]:
-            _unflatten(total[:-1] / total[-1], buffers)
+            for buffer, average in zip(buffers, unflatten(total[:-1] / total[-1], buffers), strict=True):
+                buffer.detach().copy_(average)
         members = {replica: Contribution.decode(message) for replica, message in messages.items()}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
         self._data_loader.commit({replica: member.position for replica, member in members.items()})
@@ -120,8 +121,3 @@ class SyncManager(ft.Manager):
 def _flatten(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
     """Concatenates the tensors in float64, so that the average of equal values is exact."""
     return torch.cat([tensor.detach().reshape(-1).to(device, torch.float64) for tensor in tensors])
-
-
-def _unflatten(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
-    for tensor, values in zip(tensors, flat.split([tensor.numel() for tensor in tensors]), strict=True):
-        tensor.detach().copy_(values.view(tensor.shape))

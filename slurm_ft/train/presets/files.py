@@ -12,7 +12,7 @@ import os
 import shutil
 import stat
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
@@ -198,7 +198,8 @@ class CheckpointFiles:
         in_run = self._journal.folder / "kept" / self.checkpoint.id
         beside = Path(self._path).with_name(KEPT_BESIDE) / self.checkpoint.id
         is_numbered = any(name in self.checkpoint.values for name in NUMBERS)
-        ways = [(in_run, _link), (beside, _link), *([] if is_numbered else [(beside, _copy)])]
+        ways: list[tuple[Path, Callable[[str, str], object]]]
+        ways = [(in_run, _link), (beside, _link), *([] if is_numbered else [(beside, shutil.copy2)])]
         for folder, duplicate in ways:
             try:
                 private.make_folder(folder)
@@ -259,7 +260,7 @@ class CheckpointFiles:
                 try:
                     _link(kept[path], path)
                 except OSError:
-                    _copy(kept[path], path)
+                    shutil.copy2(kept[path], path)
 
     def discard(self) -> Iterator[str]:
         """Moves the checkpoint out of the program's sight, and yields the new paths."""
@@ -283,10 +284,6 @@ def _delete_kept(folder: str) -> None:
 
 def _link(source: str, target: str) -> None:
     os.link(os.path.realpath(source), target)
-
-
-def _copy(source: str, target: str) -> None:
-    shutil.copy2(source, target)
 
 
 def _is_zip(path: str) -> bool:

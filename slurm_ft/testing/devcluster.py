@@ -11,8 +11,6 @@ reachable from this machine and this user only. Nothing is written outside the f
 
 from __future__ import annotations
 
-import shlex
-import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -20,20 +18,12 @@ from typing import Any
 
 import click
 
-from slurm_ft.errors import UsageError
 from slurm_ft.testing import devcluster_config as config
+from slurm_ft.testing.cluster_commands import attach_running, command_group, examples
 from slurm_ft.testing.devcluster_core import DevCluster
-from slurm_ft.testing.folder_cluster import resolve, run_command
+from slurm_ft.testing.folder_cluster import run_command
 
 __all__ = ["DevCluster", "main"]
-
-PROGRAM = "python -m slurm_ft.testing.devcluster"
-
-
-def examples(*lines: str) -> str:
-    """Returns a help epilog with these example commands."""
-    return "\n".join(["\b", "Examples:", *(f"  {PROGRAM} {line}" for line in lines)])
-
 
 folder_option = click.option(
     "--folder",
@@ -64,40 +54,14 @@ def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--slurm-root", default="", metavar="DIR", help="Run the Slurm in DIR/bin, DIR/sbin.")(command)
 
 
-@click.group(
-    context_settings={"help_option_names": ["-h", "--help"]},
-    epilog=examples("up --hosts 4", "run -- srun -N4 hostname"),
-)
-def main() -> None:
-    """Run a real Slurm cluster on this machine."""
-    # Unwind on SIGTERM as on Ctrl-C, so that `finally` blocks stop the daemons.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+main = command_group(DevCluster, "Run a real Slurm cluster on this machine.", folder_option, shape_options)
 
 
-@main.command(epilog=examples("up --hosts 4 --gpus 4", "up --hosts 2 --folder /tmp/mine --die-with $$"))
-@shape_options
-@folder_option
-@click.option("--die-with", type=int, metavar="PID", help="Stop the cluster when this process exits.")
-def up(folder: Path | None, die_with: int | None, **shape: Any) -> None:
-    """Start a cluster. Returns when all nodes are idle."""
-    cluster = DevCluster(folder=folder, die_with=die_with or 0, **shape)
-    cluster.up()
-    click.echo(f"{len(cluster.hosts)} nodes are idle. To use them: {_eval_line(folder)}", err=True)
-
-
-@main.command(epilog=examples("down", "down --keep --folder /tmp/mine"))
-@folder_option
-@click.option("--keep", is_flag=True, help="Keep the cluster directory and its logs.")
-def down(folder: Path | None, keep: bool) -> None:
-    """Stop the cluster and everything on it, and remove its directory. Also works after a crash."""
-    DevCluster(folder=folder).down(keep=keep)
-
-
-@main.command(epilog=examples("status", "status --folder /tmp/mine"))
+@main.command(epilog=examples(DevCluster, "status", "status --folder /tmp/mine"))
 @folder_option
 def status(folder: Path | None) -> None:
     """Show each node's Slurm state and processes."""
-    cluster = attach_running(folder)
+    cluster = attach_running(DevCluster, folder)
     states = cluster.states()
     click.echo(f"folder {cluster.folder}")
     for role in ("munged", "slurmctld", "watcher"):
@@ -111,48 +75,24 @@ def status(folder: Path | None) -> None:
         click.echo(f"{host} {states.get(host, 'unknown')} slurmd={daemon} job-processes={jobs}{network}")
 
 
-@main.command(epilog=examples("env", "env --folder /tmp/mine"))
-@folder_option
-def env(folder: Path | None) -> None:
-    """Print the exports that point Slurm commands at this cluster, for `eval "$(... env)"`."""
-    for name, value in attach_running(folder).settings.items():
-        click.echo(f"export {name}={shlex.quote(value)}")
-
-
-@main.command("kill-host", epilog=examples("kill-host node3", "kill-host node1 --folder /tmp/mine"))
+@main.command("kill-host", epilog=examples(DevCluster, "kill-host node3", "kill-host node1 --folder /tmp/mine"))
 @click.argument("host")
 @folder_option
 def kill_host(host: str, folder: Path | None) -> None:
     """Simulate a node failure: SIGKILL its slurmd and all its processes."""
-    killed = attach_running(folder).kill_host(host)
+    killed = attach_running(DevCluster, folder).kill_host(host)
     click.echo(f"{host}: killed {len(killed)} processes", err=True)
 
 
-@main.command("revive-host", epilog=examples("revive-host node3", "revive-host node1 --folder /tmp/mine"))
+@main.command("revive-host", epilog=examples(DevCluster, "revive-host node3", "revive-host node1 --folder /tmp/mine"))
 @click.argument("host")
 @folder_option
 def revive_host(host: str, folder: Path | None) -> None:
     """Restart a killed node and wait until Slurm can use it."""
-    attach_running(folder).revive_host(host)
+    attach_running(DevCluster, folder).revive_host(host)
 
 
-@main.command(epilog=examples("cut node3", "cut node1 --folder /tmp/mine"))
-@click.argument("host")
-@folder_option
-def cut(host: str, folder: Path | None) -> None:
-    """Disconnect a node from the network; its processes keep running. Needs `up --netns`."""
-    attach_running(folder).cut(host)
-
-
-@main.command(epilog=examples("heal node3", "heal node1 --folder /tmp/mine"))
-@click.argument("host")
-@folder_option
-def heal(host: str, folder: Path | None) -> None:
-    """Undo `cut` and `slow` for a node."""
-    attach_running(folder).heal(host)
-
-
-@main.command(epilog=examples("slow node3 --rate 10mbit", "slow node3 --cpus 0.2"))
+@main.command(epilog=examples(DevCluster, "slow node3 --rate 10mbit", "slow node3 --cpus 0.2"))
 @click.argument("host")
 @click.option("--delay", default="", help="Packet delay in each direction, such as 50ms. Needs netem.")
 @click.option("--rate", default="", help="Bandwidth limit in each direction, such as 10mbit.")
@@ -160,12 +100,12 @@ def heal(host: str, folder: Path | None) -> None:
 @folder_option
 def slow(host: str, delay: str, rate: str, cpus: float | None, folder: Path | None) -> None:
     """Throttle a node's network (needs `up --netns`) or CPU (needs root)."""
-    attach_running(folder).slow(host, delay, rate, cpus or 0.0)
+    attach_running(DevCluster, folder).slow(host, delay, rate, cpus or 0.0)
 
 
 @main.command(
     context_settings={"ignore_unknown_options": True},
-    epilog=examples("run -- srun -N4 hostname", "run --hosts 2 -- bash my_test.sh"),
+    epilog=examples(DevCluster, "run -- srun -N4 hostname", "run --hosts 2 -- bash my_test.sh"),
 )
 @shape_options
 @folder_option
@@ -174,37 +114,15 @@ def run(folder: Path | None, command: tuple[str, ...], **shape: Any) -> None:
     """Run COMMAND on the cluster. Starts a temporary cluster if none is running."""
     cluster = DevCluster(folder=folder, **shape)
     if any(process.role == "slurmctld" for process in cluster.processes()):
-        sys.exit(_run(command, attach_running(folder)))
+        sys.exit(_run(command, attach_running(DevCluster, folder)))
     with cluster:
         code = _run(command, cluster)
     sys.exit(code)
-
-
-@main.command("watch", hidden=True)
-@click.option("--folder", type=click.Path(path_type=Path), required=True)
-@click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)
-def watch_owner(folder: Path, owner: tuple[int, int]) -> None:
-    """Wait for the owner process to exit, then stop the cluster. Started by `up`."""
-    DevCluster(folder=folder).watch_process(*owner)
-
-
-def attach_running(folder: Path | None) -> DevCluster:
-    """Returns the cluster in `folder`. Raises UsageError if it is not running."""
-    path = resolve(folder)
-    cluster = DevCluster.attach(path)
-    if not cluster.processes():
-        raise UsageError(f"the devcluster in {path} is not running", hint=f"start it: `{PROGRAM} up`")
-    return cluster
 
 
 def _run(command: tuple[str, ...], cluster: DevCluster) -> int:
     return run_command(cluster.command(list(command)), cluster.environ)
 
 
-def _eval_line(folder: Path | None) -> str:
-    option = f" --folder {shlex.quote(str(folder))}" if folder else ""
-    return f'eval "$({PROGRAM} env{option})"'
-
-
 if __name__ == "__main__":
-    main(prog_name=PROGRAM)
+    main(prog_name=f"python -m {DevCluster.MODULE}")

@@ -101,6 +101,7 @@ class WorkerConnection:
     def __init__(self, name: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         self._socket.connect("\0" + name[1:])
+        self._reader = self._socket.makefile("rb")
 
     def send(self, header: Header, payload: bytes = b"") -> None:
         encoded = json.dumps(header).encode()
@@ -109,6 +110,7 @@ class WorkerConnection:
             self._socket.sendall(payload)
 
     def close(self) -> None:
+        self._reader.close()
         self._socket.close()
 
     def receive(self) -> tuple[Header, bytes] | None:
@@ -118,17 +120,10 @@ class WorkerConnection:
             return None
         header_size, payload_size = _LENGTHS.unpack(lengths)
         body = self._read_exactly(header_size + payload_size)
-        return None if body is None else (json.loads(body[:header_size]), bytes(memoryview(body)[header_size:]))
+        return None if body is None else (json.loads(body[:header_size]), body[header_size:])
 
-    def _read_exactly(self, count: int) -> bytearray | None:
-        data = bytearray(count)
-        view = memoryview(data)
-        filled = 0
-        while filled < count:
-            received = 0
-            with contextlib.suppress(ConnectionError):
-                received = self._socket.recv_into(view[filled:])
-            if not received:
-                return None
-            filled += received
-        return data
+    def _read_exactly(self, count: int) -> bytes | None:
+        with contextlib.suppress(ConnectionError):
+            if len(data := self._reader.read(count)) == count:
+                return data
+        return None

@@ -29,11 +29,10 @@ NO_DEVICE = ("", "NoDevFiles", "-1", "none")
 
 @dataclass(frozen=True)
 class Visibility:
-    """A rank's GPU assignment: the variables to unset, its device index (None without a GPU), and an explanation."""
+    """A rank's GPU assignment: the variables to unset, and its device index (None without a GPU)."""
 
     unset: tuple[str, ...]
     device: int | None
-    reason: str
 
 
 def parse_mask(mask: str) -> tuple[str, ...]:
@@ -85,18 +84,12 @@ def visibility(environ: Mapping[str, str], local_rank: int, ranks_per_host: int,
     `platform` is 'rocm', 'cuda', or '' on a node without GPUs.
     """
     if platform not in MASKS:
-        return Visibility((), None, "this node has no GPU")
+        return Visibility((), None)
     unset = duplicate_masks(environ, platform)
     count = step_gpus(environ, platform)
-    masks = ", ".join(f"{name}={environ[name]}" for name in effective_masks(environ, platform))
-    if count is None:
-        return Visibility(unset, local_rank, f"no mask: device {local_rank}, all GPUs of the node are visible")
-    if count == 0:
-        return Visibility(unset, None, f"{masks}: the job step has no GPU")
-    device = local_rank % count
-    if count < ranks_per_host:
-        return Visibility(unset, device, f"{masks}: device {device}, shared: {count} for {ranks_per_host} ranks")
-    return Visibility(unset, device, f"{masks}: device {device} of {count}, the others stay visible for its peers")
+    if count is None:  # all GPUs of the node are visible
+        return Visibility(unset, local_rank)
+    return Visibility(unset, local_rank % count if count else None)
 
 
 def apply_visibility(environ: Mapping[str, str], visible: Visibility) -> dict[str, str]:

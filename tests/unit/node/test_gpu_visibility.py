@@ -23,7 +23,6 @@ def test_each_rank_gets_its_own_device_and_no_mask_is_narrowed() -> None:
     result = [visibility(environ, rank, 4, "rocm") for rank in range(4)]
     assert [item.device for item in result] == [0, 1, 2, 3]
     assert all(apply_visibility(environ, item) == environ for item in result)
-    assert result[2].reason == "ROCR_VISIBLE_DEVICES=4,5,6,7: device 2 of 4, the others stay visible for its peers"
 
 
 def test_duplicate_masks_are_removed_on_rocm() -> None:
@@ -75,7 +74,7 @@ def test_a_bound_task_sees_its_gpu_as_device_0() -> None:
 @pytest.mark.parametrize("mask", ["", "NoDevFiles", "-1", "-1,0"])
 def test_a_mask_may_hide_all(mask: str) -> None:
     visible = visibility({CUDA: mask}, 0, 1, "cuda")
-    assert visible.device is None and "has no GPU" in visible.reason
+    assert visible.device is None
 
 
 def test_no_mask_and_no_gpu() -> None:
@@ -86,7 +85,6 @@ def test_no_mask_and_no_gpu() -> None:
 def test_more_ranks_than_gpus_share() -> None:
     result = [visibility({CUDA: "0,1"}, rank, 3, "cuda") for rank in range(3)]
     assert [item.device for item in result] == [0, 1, 0]
-    assert "shared: 2 for 3 ranks" in result[2].reason
 
 
 def test_bus_ids_follow_nested_masks() -> None:

@@ -102,7 +102,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     if options["no_wait"]:
         return
     try:
-        code = kubernetes_job.follow(api, request.run, click.echo, lambda message: print_message(f"warning: {message}"))
+        code = kubernetes_job.follow(api, request.run, click.echo, common.warn)
     except KeyboardInterrupt:
         kubectl = f"kubectl -n {api.namespace}"
         print_message(f"detached from the run; `{kubectl} logs -f job/{request.run}` shows it")

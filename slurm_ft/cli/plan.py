@@ -83,8 +83,7 @@ def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: 
     from slurm_ft.plan.output import plan_lines, plan_to_json  # slow: imports the controller
 
     plan = advice.plan(_plan_inputs(run, runs_folder, options))
-    for warning in plan.warnings:
-        click.echo(f"warning: {warning}", err=True)
+    common.warn(*plan.warnings)
     if plot:
         draw_plan(plan, plot)
         common.print_message(f"wrote {plot}")

@@ -13,7 +13,7 @@ import click
 
 from slurm_ft import env
 from slurm_ft.agent.launchers import check_launcher
-from slurm_ft.cli.common import Configured, is_explicit
+from slurm_ft.cli.common import Configured, is_explicit, warn
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
@@ -161,8 +161,7 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
     if backend.uses_slurm:
         for name, value in config.settings(os.environ, Path.cwd()).variables().items():
             os.environ.setdefault(name, value)
-        for warning in job_warnings(os.environ):
-            click.echo(f"warning: {warning}", err=True)
+        warn(*job_warnings(os.environ))
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
         alarm = time_limit_alarm(spec.policy, location.job_id) if backend.has_time_limit else ()

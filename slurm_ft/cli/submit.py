@@ -271,9 +271,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_titan(spec.replica, spec.replicas)
 
     named = {arg: options[name] for name, arg in SBATCH.items()}
-    short = short_limit_warning(options["time_limit"], warning_seconds(spec.policy))
-    if short:
-        click.echo(f"warning: {short}", err=True)
+    warn(short_limit_warning(options["time_limit"], warning_seconds(spec.policy)))
     settings = config.settings(os.environ, Path.cwd())
     runs = Path(options["runs"])
     extra = options["sbatch_args"]

@@ -14,7 +14,7 @@ import click
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
-from slurm_ft.cli.common import is_explicit
+from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.cli.spec_options import folder_name
 from slurm_ft.controller.earlier_jobs import check_same_training
 from slurm_ft.controller.spec_changes import program_of
@@ -97,8 +97,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     if program and ranks:
         check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
         _check_titan_in_script(program, options["command"][1:], ranks, effective)
-    for message in filter(None, (*script_warnings(script), launch, late, short)):
-        click.echo(f"warning: {message}", err=True)
+    warn(*script_warnings(script), launch, late, short)
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
     _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
     if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:

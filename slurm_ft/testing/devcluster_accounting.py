@@ -34,10 +34,7 @@ StorageLoc=slurm_acct_db
 
 def find_database(slurm_root: str = "") -> dict[str, str]:
     """Returns the paths of the accounting programs. Raises LaunchError if one is missing."""
-    try:
-        return find_programs(DATABASE_PROGRAMS, slurm_root)
-    except LaunchError as error:
-        raise LaunchError(error.message, hint=f"`{DATABASE_PACKAGES}`") from None
+    return find_programs(DATABASE_PROGRAMS, slurm_root, hint=f"`{DATABASE_PACKAGES}`")
 
 
 def write_accounting(folder: Path, shape: Shape, port: int) -> None:

@@ -22,6 +22,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_network
+from slurm_ft.util import private
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "srun", "sbatch", "scancel", "scontrol", "sinfo", "setsid")
 SLURM_PROGRAMS = frozenset(PROGRAMS) - {"munged", "setsid"} | {"slurmstepd", "slurmdbd", "sacct", "sacctmgr"}
@@ -142,8 +143,8 @@ def default_folder() -> Path:
     return Path(f"/tmp/slurm-ft-devcluster-{os.getuid()}")
 
 
-def find_programs(names: Iterable[str] = PROGRAMS, slurm_root: str = "") -> dict[str, str]:
-    """Returns the paths of the named programs. Slurm's come from `slurm_root` if it is set."""
+def find_programs(names: Iterable[str] = PROGRAMS, slurm_root: str = "", hint: str = f"`{PACKAGES}`") -> dict[str, str]:
+    """Returns the paths of the named programs. Slurm's come from `slurm_root` if it is set. Raises LaunchError."""
     search_path = os.pathsep.join([os.environ.get("PATH", ""), *SYSTEM_FOLDERS])
     slurm_path = os.pathsep.join(f"{slurm_root}/{folder}" for folder in ("sbin", "bin"))
     programs = {
@@ -156,7 +157,7 @@ def find_programs(names: Iterable[str] = PROGRAMS, slurm_root: str = "") -> dict
             f"{slurm_root} has no {', '.join(missing)} in its bin and sbin", "pass the install prefix of a Slurm build"
         )
     if missing:
-        raise LaunchError(f"not installed on this machine: {', '.join(missing)}", hint=f"`{PACKAGES}`")
+        raise LaunchError(f"not installed on this machine: {', '.join(missing)}", hint)
     return {name: path for name, path in programs.items() if path is not None}
 
 
@@ -221,9 +222,7 @@ def write_files(folder: Path, shape: Shape, ports: list[int]) -> None:
     write_marker(folder, shape, ports)
     for name in ("log", "state", "spool", *(f"spool/{host}" for host in shape.names)):
         (folder / name).mkdir(mode=0o700)
-    key = os.open(folder / "munge.key", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(key, "wb") as file:
-        file.write(os.urandom(128))
+    private.write(folder / "munge.key", os.urandom(128))
     # Slurm needs a character device per GPU but never opens it. A symlink works without root.
     for number in range(shape.gpus):
         (folder / f"gpu{number}").symlink_to("/dev/null")

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import LaunchError, UsageError
+from slurm_ft.errors import UsageError
 from slurm_ft.testing import devcluster_config, images
 from slurm_ft.testing.devcluster_network import BLOCK, cluster_id
 
@@ -109,18 +109,9 @@ class Shape:
 
 def check_machine() -> None:
     """Raises LaunchError if a required program is missing."""
-    try:
-        devcluster_config.find_programs(FROM_DEBIAN)
-        missing = "" if (CNI / "bridge").exists() else f"{CNI}/bridge"
-    except LaunchError as error:
-        missing = error.message.rpartition(": ")[2]
-    if missing:
-        raise LaunchError(f"not installed on this machine: {missing}", hint=f"`{PACKAGES}`")
-    try:
-        devcluster_config.find_programs(PROGRAMS)
-    except LaunchError as error:
-        hint = "in a clone of slurm-ft, `PATH=$PATH:$(scripts/kubernetes_test --only-fetch)` fetches them"
-        raise LaunchError(error.message, hint=hint) from None
+    devcluster_config.find_programs((*FROM_DEBIAN, str(CNI / "bridge")), hint=f"`{PACKAGES}`")
+    hint = "in a clone of slurm-ft, `PATH=$PATH:$(scripts/kubernetes_test --only-fetch)` fetches them"
+    devcluster_config.find_programs(PROGRAMS, hint=hint)
 
 
 def pod_range(subnet: int, node: int) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from slurm_ft.testing import devcluster_quota as quota
 from slurm_ft.testing.devcluster_config import Shape
 from slurm_ft.testing.devcluster_network import Network, sweep
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
-from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm, resolve
+from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
 
 COMMAND_TIMEOUT = 3.0  # seconds per Slurm command; callers retry
 USABLE = frozenset({"idle", "mixed", "allocated", "completing"})
@@ -92,20 +92,6 @@ class DevCluster(FolderCluster):
         )
         super().__init__(folder, die_with)
 
-    @classmethod
-    def attach(cls, folder: str | os.PathLike[str] | None = None) -> DevCluster:
-        """Returns the cluster in `folder`, which another process may have started.
-
-        Raises:
-            UsageError: The directory does not contain such a cluster.
-        """
-        path = resolve(folder)
-        config.check_folder(path)
-        shape, _ = config.read_marker(path)
-        cluster = cls(folder=path)
-        cluster.shape = shape
-        return cluster
-
     @property
     def hosts(self) -> tuple[str, ...]:
         """The node names."""
@@ -132,11 +118,6 @@ class DevCluster(FolderCluster):
         """Returns `command`, wrapped so that it can reach the nodes if `netns` is set. Run it with `environ`."""
         return self.network.beside(command) if self.shape.netns else command
 
-    @property
-    def environ(self) -> dict[str, str]:
-        """The full environment for commands on this cluster, without the variables of an enclosing Slurm job."""
-        return {**outside_slurm(), **self.settings}
-
     # -- start and stop
 
     def _check_machine(self) -> None:
@@ -147,7 +128,7 @@ class DevCluster(FolderCluster):
             devcluster_accounting.find_database(self.shape.slurm_root)
 
     def _load_shape(self) -> None:
-        self.shape = config.shape_of(self.folder) or self.shape
+        self.shape, _ = config.read_marker(self.folder)
 
     def _start(self) -> None:
         deadline = time.monotonic() + self.START_SECONDS

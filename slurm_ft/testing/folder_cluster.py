@@ -56,6 +56,27 @@ class FolderCluster(ABC):
         self.folder = resolve(folder)
         self.owner = os.getpid() if die_with is None else die_with
 
+    @classmethod
+    def attach(cls, folder: str | os.PathLike[str] | None = None) -> Self:
+        """Returns the cluster in `folder`, which another process may have started.
+
+        Raises:
+            UsageError: The directory does not contain such a cluster.
+        """
+        cluster = cls(folder=folder, die_with=None)
+        config.check_folder(cluster.folder)
+        cluster._load_shape()
+        return cluster
+
+    @property
+    @abstractmethod
+    def settings(self) -> dict[str, str]: ...
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """The full environment for commands on this cluster, without the variables of an enclosing Slurm job."""
+        return {**outside_slurm(), **self.settings}
+
     def __enter__(self) -> Self:
         self.up()
         return self
@@ -102,7 +123,8 @@ class FolderCluster(ABC):
         with self._lock():
             if not self.folder.exists():
                 return  # another `down` was faster
-            self._load_shape()
+            with suppress(UsageError):  # a cluster with a damaged directory must stop too
+                self._load_shape()
             self._stop(grace)
             if not keep:
                 config.clear_folder(self.folder)
@@ -127,7 +149,7 @@ class FolderCluster(ABC):
 
     @abstractmethod
     def _load_shape(self) -> None:
-        """Loads the shape of the existing cluster from the directory."""
+        """Loads the shape of the existing cluster from the directory. Raises UsageError."""
 
     @abstractmethod
     def _start(self) -> None:

@@ -25,7 +25,7 @@ from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import kubecluster_config as config
-from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS, check_folder
+from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS
 from slurm_ft.testing.devcluster_network import Network, sweep
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
@@ -67,18 +67,6 @@ class KubeCluster(FolderCluster):
         self.shape = Shape(nodes, gpus)
         super().__init__(folder or f"/tmp/slurm-ft-kubecluster-{os.getuid()}", die_with)
 
-    @classmethod
-    def attach(cls, folder: str | os.PathLike[str] | None = None) -> KubeCluster:
-        """Returns the cluster in `folder`, which another process may have started.
-
-        Raises:
-            UsageError: The directory does not contain such a cluster.
-        """
-        cluster = cls(folder=folder)
-        check_folder(cluster.folder)
-        cluster.shape = config.read_shape(cluster.folder)
-        return cluster
-
     @property
     def nodes(self) -> tuple[str, ...]:
         """The node names."""
@@ -99,11 +87,6 @@ class KubeCluster(FolderCluster):
         """The environment variables that point kubectl at this cluster."""
         return {"KUBECONFIG": str(self.folder / "kubeconfig")}
 
-    @property
-    def environ(self) -> dict[str, str]:
-        """The full environment for commands on this cluster, without the variables of an enclosing Slurm job."""
-        return {**outside_slurm(), **self.settings}
-
     # -- start and stop
 
     def _check_machine(self) -> None:
@@ -112,8 +95,7 @@ class KubeCluster(FolderCluster):
         config.check_machine()
 
     def _load_shape(self) -> None:
-        with suppress(UsageError):
-            self.shape = config.read_shape(self.folder)
+        self.shape = config.read_shape(self.folder)
 
     def _start(self) -> None:
         deadline = time.monotonic() + self.START_SECONDS

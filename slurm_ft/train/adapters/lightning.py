@@ -324,14 +324,14 @@ class LightningAdapter:
         rescued = os.path.abspath(Path(path).with_name(RESCUED))
 
         def move() -> tuple[int, Any] | None:
-            newest = checkpoints.candidates(files.is_lightning_checkpoint)
-            if not (newest and newest[0].path == os.path.abspath(path) and os.path.isfile(path)):
+            newest = checkpoints.newest(files.is_lightning_checkpoint)
+            if not (newest and newest.path == os.path.abspath(path) and os.path.isfile(path)):
                 return None
             try:
                 os.replace(path, rescued)
             except OSError:  # the script's write may still succeed
                 return None
-            return newest[0].step, checkpoints.record(newest[0].path)
+            return newest.step, checkpoints.record(newest.path)
 
         if moved := group.broadcast(move):
             checkpoints.add(moved[0], rescued, moved[1])

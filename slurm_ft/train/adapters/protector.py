@@ -380,7 +380,8 @@ class Protector:
     @property
     def resumes_from_checkpoint(self) -> bool:
         """Whether the state comes from the framework's checkpoint. It is known after the start."""
-        return self._resumed is not None and self._resumed.source == DISK
+        resumed = self._recovery.resumed
+        return resumed is not None and resumed.source == DISK
 
     @property
     def replaying(self) -> bool:

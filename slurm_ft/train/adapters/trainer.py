@@ -328,8 +328,8 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
 
     def _rotate(self) -> None:
         args = self._trainer.args
-        newest = self.protector.checkpoints.candidates(lambda path: files.trainer_step(path) is not None)
-        resume_point = newest[0].path if newest else None
+        newest = self.protector.checkpoints.newest(lambda path: files.trainer_step(path) is not None)
+        resume_point = newest.path if newest else None
         with contextlib.suppress(FileNotFoundError):  # with save_on_each_node, another rank may be deleting them too
             files.rotate(
                 args.output_dir, args.save_total_limit, self._trainer.state.best_model_checkpoint, resume_point

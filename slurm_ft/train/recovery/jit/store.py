@@ -35,7 +35,7 @@ from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
 from slurm_ft.train.runtime.exchange import ByteExchange
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
-from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.errors import InvalidState, Misfit
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
@@ -411,7 +411,7 @@ class JitStore:
         record = pickle.loads(data)
         sources = self._sources
         if record["digest"] != self._digest:
-            raise InvalidState("it belongs to another model or optimizer")
+            raise Misfit("it belongs to another model or optimizer")
         small_state = self._read_small_state(reader, record)
         self.replay_gradient_orders(record["orders"])
         layout = MemoryLayout.from_bytes(*record["layout"])

@@ -30,7 +30,7 @@ from slurm_ft.train.recovery.memory.snapshots import CHECKSUM_BYTES, RunningChec
 from slurm_ft.train.runtime import collectives, weights
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.codec import encode
-from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.errors import InvalidState, Misfit
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.tensor_bytes import as_bytes
@@ -116,7 +116,7 @@ class StoredSnapshots:
         """Raises InvalidState if this rank's file is unusable."""
         snapshot = Snapshot(self._map(candidate), STORED_NUMBER)
         if snapshot.record.get("digest") != self._digest:
-            raise InvalidState("it belongs to another model or optimizer")
+            raise Misfit("it belongs to another model or optimizer")
         snapshot.check()
         for name, tensor in snapshot.tensors().items():
             if name.startswith(("model.", "optimizer.")) and not all_finite(tensor, allow_inf=True):

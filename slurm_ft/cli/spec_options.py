@@ -46,7 +46,12 @@ spec_options = common.options(
     click.option("--name", help="Name of the run.  [default: the program's name]"),
     click.option("--run-dir", type=click.Path(),
                  help="Run folder for logs and checkpoints. Reuse it to resume.  [default: RUNS/NAME-JOBID]"),
-    click.option("--force-resume", is_flag=True, help="Resume in --run-dir even if a different program created it."),
+    click.option(
+        "--force-resume",
+        is_flag=True,
+        help="Resume in --run-dir even if a different program created it, the run has finished and was changed since, "
+        "or its newest state does not fit this job.",
+    ),
     click.option("--runs", type=click.Path(), metavar="DIR", default="runs", show_default=True, help=RUNS_HELP),
     click.option("--replicas", type=int, help="Number of data-parallel model replicas. Each restarts independently."),
     click.option("--min-replicas", type=int, default=1, show_default=True,

@@ -80,11 +80,12 @@ class Recovery:
         self._offers: dict[Candidate, Store] = {}
         self._has_fallen_back = training is not None and bool(training.entry.rejected)
         self._changes: list[str] = []
+        self._edits: list[str] = []  # since the run has succeeded
         self._is_forced = training is not None and training.submission.force_resume
         self.is_restart = training is not None and training.is_restarted
         """Whether the training has begun before, and the user has not resubmitted the run since."""
         self.is_requested = True
-        """Whether the script has asked to resume. Only the adapters resume without that."""
+        """Whether the script has asked to resume, or may have more steps than it has said."""
         self.chosen: Candidate | None = None
         self.resumed: Candidate | None = None
         """What `restore` has loaded, or the checkpoint that the script has loaded by itself."""
@@ -196,14 +197,19 @@ class Recovery:
             conditions.require_no(self._changes, describe(resumed), training.has_same_files)
         if resumed and resumed.source != DISK and not training.entry.submission and training.entry.released_key:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
-        if resumed and self._resumes_old_result() and resumed.step == training.entry.finished:
-            finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
-            warn("nothing_to_train", f"{finished}; to train it again, use a new --run-dir")
+        self._warn_of_old_result()
         is_repeated = training.may_be_repeated or training.entry.is_over or (training.entry.has_started and not resumed)
         if training.is_writer:
             progress.report_training(is_repeated and not training.is_extended)
         self._changes = []
         training.start(self.conditions, has_resumed=resumed is not None)
+
+    def verify_end(self) -> None:
+        """Follows a loop that has made no update. It declares no length, so only its end shows that it has no more."""
+        if self.resumed and self.resumed.source != DISK:  # otherwise the script has loaded its own checkpoint
+            self.is_requested = False
+            self._require_unchanged_result(self.resumed)
+            self._warn_of_old_result()
 
     def _resumes_old_result(self) -> bool:
         training = self._training
@@ -212,14 +218,20 @@ class Recovery:
     def _require_unchanged_result(self, resumed: Candidate | None) -> None:
         """Without a resume, the script would train again. With one, it would save the old weights as its result."""
         training = self._training
-        is_checked_here = training is not None and training.is_writer and not self._is_forced
-        if not (training and resumed and is_checked_here and self._resumes_old_result()):
+        if not (resumed and training and training.is_writer and training.is_old_result) or self._is_forced:
             return
-        if found := [*_changes_since_success(training), *self._changes]:
+        self._edits += [*_changes_since_success(training), *self._changes]  # the training's start overwrites its entry
+        if self._edits and self._resumes_old_result():
             refusal.refuse(
-                f"it has finished in an earlier job, and would return that result although {found[0]}",
+                f"it has finished in an earlier job, and would return that result although {self._edits[0]}",
                 "use a new --run-dir to train it again, or add --force-resume to keep the result",
             )
+
+    def _warn_of_old_result(self) -> None:
+        resumed = self.resumed
+        if resumed and self._training and self._resumes_old_result() and resumed.step == self._training.entry.finished:
+            finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
+            warn("nothing_to_train", f"{finished}; to train it again, use a new --run-dir")
 
     # Reporting
 

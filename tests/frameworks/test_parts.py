@@ -21,8 +21,8 @@ from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
 from slurm_ft.train.recovery.jit import shares, store, trigger  # noqa: E402
 from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
-from slurm_ft.train.recovery.loop_recovery import LoopRecovery  # noqa: E402
 from slurm_ft.train.recovery.memory import snapshots  # noqa: E402
+from slurm_ft.train.recovery.stored_states import StoredStates  # noqa: E402
 from slurm_ft.train.runtime import progress  # noqa: E402
 from slurm_ft.train.state import data_position, rank_state  # noqa: E402
 from slurm_ft.train.state.errors import InvalidState  # noqa: E402
@@ -133,11 +133,13 @@ def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):
     (share,) = tmp_path.glob("step-*/1")
     share.write_bytes(share.read_bytes()[:-4] + b"flip")
     training = journal.Training(tmp_path)
-    loop = LoopRecovery(training, resume.Resume(training), second.sources, second.store, None)
+    stored = StoredStates(training, second.store).store
+    recovery = resume.Recovery(training)
+    recovery.offer(stored)
+    recovery.choose()
     with pytest.raises(RuntimeError, match="corrupt"):
-        loop.restore(*loop.candidates())
-    loop.close()
-    assert loop.candidates() == [] and list(tmp_path.glob("set-aside/step-1*"))
+        recovery.restore()
+    assert stored.candidates() == [] and list(tmp_path.glob("set-aside/step-1*"))
 
 
 @pytest.mark.parametrize(("blocked", "written"), [((), 2), ((2,), 1), ((1, 2), 0), ((0, 1, 2), None)])

@@ -165,7 +165,8 @@ def test_newest_snapshot_of_all_ranks_is_stored_from_a_lost_nodes_copy(cluster):
     cluster.snapshot(8, 0)
     assert cluster.survey(running={0: 1}).unstored == []
     cluster.hosts["h1"].die()
-    assert cluster.survey(saved={0: 7}).unstored == []
+    assert cluster.survey(saved={0: 8}).unstored == []
+    assert cluster.survey(saved={0: 7}).unstored == [manifest]  # the script's own checkpoint may be less complete
     assert cluster.survey(running={0: 2}).unstored == [manifest]
     data = (cluster.store(manifest) / manifest.of_rank(1)).read_bytes()
     parts = Parts.of(b"[]", 4096, 2)

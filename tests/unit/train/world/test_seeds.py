@@ -44,8 +44,11 @@ def test_seeds_repeat_only_in_the_same_process_of_the_same_run(project, new_proj
     arguments = "--out", "out/2026-01-02_10-00-00"
     others = train(project, *arguments, rank=1), train(project, *arguments, replica=1), train(other_run, *arguments)
     assert all_differ(first, second, *others)
+    other_run.restart()
+    assert train(other_run, "--out", "out/2026-01-03_08-00-00") == others[-1]
     project.restart()
-    assert [train(project, "--out", "out/2026-01-03_08-00-00") for _ in range(2)] == [first, second]
+    assert train(project, "--out", "out/2026-01-02_10-00-01") == second
+    assert all_differ(first, second, train(project, "--out", "out/2026-01-03_08-00-00"))
 
 
 def test_loop_that_skips_finished_trainings(project):

@@ -42,7 +42,7 @@ class Submission:
 
 @dataclass(frozen=True)
 class Success:
-    """What a run that has ended with exit code 0 was made from, and the IDs of the submissions `since`.
+    """What the submission `id`, which has ended with exit code 0, was made from, and the IDs of those `since`.
 
     `files` are those of train/world/results.py, or None if they were not pinned.
     """
@@ -50,6 +50,7 @@ class Success:
     command: str
     files: dict[str, Any] | None
     since: list[str]
+    id: str = ""
 
 
 def begin_submission(
@@ -71,7 +72,8 @@ def begin_submission(
         current = Submission(secrets.token_hex(8), job_id)
         success = previous.success
         if succeeded_with is not None:
-            success = Success(previous.command, succeeded_with if previous.pins_files else None, since=[])
+            files = succeeded_with if previous.pins_files else None
+            success = Success(previous.command, files, since=[], id=previous.id)
         if success is not None:
             current = replace(current, success=replace(success, since=[*success.since, current.id]))
         _unpin_files(paths)

@@ -57,7 +57,8 @@ def claim(start: Start) -> Training:
     for each in known:
         each.submission = submission
     usable = {each.folder.name: each for each in known if not each.entry.abandoned}
-    match = _match_released(start, usable.values()) or recognize(start.identity, list(map(_known, usable.values())))
+    described = [_known(each, start.identity, known) for each in usable.values()]
+    match = _match_released(start, usable.values()) or recognize(start.identity, described)
     training = usable.get(match.key)
     if training is not None and training.has_lost_its_result:
         warn("result_lost", "training again, because the best checkpoint of this training was overwritten or deleted")
@@ -77,28 +78,36 @@ def claim(start: Start) -> Training:
     return training
 
 
-def _known(training: Training) -> Known:
+def _known(training: Training, new: Identity, known: Sequence[Training]) -> Known:
     entry = training.entry
+    # With --no-pin-files, any restart may bring an edit. But only the user's resubmission can rename a training.
+    may_be_edited = not training.has_same_files and entry.identity.name == new.name
     return Known(
         training.folder.name,
         entry.identity,
         is_over=entry.is_over,
         is_claimed=training.is_claimed,
-        is_resubmitted=not training.has_same_files,
+        is_resubmitted=training.is_resubmitted or may_be_edited,
         is_meant=training.is_old_result,
-        may_be_skipped=entry.may_be_skipped,
+        may_be_skipped=entry.may_be_skipped or _was_passed_by(training, known),
         saved_weights=entry.saved_weights,
     )
+
+
+def _was_passed_by(training: Training, known: Sequence[Training]) -> bool:
+    """Returns whether this attempt has started a later training of the same name, and so has skipped this one."""
+    named = [each for each in known if each.entry.identity.name == training.entry.identity.name]
+    repeated = [each.entry.identity.settings for each in named if each.entry.abandoned]  # these get new numbers
+    started = (each.entry for each in named if each.is_claimed and each.entry.identity.settings not in repeated)
+    return any(entry.number > training.entry.number for entry in started)
 
 
 def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
     waiting = [each for each in usable if each.entry.released_key and not each.is_claimed]
     keys = released.keys(start.name) if waiting else ()
-    for each in waiting:
-        is_same = each.entry.released_key in keys and not changes(each.entry.conditions, start.identity.settings)
-        if is_same:
-            return Match(each.folder.name)
-    return None
+    same_place = [each for each in waiting if each.entry.released_key in keys]
+    same = [each for each in same_place if not changes(each.entry.conditions, start.identity.settings)]
+    return Match(same[0].folder.name) if len(same) == 1 else None
 
 
 def _begin(start: Start, known: Sequence[Training]) -> Training:
@@ -159,7 +168,8 @@ def _would_duplicate(start: Start, earlier: Training) -> bool:
     old = earlier.entry.identity
     has_its_seed = bool(start.seed) and earlier.entry.draws.startswith(start.seed) and start.is_unseeded is not False
     is_equal = old.weights == new.weights and not changes(old.settings | old.data, new.settings | new.data)
-    return earlier.entry.is_over and has_its_seed and is_equal and not new.has_loaded
+    is_same_loop = has_its_seed and old.inputs == new.inputs
+    return earlier.entry.is_over and is_same_loop and is_equal and not new.has_loaded
 
 
 def _has_other_draws(training: Training, start: Start) -> bool:

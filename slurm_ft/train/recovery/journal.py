@@ -135,6 +135,10 @@ class Entry:
     def is_over(self) -> bool:
         return self.finished is not None or self.superseded
 
+    @property
+    def submission_id(self) -> str:
+        return self.submission.partition(".")[0]
+
     def usable_checkpoints(self) -> list[Saved]:
         """Returns the checkpoints that are files, still exist and were not rejected, with the last written first."""
         listed = (each for each in reversed(self.checkpoints) if each.path not in self.rejected)
@@ -260,7 +264,12 @@ class Training:
     @property
     def is_restarted(self) -> bool:
         """Whether an earlier attempt has come as far as training, and the user has done nothing since."""
-        return self.entry.has_started and self.entry.submission.partition(".")[0] == _submission_id()
+        return self.entry.has_started and not self.is_resubmitted
+
+    @property
+    def is_resubmitted(self) -> bool:
+        """Whether the user has submitted the run again since it last started."""
+        return self.entry.submission_id != _submission_id()
 
     @property
     def has_same_files(self) -> bool:
@@ -275,8 +284,7 @@ class Training:
     def is_old_result(self) -> bool:
         """Whether it belongs to a run that has ended with exit code 0, and that the user has submitted again."""
         success = self.submission.success
-        is_finished = self.entry.finished is not None
-        return success is not None and is_finished and self.entry.trained_in not in success.since
+        return success is not None and self.entry.is_over and self.entry.trained_in not in success.since
 
     @property
     def has_lost_its_result(self) -> bool:

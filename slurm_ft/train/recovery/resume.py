@@ -257,6 +257,9 @@ def _changes_since_success(training: Training) -> list[str]:
     assert success is not None
     if success.files is None:
         return ["its files were not pinned, and may have changed"]
+    last_start = training.entry.submission_id
+    if success.id and last_start and last_start not in (success.id, *success.since):
+        return ["the last job has skipped it, so its files may have changed"]
     old = training.entry.identity
     new = training.identity
     found = [f"{path} has changed" for path in results.changed_files(success.files)]

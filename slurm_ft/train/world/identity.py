@@ -14,7 +14,8 @@ one name apart. The first row that applies decides:
     5  it has finished, with these inputs and initial weights                   that one, unless it may be skipped
 
     after a resubmission, which may change anything
-    6  one is left, and was interrupted; or there is just one, and it is meant  that one
+    6  one is left, and was interrupted; or there is just one, and it is meant  that one, unless the change is to a
+                                                                                setting in which the others differ
     7  none, but the run's only training was interrupted, and has these         that one
        settings or these inputs
 
@@ -124,7 +125,8 @@ def is_longer(new: Identity, old: Identity) -> bool:
         value = identity.settings.get(name, "None")
         return 0.0 if value == "None" else float(value)
 
-    return any(length(new, name) > length(old, name) > 0 for name in LENGTHS)
+    has_step_limit = length(new, "max_steps") > 0  # Trainer then ignores the epochs
+    return any(length(new, name) > length(old, name) > 0 for name in (["max_steps"] if has_step_limit else LENGTHS))
 
 
 def _has_same_settings(known: Known, new: Identity) -> bool:
@@ -175,5 +177,14 @@ def _meant_by_resubmission(new: Identity, named: Sequence[Known], known: Sequenc
     if not named:
         is_related = old.inputs == new.inputs or not changes(old.settings, new.settings)
         return only if len(known) == 1 and is_related and not only.is_over else None
+    if _changes_swept_setting(new, old, named):
+        return None
     is_meant = len(named) == 1 and (only.is_meant or is_longer(new, old))
     return only if is_meant or not only.is_over else None
+
+
+def _changes_swept_setting(new: Identity, old: Identity, named: Sequence[Known]) -> bool:
+    """If the trainings of a name differ in a setting, a new value of it may be one more training."""
+    peers = [each.identity.settings for each in named if each.identity.stage == old.stage]
+    changed = (name for name, value in new.settings.items() if old.settings.get(name, value) != value)
+    return any(len({settings.get(name) for settings in peers}) > 1 for name in changed if name not in LENGTHS)

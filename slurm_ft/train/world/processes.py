@@ -154,7 +154,7 @@ class ProcessLog:
         first: dict[tuple[str, str], Process] = {}  # in each submission, before a wrapper has added arguments
         latest: dict[str, Process] = {}
         for process in self.earlier:
-            if process.identity:
+            if process.identity and process.program == self.this.program:
                 first.setdefault((process.identity, process.submission), process)
                 latest[process.identity] = process
         for identity, process in latest.items():

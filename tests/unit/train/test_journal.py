@@ -97,7 +97,6 @@ def test_training_whose_best_model_is_gone_is_repeated_in_its_place(run, tmp_pat
         assert [run.train(lr=0.1), run.train(lr=0.2)] == [2, 1]
 
 
-@pytest.mark.xfail(strict=True, reason="a finished training that this attempt has passed by is still recognized")
 def test_skipped_training_is_not_taken_for_a_later_one(run):
     """A grid over a loss, which no setting shows, and a learning rate."""
     run.train(lr=0.1)
@@ -140,7 +139,6 @@ def test_resubmission_with_another_seed_and_directory_is_another_training(run):
     assert "another_training" in run.warnings
 
 
-@pytest.mark.xfail(strict=True, reason="the last interrupted training of a name is continued by any other")
 def test_value_that_a_resubmission_adds_to_a_sweep_does_not_continue_another(run):
     run.train(lr=0.1)
     run.train(lr=0.2, finishes=False)
@@ -156,7 +154,6 @@ def test_restart_that_picks_up_edits_is_still_automatic(run):
     assert training.is_restarted and not training.has_same_files
 
 
-@pytest.mark.xfail(strict=True, reason="with --no-pin-files, a restart counts as a resubmission")
 def test_restart_that_picks_up_edits_does_not_continue_another_trial(run):
     run.submit(pin_files=False)
     run.train("trial-0", lr=0.1, finishes=False)

@@ -156,7 +156,6 @@ def test_loop_that_declares_no_length_is_refused_when_it_ends_without_an_update(
         recovery.verify_end()
 
 
-@pytest.mark.xfail(strict=True, reason="the files of a success replace those of the training, even if it was skipped")
 def test_success_that_skips_the_training_does_not_vouch_for_an_edit(run):
     fix_loss(run)
     run.submit(after=0)

@@ -144,7 +144,6 @@ def test_variable_that_the_script_names_tells_processes_apart(run, monkeypatch):
     assert with_loss("plain") not in first
 
 
-@pytest.mark.xfail(strict=True, reason="row 7 gives the only interrupted process to another program")
 def test_program_that_a_resubmission_adds_leaves_the_training_its_seeds(run):
     first = start("train.py", finishes=False)
     run.restart(by_user=True)

@@ -58,6 +58,8 @@ def test_other_clusters_are_unaffected_and_imports_stay_light(tmp_path: Path) ->
         "slurm_ft.submit",
         "slurm_ft.submit.submitit_files",
         *(f"slurm_ft.submitit_plugin{name}" for name in ("", *(f".{module}" for module in plugin_modules))),
+        "slurm_ft.util",
+        "slurm_ft.util.lazy",
     ]
 
 

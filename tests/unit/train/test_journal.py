@@ -105,6 +105,16 @@ def test_skipped_training_is_not_taken_for_a_later_one(run):
     assert [run.train(lr=0.2), run.train(lr=0.1)] == [1, 2]
 
 
+@pytest.mark.xfail(strict=True, reason="a training with the settings of an abandoned one passes no other by")
+def test_skipped_training_is_not_taken_for_a_later_one_after_a_second_failure(run):
+    run.train(lr=0.1)
+    run.train(lr=0.2, finishes=False)
+    run.restart()
+    assert [run.train(lr=0.2), run.train(lr=0.1, finishes=False)] == [1, 2]
+    run.restart()
+    assert [run.train(lr=0.1), run.train(lr=0.2)] == [2, 3]
+
+
 # Resubmissions
 
 
@@ -237,6 +247,12 @@ def test_training_with_the_draws_of_a_skipped_one_needs_new_seeds(run):
     assert run.train("member-1", process_seed="b", weights="other") == 1
 
 
+def test_training_with_other_arguments_may_repeat_the_draws_of_a_finished_one(run):
+    run.train("focal", argv=["--loss=focal"], process_seed="a")
+    run.submit(after=0)
+    assert run.train("hinge", argv=["--loss=hinge"], process_seed="a") == 1
+
+
 def test_script_that_seeds_itself_may_repeat_its_draws(run):
     run.train("member-0")
     run.restart()
@@ -307,6 +323,12 @@ def test_call_stack_tells_the_trainings_of_9f0bc990_apart(run):
     store_notes(run, "other", NOTES_OF_9F0BC990)
     store_notes(run, "this", NOTES_OF_9F0BC990 | {"key": "4505b202defe"})
     assert claim_in_loop(run, "focal") == ["this"]
+
+
+def test_trainings_of_an_earlier_release_with_one_call_stack_are_not_guessed(run):
+    for folder in ("first", "second"):
+        store_notes(run, folder, NOTES_OF_9F0BC990 | {"key": "4505b202defe"})
+    assert claim_in_loop(run, "focal")[0] not in ("first", "second")
 
 
 def test_training_of_an_earlier_release_is_known_by_its_name(run):

@@ -115,6 +115,23 @@ def test_edited_run_resumes(run, job, given):
     assert train(run, **given) == 10
 
 
+def test_more_epochs_do_not_extend_a_training_that_its_steps_limit(run):
+    train(run, name="limited", num_train_epochs=3)
+    fix_loss(run)
+    run.submit(after=0)
+    with pytest.raises(Refused, match=REMEDY):
+        train(run, name="limited", num_train_epochs=5)
+
+
+def test_training_that_the_script_has_broken_off_is_an_old_result_too(run):
+    train(run, name="pruned", finishes=False)
+    train(run, name="pruned", lr=0.2)
+    fix_loss(run)
+    run.submit(after=0)
+    with pytest.raises(Refused, match=REMEDY):
+        train(run, name="pruned")
+
+
 def test_edited_run_without_a_state_trains_again(run):
     (run.folder / "out" / "checkpoint-10").rmdir()
     fix_loss(run)

@@ -149,6 +149,9 @@ class Catalog:
             f"moved {subject} to {moved[0]}: {why}" if moved else f"dropped {subject}: {why}",
         )
 
+    def delete_all(self) -> None:
+        self._delete_except([], self._survey())
+
     def delete_earlier_results(self) -> None:
         """Follows the end of a training. A sweep would otherwise fill the disk with the final states of all others."""
         for other in self.training.others if self.training.is_writer else ():
@@ -156,9 +159,8 @@ class Catalog:
             is_earlier = other.entry.number < self.training.entry.number
             if is_earlier and other.entry.is_over and other.entry.has_copies and not is_running:
                 other.hosts = self.training.hosts
-                catalog = Catalog(other)
                 with contextlib.suppress(OSError, *FAILURES):
-                    catalog._delete_except([], catalog._survey())
+                    Catalog(other).delete_all()
                     with other.changing() as entry:
                         entry.has_copies = False
 

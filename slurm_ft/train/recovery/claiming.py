@@ -63,7 +63,9 @@ def claim(start: Start) -> Training:
     if training is not None and training.has_lost_its_result:
         warn("result_lost", "training again, because the best checkpoint of this training was overwritten or deleted")
         training.abandon()
+        place = training.entry.place
         training = _begin(start, known)
+        training.entry.replaces = place
     elif training is None:
         waiting = [each for each in usable.values() if not each.is_claimed]
         _announce_new(start, waiting, [usable[key] for key in match.in_doubt], submission.force_resume)
@@ -96,10 +98,9 @@ def _known(training: Training, new: Identity, known: Sequence[Training]) -> Know
 
 def _was_passed_by(training: Training, known: Sequence[Training]) -> bool:
     """Returns whether this attempt has started a later training of the same name, and so has skipped this one."""
-    named = [each for each in known if each.entry.identity.name == training.entry.identity.name]
-    repeated = [each.entry.identity.settings for each in named if each.entry.abandoned]  # these get new numbers
-    started = (each.entry for each in named if each.is_claimed and each.entry.identity.settings not in repeated)
-    return any(entry.number > training.entry.number for entry in started)
+    started = (each.entry for each in known if each.is_claimed)
+    named = (entry for entry in started if entry.identity.name == training.entry.identity.name)
+    return any(entry.place > training.entry.place for entry in named)
 
 
 def _match_released(start: Start, usable: Collection[Training]) -> Match | None:

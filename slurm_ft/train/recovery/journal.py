@@ -55,6 +55,8 @@ class Entry:
     """As at its first start in the latest submission."""
     number: int = 0
     """Unique within the replica, in the order of the first starts."""
+    replaces: int | None = None
+    """The place of the training whose lost result it repeats."""
     draws: str = ""
     """Says which random numbers its start-up has drawn: the process's seed, and how many trainings came before."""
     conditions: dict[str, str] = field(default_factory=dict)
@@ -134,6 +136,11 @@ class Entry:
     @property
     def is_over(self) -> bool:
         return self.finished is not None or self.superseded
+
+    @property
+    def place(self) -> int:
+        """Where it is among the trainings of the command."""
+        return self.number if self.replaces is None else self.replaces
 
     @property
     def submission_id(self) -> str:

@@ -32,6 +32,8 @@ PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
 DESCRIPTIONS = {JIT: "the just-in-time checkpoint", SNAPSHOT: "the snapshot", LIVE: "live memory"}
 DESCRIPTIONS[NEIGHBOR] = DESCRIPTIONS[SNAPSHOT]
+DATA = ("the number of training examples", "the training data")
+"""How the conditions of state/datasets.py begin."""
 OTHER_DRAWS = "its start-up has drawn other random numbers, and its data cannot be compared"
 
 
@@ -80,6 +82,7 @@ class Recovery:
         self._offers: dict[Candidate, Store] = {}
         self._has_fallen_back = training is not None and bool(training.entry.rejected)
         self._changes: list[str] = []
+        self._redrawn: list[str] = []  # the changes that other random numbers may have caused
         self._edits: list[str] = []  # since the run has succeeded
         self._is_forced = training is not None and training.submission.force_resume
         self.is_restart = training is not None and training.is_restarted
@@ -181,10 +184,10 @@ class Recovery:
     def compare(self, current: Conditions) -> None:
         """Takes this attempt's data and settings, as rank 0 sees them."""
         self._changes = changes(self.conditions, current)
+        data = {name: value for name, value in current.items() if name.startswith(DATA)}
+        if self._training is not None and self._training.has_other_draws:
+            self._redrawn = changes(self.conditions, data) if data else [OTHER_DRAWS]
         self.conditions = dict(current)
-        has_data = any("training examples" in name for name in current)
-        if self._training is not None and self._training.has_other_draws and not has_data:
-            self._changes.append(OTHER_DRAWS)
 
     def verify(self) -> None:
         """Precedes the first update. Stops a restart that would continue its state with other data or settings."""
@@ -193,6 +196,11 @@ class Recovery:
         if training is None:
             return
         self._require_unchanged_result(resumed)
+        if resumed and self._redrawn and not self._is_forced:  # not even a resubmission means another split
+            refusal.refuse(
+                f"{describe(resumed)} may be of another random split of the data: {self._redrawn[0]}",
+                "seed the split of each training; with --force-resume, a resubmission goes on regardless",
+            )
         if resumed:
             conditions.require_no(self._changes, describe(resumed), training.has_same_files)
         if resumed and resumed.source != DISK and not training.entry.submission and training.entry.released_key:
@@ -202,6 +210,7 @@ class Recovery:
         if training.is_writer:
             progress.report_training(is_repeated and not training.is_extended)
         self._changes = []
+        self._redrawn = []
         training.start(self.conditions, has_resumed=resumed is not None)
 
     def verify_end(self) -> None:

@@ -125,8 +125,8 @@ def is_longer(new: Identity, old: Identity) -> bool:
         value = identity.settings.get(name, "None")
         return 0.0 if value == "None" else float(value)
 
-    has_step_limit = length(new, "max_steps") > 0  # Trainer then ignores the epochs
-    return any(length(new, name) > length(old, name) > 0 for name in (["max_steps"] if has_step_limit else LENGTHS))
+    ignored = "num_train_epochs" if length(new, "max_steps") > 0 else ""  # as by Trainer
+    return any(length(new, name) > length(old, name) > 0 for name in LENGTHS if name != ignored)
 
 
 def _has_same_settings(known: Known, new: Identity) -> bool:

@@ -105,7 +105,6 @@ def test_skipped_training_is_not_taken_for_a_later_one(run):
     assert [run.train(lr=0.2), run.train(lr=0.1)] == [1, 2]
 
 
-@pytest.mark.xfail(strict=True, reason="a training with the settings of an abandoned one passes no other by")
 def test_skipped_training_is_not_taken_for_a_later_one_after_a_second_failure(run):
     run.train(lr=0.1)
     run.train(lr=0.2, finishes=False)

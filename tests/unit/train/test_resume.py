@@ -196,3 +196,23 @@ def test_repeated_work_is_reported_as_such(run):
     run.train()
     assert reported(FakeStore(disk(8))) == ["repeat", "healed"]
     assert reported(name="next") == ["new"]
+
+
+@pytest.mark.parametrize("by_user", [False, True])
+@pytest.mark.parametrize(("first", "second"), [({}, {}), ({"the training data": "#a"}, {"the training data": "#b"})])
+def test_other_random_numbers_do_not_continue_a_state_on_another_split(run, by_user, first, second):
+    def start(seed, data):
+        recovery = offer(run.claim(process_seed=seed), FakeStore(disk(5)))
+        recovery.choose()
+        recovery.restore()
+        recovery.compare(data)
+        recovery.verify()
+
+    start("a", first)
+    run.restart()
+    start("a", first)
+    run.restart(by_user)
+    with pytest.raises(Refused, match="another random split"):
+        start("b", second)
+    run.submit(force=True)
+    start("b", second)

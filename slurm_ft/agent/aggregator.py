@@ -284,7 +284,7 @@ class ReportAggregator:
     def _on_announcement(self, phase: str, packet: Packet, origin: RankOrigin) -> None:
         """Passes the report on, even if the node's phase would hide it."""
         self.flush()  # the steps so far belong to the training before
-        state = _select(packet, "source", "source_step") if packet.get("source") else {}
+        state = _select(packet, "loads", "loads_step") if packet.get("loads") else {}
         self.send(cast(Phase, {"type": "phase", "phase": phase, **state, **origin}))
 
     def _on_restored(self, state: _RankState, phase: str, packet: Packet, origin: RankOrigin) -> None:

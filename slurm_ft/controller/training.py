@@ -58,13 +58,13 @@ class TrainingTracker:
         self.sample(replica)
 
     def on_phase(self, replica: int, report: protocol.Phase) -> None:
-        if phases.is_resume(report):
+        if report.get("source"):
             self._restored[replica] = report["attempt"]
         if report["phase"] in phases.TRAINING_STARTS:  # the steps so far belong to the training before
             self.sample(replica, last=True)
         is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
         # The phases of a start or a recovery get events of their own, because the report shows their exact times.
-        is_plain = not phases.is_resume(report) and not phases.is_announcement(report)
+        is_plain = not report.get("source") and not phases.is_announcement(report)
         is_routine = is_plain and is_training and self._is_current(replica, report["attempt"])
         if is_routine:
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))

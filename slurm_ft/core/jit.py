@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from slurm_ft.core import notes, phases
+from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind, get_int
 
 
@@ -68,6 +68,6 @@ class JitIndex:
             }
         elif event.replica in self.current:
             is_superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
-            is_passed_over = kind is Kind.PHASE and phases.is_resume(data) and data.get("source") == "disk"
+            is_passed_over = kind is Kind.PHASE and data.get("source") == "disk"
             if is_superseded or is_passed_over:
                 del self.current[event.replica]

@@ -19,7 +19,7 @@ AFTER_TRAINING = "finished"
 """The phase of a rank whose training loop has returned. The script may continue for hours."""
 
 RESTORE = "restore"
-"""With a `source`, a rank is about to load that state."""
+"""With the field `loads`, a rank is about to load a state from that source."""
 RESUMED = ("healed", "resumed")
 """A rank has verified the state from `source`. With `resumed`, that source lacks a part of the state."""
 
@@ -38,13 +38,7 @@ RankPhases = Mapping[tuple[int, int], str]
 
 def is_announcement(report: Mapping[str, Any]) -> bool:
     """Returns whether a phase report only says what comes next. It is logged, but the rank stays in its phase."""
-    announces_load = report.get("phase") == RESTORE and bool(report.get("source"))
-    return announces_load or report.get("phase") in TRAINING_STARTS
-
-
-def is_resume(report: Mapping[str, Any]) -> bool:
-    """Returns whether a phase report says where a rank has got its state."""
-    return bool(report.get("source")) and not is_announcement(report)
+    return bool(report.get("loads")) or report.get("phase") in TRAINING_STARTS
 
 
 def to_record(phases: RankPhases) -> dict[str, Any]:

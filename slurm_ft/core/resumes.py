@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.core import phases
 from slurm_ft.core.checkpoints import SHARED
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.state import RANKS_RUN, GivenUpState, LoadedState, Replica, RunState, State
@@ -19,11 +18,12 @@ PEER = "peer"
 
 def on_phase(replica: Replica, event: Event) -> Replica:
     """Applies a phase that names the source of a state."""
-    source = str(event.data["source"])
-    step = get_int(event.data, "source_step")
+    is_load = "loads" in event.data
+    source = str(event.data["loads" if is_load else "source"])
+    step = get_int(event.data, "loads_step" if is_load else "source_step")
     if step is None or replica.state not in RANKS_RUN:
         return replica
-    if not phases.is_resume(event.data):
+    if is_load:
         return replace(replica, loaded=LoadedState(source, step))
     if source == PEER:  # it has replaced what the replica had loaded
         return replace(replica, loaded=None)

@@ -277,7 +277,7 @@ def _furthest(replica: Replica, step: object) -> int | None:
 
 def _phase(state: RunState, replica: Replica, event: Event) -> RunState:
     data = event.data
-    if data.get("source"):
+    if data.get("source") or data.get("loads"):
         state = state.with_replica(resumes.on_phase(replica, event))
     if phases.is_announcement(data):
         return state

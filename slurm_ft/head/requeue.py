@@ -112,7 +112,7 @@ class _Position:
             self.trainings += 1
             self.step = 0
             self.start = report["phase"]
-        elif phases.is_resume(report):
+        elif report.get("source"):
             self.resumed = get_int(report, "source_step")
 
     def begins_new_training(self, step: int) -> bool:

@@ -17,7 +17,6 @@ from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.loss_curve import LossCurve
 from slurm_ft.core.move_state import Method
-from slurm_ft.core.phases import is_resume
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
@@ -228,7 +227,7 @@ class Ledger:
                     previous.checkpointed_at = get_number(data, "saved")
         elif kind is Kind.JIT_ENDED and attempt and data.get("complete"):
             attempt.jit_step = get_int(data, "step")
-        elif kind is Kind.PHASE and attempt and is_resume(data) and data.get("source") in ("jit", "snapshot"):
+        elif kind is Kind.PHASE and attempt and data.get("source") in ("jit", "snapshot"):
             previous = self._previous(attempt)
             if previous and (data["source"] == "snapshot" or previous.jit_step == get_int(data, "source_step")):
                 previous.checkpointed_at = previous.end

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind, get_int
-from slurm_ft.core.phases import is_resume
 
 
 class LostUpdates(NamedTuple):
@@ -131,7 +130,7 @@ class LostUpdateCounter:
 def _update(attempt: _Attempt, event: Event) -> None:
     data = event.data
     match event.kind:
-        case Kind.PHASE if is_resume(data):
+        case Kind.PHASE if data.get("source"):
             attempt.resumed = get_int(data, "source_step")
         case Kind.PROGRESSED:
             attempt.trained = True

@@ -53,8 +53,10 @@ class Phase(_RankReport):
 
     type: Literal["phase"]
     phase: str | None
-    source: NotRequired[str]  # where the rank restores its state from, or has restored it from
+    source: NotRequired[str]  # where the rank has restored its state from
     source_step: NotRequired[int | None]
+    loads: NotRequired[str]  # where it is about to load a state from
+    loads_step: NotRequired[int]
     donor: NotRequired[str]
 
 

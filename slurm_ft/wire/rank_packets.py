@@ -99,6 +99,8 @@ class Progress(_Packet):
     total_steps: NotRequired[int | None]
     source: NotRequired[str | None]
     source_step: NotRequired[int | None]
+    loads: NotRequired[str]
+    loads_step: NotRequired[int]
     donor: NotRequired[str | None]
 
 

@@ -24,7 +24,8 @@ def trained(has_checkpoint=True, **options):
 
 def report(world, phase, source="jit", step=STEP, replica=0):
     attempt = world.replica(replica).attempt
-    world.take(Kind.PHASE, replica, attempt=attempt, rank=0, phase=phase, source=source, source_step=step)
+    field = "loads" if phase == "restore" else "source"
+    world.take(Kind.PHASE, replica, attempt=attempt, rank=0, phase=phase, **{field: source, f"{field}_step": step})
 
 
 def crash(world, error=BUG, index=0):

@@ -215,7 +215,7 @@ class Training:
         with self.changing() as entry:
             if self.is_extended or not has_resumed:
                 entry.finished = None
-            if not (has_resumed and self.has_same_files) or entry.released_key:
+            if not (has_resumed and self.has_same_files and entry.has_started) or entry.released_key:
                 entry.identity = self.identity
                 entry.draws = self.draws
             entry.released_key = ""

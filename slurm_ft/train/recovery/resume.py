@@ -142,8 +142,8 @@ class Recovery:
         """Loads the chosen state, and returns it. If it is damaged, this may raise RuntimeError in all ranks."""
         while chosen := self.chosen:
             store = self._offers[chosen]
-            if chosen.step > 0:  # so that the controller can count a crash during the load
-                progress.report_phase("restore", source=chosen.source, step=chosen.step)
+            if chosen.step > 0:
+                progress.report_load(chosen.source, chosen.step)
             try:
                 self.resumed = store.restore(chosen)
                 break

@@ -197,6 +197,13 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
         agent.send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
+def report_load(source: str, step: int) -> None:
+    """Precedes the load of a state, so that the controller can count a crash during it."""
+    agent = channel()
+    if agent is not None:
+        agent.send("progress", phase="restore", loads=source, loads_step=step)
+
+
 def report_training(is_repeated: bool) -> None:
     """Reports the start of a training, and whether an earlier attempt has done its work before, or may have."""
     report_phase("repeat" if is_repeated else "new")

@@ -288,7 +288,7 @@ def test_announcements_follow_the_steps_so_far_and_leave_the_phase_as_it_is() ->
     aggregator.handle_packet(1, packet("progress", phase="eval", step=9))
     for phase in ("repeat", "repeat", "new"):
         aggregator.handle_packet(0, packet("progress", phase=phase))
-    aggregator.handle_packet(0, packet("progress", phase="restore", source="jit", source_step=4))
+    aggregator.handle_packet(0, packet("progress", phase="restore", loads="jit", loads_step=4))
     aggregator.handle_packet(0, packet("progress", phase="eval"))
     assert [each.get("phase") or each["step"] for each in sent] == ["eval", 9, "repeat", "repeat", "new", "restore"]
-    assert (sent[-1]["source"], sent[-1]["source_step"]) == ("jit", 4)
+    assert (sent[-1]["loads"], sent[-1]["loads_step"]) == ("jit", 4)

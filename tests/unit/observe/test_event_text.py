@@ -87,8 +87,9 @@ def test_a_heal_is_shown_once_for_all_ranks_of_a_replica():
 
 @pytest.mark.parametrize("phase", ["healed", "resumed", "restore"])
 def test_only_a_verified_state_is_a_resume(phase):
+    field = "loads" if phase == "restore" else "source"
     events = [
-        replace(event, data={**event.data, "phase": phase, "source": "jit", "source_step": 7})
+        replace(event, data={**event.data, "phase": phase, field: "jit", f"{field}_step": 7})
         if event.data.get("phase") == "healed"
         else event
         for event in healed_run()

@@ -63,6 +63,7 @@ class FakeRun:
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(refusal, "refuse", refuse)
         monkeypatch.setattr(progress, "report_phase", lambda name, **fields: self.phases.append(name))
+        monkeypatch.setattr(progress, "report_load", lambda source, step: self.phases.append("restore"))
         monkeypatch.setattr(protection, "note_resume", lambda: None)
         monkeypatch.setattr(phase, "note_start", lambda: None)
 

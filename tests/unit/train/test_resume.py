@@ -202,7 +202,7 @@ def test_repeated_work_is_reported_as_such(run):
 @pytest.mark.parametrize(("first", "second"), [({}, {}), ({"the training data": "#a"}, {"the training data": "#b"})])
 def test_other_random_numbers_do_not_continue_a_state_on_another_split(run, by_user, first, second):
     def start(seed, data):
-        recovery = offer(run.claim(process_seed=seed), FakeStore(disk(5)))
+        recovery = offer(run.claim("split", process_seed=seed), FakeStore(disk(5)))
         recovery.choose()
         recovery.restore()
         recovery.compare(data)

@@ -203,7 +203,7 @@ class Simulation:
         with (
             mock.patch.multiple(
                 controllers,
-                Tasks=lambda: SimpleNamespace(spawn=lambda coroutine: coroutine.close()),
+                Tasks=lambda on_error: SimpleNamespace(spawn=lambda coroutine: coroutine.close()),
                 Clock=lambda: lambda: self.now,
                 EventLog=lambda path: None,
                 EventWriter=lambda log: self.log,

@@ -17,10 +17,9 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from slurm_ft import env
 from slurm_ft.agent import health_check
@@ -57,7 +56,7 @@ from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
 from slurm_ft.train.world.pins import check_command
-from slurm_ft.util.aio import wait_for
+from slurm_ft.util.aio import Tasks, wait_for
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
@@ -109,7 +108,8 @@ class Agent:
         # Whether a launcher may change the number of ranks per node, and so their numbers.
         self._resizable = self._spec.replica.ranks_per_host == 1 and needs_launcher_hook(self._spec.replica.command)
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(self._on_task_error)
+        self._spawn = self._tasks.spawn
         self._files = IOThread("files")
 
         # The controller and the Lighthouse
@@ -191,9 +191,7 @@ class Agent:
         return code
 
     async def _close(self, code: int) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel_all()
         self._ranks.close()
         await self._proxy.close()
         self._socket.close()
@@ -240,16 +238,10 @@ class Agent:
         self._time_limit_warned = True
         self._link.request_heartbeat()
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Runs a coroutine in the background. An exception in it terminates the agent."""
-        task = asyncio.ensure_future(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None and not self._exit_code.done():
-            self._exit_code.set_exception(task.exception() or RuntimeError())
+    def _on_task_error(self, error: BaseException) -> None:
+        """An exception in a background task terminates the agent."""
+        if not self._exit_code.done():
+            self._exit_code.set_exception(error)
 
     # Reports to the controller
 

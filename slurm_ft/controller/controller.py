@@ -57,7 +57,7 @@ from slurm_ft.controller.state_writer import StateWriter
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.survivors import SurvivorNotifier
-from slurm_ft.controller.tasks import Tasks
+from slurm_ft.controller.tasks import crash
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import is_steady
 from slurm_ft.core.hangs import HangDetector
@@ -69,6 +69,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder.event_log import Clock, EventLog
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import Tasks
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.channel import AgentServer
@@ -108,7 +109,7 @@ class Controller:
         self._is_one_machine = backend_of(spec.cluster).is_one_machine
         self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
 
-        self.tasks = Tasks()
+        self.tasks = Tasks(crash)
         self.files = IOThread("files")
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
         self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock)

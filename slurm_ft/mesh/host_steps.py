@@ -8,15 +8,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Ended, Launcher, StepHandle
 from slurm_ft.mesh.values import log
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import Tasks
 
 KILL_TIMEOUT = 15.0
 
@@ -43,9 +44,9 @@ class HostSteps:
 
     def __init__(self, launcher: Launcher, name: str) -> None:
         self._launcher = launcher
-        self._name = name
         self.current: dict[int, StepHandle] = {}
-        self.tasks: set[asyncio.Task[Any]] = set()
+        self.tasks = Tasks(lambda error: log.error("%s: internal slurm-ft error", name, exc_info=error))
+        self.spawn = self.tasks.spawn
         self.kill_tasks: set[asyncio.Task[None]] = set()
 
     def launch(
@@ -78,16 +79,6 @@ class HostSteps:
         self.kill_tasks.add(task)
         task.add_done_callback(self.kill_tasks.discard)
         return None
-
-    def spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self.tasks.add(task)
-        task.add_done_callback(self._task_done)
-
-    def _task_done(self, task: asyncio.Task[Any]) -> None:
-        self.tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("%s: internal slurm-ft error", self._name, exc_info=error)
 
 
 async def kill_step(step: StepHandle | None) -> None:

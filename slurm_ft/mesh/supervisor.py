@@ -84,9 +84,7 @@ class Supervisor:
                 self._state.socket.send(slot.peer, {"k": "stop", "grace": grace})
         await asyncio.gather(*(self._wait_for_exit(slot, grace + 3.0) for slot in self._state.slots))
         await asyncio.gather(*self._steps.kill_tasks, return_exceptions=True)
-        for task in list(self._steps.tasks):
-            task.cancel()
-        await asyncio.gather(*self._steps.tasks, return_exceptions=True)
+        await self._steps.tasks.cancel_all()
 
     async def _wait_for_exit(self, slot: MeshSlot, seconds: float) -> None:
         """Waits for a host process to exit. Kills its job step after `seconds`, or at once if it is not connected."""

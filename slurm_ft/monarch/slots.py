@@ -269,9 +269,10 @@ class Slots:
         if exits:
             await asyncio.wait(exits, timeout=2.0)
         await asyncio.gather(*(handle.kill() for handle in self._steps.current.values()), return_exceptions=True)
-        for task in list(self._steps.tasks):
+        for task in list(self._steps.tasks.running):
             task.cancel()
-        if kills := asyncio.all_tasks() - self._steps.tasks - {asyncio.current_task()}:  # the launcher's kill requests
+        # The other tasks are the launcher's kill requests.
+        if kills := asyncio.all_tasks() - self._steps.tasks.running - {asyncio.current_task()}:
             await asyncio.wait(kills, timeout=KILL_TIMEOUT)
         remaining = asyncio.all_tasks() - {asyncio.current_task()}
         for task in remaining:

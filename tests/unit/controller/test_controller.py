@@ -108,7 +108,7 @@ def test_notifying_many_survivors_does_not_delay_the_restart(tmp_path: Path) -> 
         while "abort" not in server.sent:
             await asyncio.sleep(0)
         controller.peers.send(b"0", {"type": "start"})
-        await asyncio.gather(*controller.tasks._running)
+        await asyncio.gather(*controller.tasks.running)
 
     asyncio.run(scenario())
     assert server.sent.count("abort") == 200

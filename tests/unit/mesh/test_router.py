@@ -230,7 +230,7 @@ def test_failure_is_updated_before_the_process_state() -> None:
         supervisor._give_up(Loss(0, 1), Action.PROPAGATE)
         supervisor._revive([process])
         supervisor.on_up(world.mesh_state.slots[0], {"local": 1, "incarnation": 0, "pid": 7})
-        await asyncio.gather(*supervisor._steps.tasks)
+        await asyncio.gather(*supervisor._steps.tasks.running)
 
     asyncio.run(scenario())
     expected = [ProcessState.UP, ProcessState.RECOVERING, ProcessState.FAILED, ProcessState.RECOVERING, ProcessState.UP]

@@ -127,16 +127,6 @@ class _OwnPackage(importlib.abc.MetaPathFinder):
         return importlib.util.spec_from_file_location(fullname, file, submodule_search_locations=[directory])
 
 
-def _import_train_package() -> None:
-    """Imports slurm_ft.train, so that the hooks and the program share one channel."""
-    try:
-        importlib.import_module("slurm_ft.train")
-    except (ImportError, SyntaxError):
-        # This Python is too old for the package's __init__. The hooks work without it.
-        package = sys.modules["slurm_ft.train"] = ModuleType("slurm_ft.train")
-        package.__path__ = [os.path.dirname(os.path.abspath(__file__))]
-
-
 def find_own_package() -> None:
     """Makes `import slurm_ft` load the agent's package, whatever the program's environment has."""
     if not any(isinstance(finder, _OwnPackage) for finder in sys.meta_path):
@@ -201,7 +191,6 @@ def main(draws: int = 0) -> None:
     faulthandler.enable()
     _hide_ignored_signals()
     find_own_package()
-    _import_train_package()
     if wrapped and not _hooks_can_load():
         _run(sys.argv[1:])
         return

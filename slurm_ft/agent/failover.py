@@ -22,7 +22,7 @@ import sys
 import time
 from collections.abc import Callable
 
-from slurm_ft.agent.slurm_outage import SlurmOutage, log_size, srun_was_unanswered
+from slurm_ft.agent.slurm_outage import SlurmOutage, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
@@ -31,7 +31,7 @@ from slurm_ft.launch.backend import HeadRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import shared_path
 from slurm_ft.run_folder import lease as leases
-from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp
+from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp, log_size
 from slurm_ft.run_folder.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
 

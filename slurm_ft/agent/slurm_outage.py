@@ -56,12 +56,6 @@ class SlurmOutage:
         return False
 
 
-def log_size(log: Path) -> int:
-    with contextlib.suppress(OSError):
-        return log.stat().st_size
-    return 0
-
-
 def srun_was_unanswered(log: Path, offset: int) -> bool:
     """Returns whether an srun that logs from `offset` on has failed to reach slurmctld.
 

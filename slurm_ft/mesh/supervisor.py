@@ -28,6 +28,7 @@ from slurm_ft.mesh.router import CallRouter
 from slurm_ft.mesh.state import TERMINAL_STATES, Handler, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
 from slurm_ft.util.aio import wait_for
+from slurm_ft.util.files import read_log
 from slurm_ft.util.processes import signal_name
 
 CHECK_INTERVAL = 0.5
@@ -376,8 +377,5 @@ async def _run_handler(handler: Handler, failure: MeshFailure) -> object:
 
 def _last_line(file: Path) -> str:
     """Returns the last line of a host process's log, which usually explains its exit, as a message suffix."""
-    try:
-        lines = file.read_text(encoding="utf-8", errors="replace").strip().splitlines()
-    except OSError:
-        return ""
+    lines = read_log(file, 0).strip().splitlines()
     return f": {lines[-1][:300]}" if lines else ""

@@ -25,6 +25,7 @@ from slurm_ft.errors import LaunchError, SlurmFTError
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
+from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
 from slurm_ft.submit.slurm_job import Submitted
@@ -41,7 +42,7 @@ def start(spec: RunSpec, submission: Submitted) -> Submitted:
     paths = submission.paths
     clear_stop(paths)
     open_run(paths, spec)
-    size = paths.events.stat().st_size if paths.events.exists() else 0
+    size = log_size(paths.events)
     with open(paths.head_log, "ab") as log, tempfile.TemporaryFile("w+") as request:
         json.dump(spec.to_json(), request)
         request.seek(0)

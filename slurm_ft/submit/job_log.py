@@ -24,6 +24,7 @@ from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.runtime.session import session_id
 from slurm_ft.util.files import read_json, write_atomic, write_json
 
 POLL_INTERVAL = 1.0
@@ -88,7 +89,7 @@ def append_to_job_log(paths: RunPaths, line: str) -> None:
 
 def _take_over(paths: RunPaths) -> _JobLog | None:
     record = read_json(paths.job_log)
-    if record["session"] != _session_id(paths):
+    if record["session"] != session_id(paths.root):
         return None
     settings = Settings(**record["settings"])
     position = Position(**record["position"])
@@ -119,7 +120,7 @@ class _JobLog:
         self._stopped = threading.Event()
         self._events_offset: int | None = log_size(paths.events)
         self._writer = _read_writer(paths)
-        self._earlier_session = None if is_failover else _session_id(paths)
+        self._earlier_session = None if is_failover else session_id(paths.root)
         self._session = ""
         self._recorded: dict[str, Any] = {}
         self._select(settings, position)
@@ -195,7 +196,7 @@ class _JobLog:
 
     def _has_own_session(self) -> bool:
         """Returns False until this head has the lease. Until then the run folder may belong to another job."""
-        if not self._session and (session := _session_id(self._paths)) != self._earlier_session:
+        if not self._session and (session := session_id(self._paths.root)) != self._earlier_session:
             self._session = session
         return bool(self._session)
 
@@ -236,13 +237,6 @@ def _file_of(descriptor: int) -> str:
     """Returns the path of the regular file behind a descriptor, or ""."""
     path = os.path.realpath(f"/proc/self/fd/{descriptor}")
     return path if os.path.isfile(path) else ""
-
-
-def _session_id(paths: RunPaths) -> str:
-    try:
-        return str(read_json(paths.session).get("id", ""))
-    except RunFolderError:
-        return ""
 
 
 def _read_writer(paths: RunPaths) -> str | None:

@@ -150,10 +150,7 @@ class HeadFailover:
                 await self._outage.check()
 
     def _read_lease(self) -> Claim | None:
-        try:
-            return leases.newest(self._paths.lease)
-        except OSError:
-            return None
+        return leases.newest_if_readable(self._paths.lease)
 
     async def _take_over(self, current: Claim) -> None:
         silence = self._silence()

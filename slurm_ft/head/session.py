@@ -106,7 +106,7 @@ def supervise_run(
             print_status(f"not requeued: this is a local run ({RESUBMIT})")
         return code
     except Deposed:
-        return _wait_while_deposed(paths, spec, lease)
+        return _wait_while_deposed(paths, spec)
     except SlurmFTError as error:
         code = error.exit_code
         raise
@@ -173,7 +173,7 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
     backend_of(spec.cluster).clean_up(paths)
 
 
-def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
+def _wait_while_deposed(paths: RunPaths, spec: RunSpec) -> int:
     """Waits until a later head ends the run, and returns the run's exit code.
 
     A deposed head must not exit earlier: it is the batch script, so its exit would end the job. It returns

@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import fcntl
+import math
 import os
 import resource
 import signal
@@ -323,13 +324,8 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
 
 
 def _stop_after_run(paths: RunPaths) -> None:
-    while True:
-        with contextlib.suppress(OSError):
-            claim = lease.newest(paths.lease)
-            if claim is not None and claim.ended is not None:
-                os.kill(os.getpid(), signal.SIGHUP)
-                return
-        time.sleep(TICK)
+    lease.wait_for_end(paths.lease, orphan_timeout=math.inf, interval=TICK)
+    os.kill(os.getpid(), signal.SIGHUP)
 
 
 def main() -> int:

@@ -40,10 +40,7 @@ def stale_warning(paths: RunPaths, status: RunStatus, now: float, alive: bool | 
 
 def holder(paths: RunPaths) -> Claim | None:
     """Returns the lease claim of the run's current or most recent head."""
-    try:
-        claim = lease.newest(paths.lease)
-    except OSError:
-        return None
+    claim = lease.newest_if_readable(paths.lease)
     return claim if claim is not None and claim.pid else None
 
 

@@ -83,6 +83,13 @@ def newest(folder: Path) -> Claim | None:
     return read(folder, epoch) if epoch else None
 
 
+def newest_if_readable(folder: Path) -> Claim | None:
+    """Like `newest`, but also returns None while the run folder is unavailable."""
+    with contextlib.suppress(OSError):
+        return newest(folder)
+    return None
+
+
 def newest_epoch(folder: Path) -> int:
     """Returns the highest claimed epoch, or 0. Raises OSError."""
     try:
@@ -147,9 +154,7 @@ def wait_for_end(folder: Path, orphan_timeout: float, interval: float) -> int | 
     """Returns the run's exit code once it has ended, or None if no head renews the lease for `orphan_timeout`."""
     watch = LeaseWatch()
     while True:
-        claim = None  # an unreadable lease restarts the timeout
-        with contextlib.suppress(OSError):
-            claim = newest(folder)
+        claim = newest_if_readable(folder)  # an unreadable lease restarts the timeout
         if claim is not None and claim.ended is not None:
             return claim.ended
         if watch.unchanged(time.monotonic(), claim) > orphan_timeout:

@@ -121,9 +121,7 @@ def _stand_by(paths: RunPaths, location: HeadLocation, spec: RunSpec) -> int:
     """
     watch = leases.LeaseWatch()
     while True:
-        claim = None  # an unreadable lease restarts the timeout
-        with contextlib.suppress(OSError):
-            claim = leases.newest(paths.lease)
+        claim = leases.newest_if_readable(paths.lease)  # an unreadable lease restarts the timeout
         stale = watch.unchanged(time.monotonic(), claim) >= leases.STALE
         if claim is not None and claim.ended is not None:
             return claim.ended

@@ -36,8 +36,7 @@ def warn_nonfinite(step: int | None) -> None:
 
 def report_nonfinite(step: int | None) -> None:
     """Tells the controller that this node may be faulty (core/nonfinite.py)."""
-    if channel := progress.channel():
-        channel.send("nonfinite", step=step)
+    progress.send("nonfinite", step=step)
 
 
 class NonFiniteStreak:

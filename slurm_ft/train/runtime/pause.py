@@ -36,8 +36,7 @@ progress.COMMANDS["pause"] = receive
 
 def announce(method: str) -> None:
     """Notifies the agent that this rank can pause for a move by `method`."""
-    if channel := progress.channel():
-        channel.send("can_pause", method=method)
+    progress.send("can_pause", method=method)
 
 
 def requested(method: str) -> str:

@@ -139,6 +139,12 @@ def channel() -> Channel | None:
     return _channel
 
 
+def send(kind: str, **fields: Any) -> None:
+    """Sends a packet to the agent. Does nothing outside a slurm-ft rank."""
+    if agent := channel():
+        agent.send(kind, **fields)
+
+
 def _forget_after_fork() -> None:
     global _channel
     _channel = None
@@ -192,9 +198,7 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
         step: With `healed`, the step of that state.
         donor: With `healed`, the torchft replica ID of the peer that sent it.
     """
-    agent = channel()
-    if agent is not None:
-        agent.send("progress", phase=phase, source=source, source_step=step, donor=donor)
+    send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
 def report_load(source: str, step: int) -> None:
@@ -211,17 +215,13 @@ def report_training(is_repeated: bool) -> None:
 
 def report_retry() -> None:
     """Reports that the next commit vote retries the failed one, so its training steps are not lost yet."""
-    agent = channel()
-    if agent is not None:
-        agent.send("again")
+    send("again")
 
 
 def report_vote_error(error: BaseException) -> None:
     """Reports why the next commit vote will fail. torchft's own records do not say."""
-    agent = channel()
-    if agent is not None:
-        first_line = str(error).strip().partition("\n")[0]
-        agent.send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
+    first_line = str(error).strip().partition("\n")[0]
+    send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
 
 
 def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:
@@ -231,9 +231,7 @@ def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> No
         exact: False if the batches of absent replicas and failed steps are skipped.
         skipped_step: A training step whose global batch was skipped nevertheless, because its gradient is not finite.
     """
-    agent = channel()
-    if agent is not None:
-        agent.send("data_mode", exact=exact, skipped_step=skipped_step)
+    send("data_mode", exact=exact, skipped_step=skipped_step)
 
 
 class TorchftHandler(logging.Handler):

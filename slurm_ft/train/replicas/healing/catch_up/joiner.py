@@ -147,8 +147,7 @@ class Joiner:
 
     def _wait_until(self, condition: Callable[[PeerStatus], bool]) -> bool:
         """Waits for a donor that meets the condition. Returns False if the peers are gone or need this replica now."""
-        if channel := progress.channel():
-            channel.send("waits")  # a peer that stalls from now on counts as hung
+        progress.send("waits")  # a peer that stalls from now on counts as hung
         while peers := self._poll():
             if any(map(condition, peers)):
                 return True

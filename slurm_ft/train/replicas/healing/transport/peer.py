@@ -212,16 +212,15 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
     def _report(self, paused: float) -> None:
         totals = self._totals
         self._totals = _Totals()
-        if channel := progress.channel():
-            channel.send(
-                "transfer",
-                bytes=totals.bytes,
-                seconds=totals.seconds,
-                paused=paused,
-                transport="fabric" if totals.put else "tcp",
-                donors=len(totals.donors),
-                address=self._node,
-            )
+        progress.send(
+            "transfer",
+            bytes=totals.bytes,
+            seconds=totals.seconds,
+            paused=paused,
+            transport="fabric" if totals.put else "tcp",
+            donors=len(totals.donors),
+            address=self._node,
+        )
 
     @property
     def receiving(self) -> bool:

@@ -174,7 +174,7 @@ class Planner:
         """Returns the CPUs of each local rank, and whether they follow the location of its GPU."""
         count = self.spec.replica.ranks_per_host
         allowed = os.sched_getaffinity(0)
-        devices = [visibility(os.environ, local_rank, count, self.platform).device for local_rank in range(count)]
+        devices = [visibility(os.environ, local_rank, self.platform).device for local_rank in range(count)]
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
         if not gpu_cpus or numbers is None:  # no setting applies to these GPUs, so ask the kernel
@@ -289,7 +289,7 @@ class Planner:
             shares_machine=backend_of(self.spec.cluster).is_one_machine and self.spec.replicas * replica.hosts > 1,
             hooks=replica.hooks,
         )
-        visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
+        visible = visibility(os.environ, local_rank, self.platform)
         environ = apply_visibility(os.environ, visible)
         no_proxy_hosts = [*self.hosts, first_host]
         if self.compile_cache:

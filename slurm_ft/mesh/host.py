@@ -123,7 +123,7 @@ class Host:
         if host_has_gpu():
             gpus = await asyncio.to_thread(all_gpus)
             platform = gpus[0].platform if gpus else ""
-        self._visibility = [visibility(os.environ, local, self._per_host, platform) for local in range(self._per_host)]
+        self._visibility = [visibility(os.environ, local, platform) for local in range(self._per_host)]
         defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         environment = {**defaults, **apply_visibility(os.environ, self._visibility[0]), **self._config["environment"]}
         return environment, split_cpus(sorted(os.sched_getaffinity(0)), self._per_host)

@@ -78,7 +78,7 @@ def step_mask(environ: Mapping[str, str], platform: str) -> tuple[str, ...] | No
     return parse_mask(environ[name]) if name else None
 
 
-def visibility(environ: Mapping[str, str], local_rank: int, ranks_per_host: int, platform: str = "") -> Visibility:
+def visibility(environ: Mapping[str, str], local_rank: int, platform: str = "") -> Visibility:
     """Returns the GPU assignment of `local_rank`, given the job step's environment.
 
     `platform` is 'rocm', 'cuda', or '' on a node without GPUs.

@@ -20,7 +20,7 @@ ROCR, HIP, CUDA, ORDINAL = MASKS["rocm"]
 
 def test_each_rank_gets_its_own_device_and_no_mask_is_narrowed() -> None:
     environ = {ROCR: "4,5,6,7", "PATH": "/bin"}
-    result = [visibility(environ, rank, 4, "rocm") for rank in range(4)]
+    result = [visibility(environ, rank, "rocm") for rank in range(4)]
     assert [item.device for item in result] == [0, 1, 2, 3]
     assert all(apply_visibility(environ, item) == environ for item in result)
 
@@ -28,14 +28,14 @@ def test_each_rank_gets_its_own_device_and_no_mask_is_narrowed() -> None:
 def test_duplicate_masks_are_removed_on_rocm() -> None:
     """Slurm without autodetection writes one list to several masks, which would then nest."""
     environ = dict.fromkeys((ROCR, HIP, CUDA, ORDINAL), "4,5")
-    visible = visibility(environ, 1, 2, "rocm")
+    visible = visibility(environ, 1, "rocm")
     assert (visible.device, set(visible.unset)) == (1, {HIP, CUDA, ORDINAL})
     assert apply_visibility(environ, visible) == {ROCR: "4,5"}
 
 
 def test_nothing_is_removed_on_cuda() -> None:
     environ = {ROCR: "4,5", CUDA: "4,5"}
-    visible = visibility(environ, 1, 2, "cuda")
+    visible = visibility(environ, 1, "cuda")
     assert (visible.device, visible.unset) == (1, ())
 
 
@@ -63,27 +63,27 @@ def test_rocm_mask_precedence(environ: dict[str, str], count: int | None) -> Non
 
 def test_hip_mask_is_outermost_without_rocr() -> None:
     environ = {HIP: "2,3"}
-    assert visibility(environ, 1, 2, "rocm").device == 1
-    assert visibility(environ, 1, 2, "rocm").unset == ()
+    assert visibility(environ, 1, "rocm").device == 1
+    assert visibility(environ, 1, "rocm").unset == ()
 
 
 def test_a_bound_task_sees_its_gpu_as_device_0() -> None:
-    assert visibility({ROCR: "0"}, 0, 1, "rocm").device == 0
+    assert visibility({ROCR: "0"}, 0, "rocm").device == 0
 
 
 @pytest.mark.parametrize("mask", ["", "NoDevFiles", "-1", "-1,0"])
 def test_a_mask_may_hide_all(mask: str) -> None:
-    visible = visibility({CUDA: mask}, 0, 1, "cuda")
+    visible = visibility({CUDA: mask}, 0, "cuda")
     assert visible.device is None
 
 
 def test_no_mask_and_no_gpu() -> None:
-    assert visibility({}, 3, 4, "rocm").device == 3
-    assert visibility({CUDA: "0"}, 0, 1, "").device is None
+    assert visibility({}, 3, "rocm").device == 3
+    assert visibility({CUDA: "0"}, 0, "").device is None
 
 
 def test_more_ranks_than_gpus_share() -> None:
-    result = [visibility({CUDA: "0,1"}, rank, 3, "cuda") for rank in range(3)]
+    result = [visibility({CUDA: "0,1"}, rank, "cuda") for rank in range(3)]
     assert [item.device for item in result] == [0, 1, 0]
 
 
@@ -101,7 +101,7 @@ masks = st.dictionaries(st.sampled_from((ROCR, HIP, CUDA, ORDINAL)), st.text("01
 @hypothesis.given(masks, st.integers(1, 8), st.sampled_from(["rocm", "cuda"]))
 def test_device_is_always_visible(environ: dict[str, str], ranks: int, platform: str) -> None:
     for rank in range(ranks):
-        visible = visibility(environ, rank, ranks, platform)
+        visible = visibility(environ, rank, platform)
         left = apply_visibility(environ, visible)
         count = step_gpus(environ, platform)
         assert visible.device is None if count == 0 else visible.device is not None

@@ -256,14 +256,6 @@ def read_marker(folder: Path) -> tuple[Shape, list[int]]:
         raise UsageError(f"{folder / MARKER} is damaged: {error}", hint="`… down`, then `… up`") from None
 
 
-def shape_of(folder: Path) -> Shape | None:
-    """Returns the shape stored in `folder`, or None if the marker file is missing or corrupt."""
-    try:
-        return read_marker(folder)[0]
-    except UsageError:
-        return None
-
-
 def clear_folder(folder: Path) -> None:
     """Empties the directory. The marker file goes last, so an interrupted cleanup can be repeated."""
     if not folder.exists():

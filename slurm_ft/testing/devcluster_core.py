@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from slurm_ft import env
@@ -206,9 +207,10 @@ class DevCluster(FolderCluster):
             )
         for host in self.hosts:
             quota.release(self.network.namespace(host))
-        shape = config.shape_of(self.folder)
-        if shape is None or shape.netns:  # safe if the shape is unknown: only this cluster's devices are removed
-            self.network.remove()
+        with suppress(UsageError):  # without a shape, removing is safe too: it takes only this cluster's devices
+            if not config.read_marker(self.folder)[0].netns:
+                return
+        self.network.remove()
 
     def _cancel_jobs(self, grace: float) -> None:
         """Tries to cancel all jobs. If scancel is missing or hangs, `_stop` kills them anyway."""

@@ -202,15 +202,14 @@ def follow(
     lines: int | None = None,
     wait: Callable[[float], None] = time.sleep,
     notify: Callable[[str], None] = lambda message: None,
-    labels: bool = True,
 ) -> None:
     """Prints new log lines, switching to new attempts as they start, until `until` returns True.
 
     `lines` limits the initial output from existing logs. If `target` can match several ranks, lines are labeled from
-    the start, since more logs may appear later, unless `labels` is False.
+    the start, since more logs may appear later.
     """
     readers: dict[Path, LogReader] = {}
-    labeled = labels and not target.is_one_rank
+    labeled = not target.is_one_rank
     first = True
     while True:
         last = until()

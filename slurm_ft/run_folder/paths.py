@@ -84,7 +84,6 @@ class RunPaths:
         self.keepers = self.root / "keepers"
         self.copies = self.root / "copies"
         self.errors = self.root / "errors"
-        self.hosts = self.root / "hosts"
         self.containers = self.root / "containers"
 
     def rank_log(self, replica: int, attempt: int, rank: int) -> Path:

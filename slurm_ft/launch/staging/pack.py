@@ -185,7 +185,6 @@ class Archive(NamedTuple):
     path: str
     sha256: str
     size: int
-    folders: tuple[str, ...]
 
 
 def ensure_archive(source: Source, directory: Path) -> Archive:
@@ -202,14 +201,14 @@ def ensure_archive(source: Source, directory: Path) -> Archive:
             archive = directory / f"{prefix}-{key[:16]}.tar"
             with contextlib.suppress(OSError, IndexError):  # not cached
                 digest = _digest_file(archive).read_text().split()[0]
-                return Archive(str(archive), digest, archive.stat().st_size, source.folders)
+                return Archive(str(archive), digest, archive.stat().st_size)
             new = Path(scratch, "new")
             digest = _write(new, source, items, threads)
             items = list_items(source, threads)
             if content_key(source, items) == key:
                 size = new.stat().st_size
                 _publish(new, archive, digest, prefix)
-                return Archive(str(archive), digest, size, source.folders)
+                return Archive(str(archive), digest, size)
     raise TryAgain(
         f"{' or '.join(source.folders)} changed while it was being packed",
         "wait for package installations there to finish",

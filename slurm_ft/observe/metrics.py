@@ -25,6 +25,7 @@ from slurm_ft.observe.incidents import KNOWN_CAUSES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import valid_unicode
 from slurm_ft.util.files import read_json
 from slurm_ft.util.installation import install_hint
 
@@ -99,7 +100,8 @@ class RunMetrics:
             for sample in self._samples(now):
                 metric = RECOVERY_SECONDS if sample.name.startswith(RECOVERY_SECONDS) else sample.name
                 labels = {"run": self._paths.root.name, **sample.labels}
-                by_name.setdefault(metric, []).append(sample._replace(labels={k: _utf8(v) for k, v in labels.items()}))
+                labels = {name: valid_unicode(value) for name, value in labels.items()}
+                by_name.setdefault(metric, []).append(sample._replace(labels=labels))
             return by_name
 
     @property
@@ -130,11 +132,6 @@ class RunMetrics:
             return runs.read(self._paths, now).status
         run_status = status.with_measured(status.from_ledger(self._ledger, now, self._policy), state)
         return runs.with_name(run_status, self._paths)
-
-
-def _utf8(text: str) -> str:
-    """Replaces characters that UTF-8 cannot encode. Directory names may contain arbitrary bytes."""
-    return text.encode("utf-8", "replace").decode()
 
 
 def is_healthy(run_status: RunStatus, alive: bool | None) -> bool:

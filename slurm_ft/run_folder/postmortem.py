@@ -35,10 +35,10 @@ def read_error(path: Path) -> tuple[str, str]:
     if short_message != message:  # the traceback ends with the message, which must not push the frames out
         text = message.partition(": ")[2] or message  # the traceback may qualify the exception's name
         traceback = traceback.replace(text, truncate(text, MAX_MESSAGE_LENGTH))
-    return _valid_unicode(short_message), _valid_unicode(traceback[-TAIL_BYTES:])
+    return valid_unicode(short_message), valid_unicode(traceback[-TAIL_BYTES:])
 
 
-def _valid_unicode(text: str) -> str:
+def valid_unicode(text: str) -> str:
     """Replaces lone surrogates, which stand for undecodable bytes and cannot be printed."""
     return text.encode(errors="replace").decode()
 

@@ -153,21 +153,18 @@ def _is_orphaned_rank(parent: int, environ: Mapping[str, str]) -> bool:
 def stale_faults(requirements: NodeRequirements) -> list[str]:
     """Reports this user's files in /dev/shm that no process has open or mapped."""
     shm = requirements.root / "dev/shm"
-    files = [path for name in STALE_NAMES for path in shm.glob(name)]
-    files = [path for path in files if _size(path) and path.stat().st_uid == os.getuid()]
-    used = _mapped(requirements.root) if sum(map(_size, files)) >= STALE_BYTES else set()
-    stale = [path for path in files if path.name not in used]
-    size = sum(map(_size, stale))
+    sizes = {}
+    for path in (path for name in STALE_NAMES for path in shm.glob(name)):
+        with contextlib.suppress(OSError):
+            status = path.stat()
+            if status.st_size and status.st_uid == os.getuid():
+                sizes[path] = status.st_size
+    used = _mapped(requirements.root) if sum(sizes.values()) >= STALE_BYTES else set()
+    stale = [path for path in sizes if path.name not in used]
+    size = sum(sizes[path] for path in stale)
     if size < STALE_BYTES:
         return []
     return [f"{len(stale)} stale files, such as {stale[0].name}, hold {size / MIB:.0f} MiB of /dev/shm"]
-
-
-def _size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except OSError:
-        return 0
 
 
 def _mapped(root: Path) -> set[str]:

@@ -16,6 +16,7 @@ ACCESSORS = (__name__, "os", "collections.abc", "_collections_abc", "slurm_ft.tr
 
 _environ: Any = type(os.environ)
 _originals: dict[str, Any] = {}
+_is_installed = False
 _uncopied: list[str] = []
 """The names that a copy of the environment would read next, last one first."""
 
@@ -44,7 +45,9 @@ def _read(variables: Any, name: str) -> Any:
 
 
 def _install() -> None:
-    if len(before_read.subscribers) == 1 and _environ.__getitem__ is not _read:
+    global _is_installed
+    if not _is_installed:  # it may be below a later patch: applied again, the two would call each other
+        _is_installed = True
         _originals.update(__getitem__=_environ.__getitem__, __iter__=_environ.__iter__)
         replace("variables", _environ, "__getitem__", _read)
         replace("variables", _environ, "__iter__", _iterate)
@@ -52,8 +55,10 @@ def _install() -> None:
 
 def unsubscribe(subscriber: Callable[[str], None]) -> None:
     """Also removes the patch if it has no further use, and nobody has applied another on top."""
+    global _is_installed
     before_read.unsubscribe(subscriber)
     if not before_read.subscribers and _environ.__getitem__ is _read:
+        _is_installed = False
         for name, original in _originals.items():
             replace("variables", _environ, name, original)
 

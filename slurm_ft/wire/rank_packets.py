@@ -272,11 +272,3 @@ class Paused(_Packet):
     id: str
     step: int | None
     error: str
-
-
-RankPacket = (
-    Hello | Attached | WrappedTraining | Crashed | Refused | PatchWarning | Protection | ReplicaUse | KeeperRequest
-    | Progress | Stepped | OptimizerSteps | Pace | NonFiniteGradient | DataMode
-    | Member | Quorum | Commit | TorchftError | Retry | Waits | Confirm | Weights | Transfer
-    | CanSave | Checkpoint | Jit | Sigterm | CanPause | Paused | Unfinished
-)  # fmt: skip

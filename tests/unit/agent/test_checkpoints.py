@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 from types import SimpleNamespace
-from typing import get_args
+from typing import get_args, is_typeddict
 
 import pytest
 
@@ -71,7 +71,8 @@ def test_other_checkpoints_do_not_close_a_request(node, other):
 
 
 def test_packets_of_ranks_are_declared():
-    declared = {get_args(packet.__annotations__["type"])[0] for packet in get_args(rank_packets.RankPacket)}
+    fields = [packet.__annotations__ for packet in vars(rank_packets).values() if is_typeddict(packet)]
+    declared = {get_args(each["type"])[0] for each in fields if "type" in each}
     source = "".join(path.read_text() for path in Path(slurm_ft.train.__file__).parent.rglob("*.py"))
-    sent = set(re.findall(r'(?:channel|agent)\.send\(\s*"(\w+)"', source))
+    sent = set(re.findall(r'(?:(?:channel|agent|progress)\.| )send\(\s*"(\w+)"', source))
     assert "checkpoint" in sent and sent <= declared

@@ -149,7 +149,6 @@ class Member(_Packet):
 
 class _TorchftRecord(_Packet):
     quorum_id: NotRequired[int | None]
-    torchft_id: NotRequired[str | None]
 
 
 class Quorum(_TorchftRecord):

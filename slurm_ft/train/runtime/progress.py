@@ -245,16 +245,16 @@ class TorchftHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         fields = record.__dict__
-        common = {"quorum_id": fields.get("quorum_id"), "torchft_id": fields.get("replica_id")}
+        quorum_id = fields.get("quorum_id")
         if record.name == "torchft_quorums":
-            self._channel.send("quorum", step=fields.get("step"), **common)
+            self._channel.send("quorum", step=fields.get("step"), quorum_id=quorum_id)
         elif record.name == "torchft_commits":
             committed = bool(fields.get("commit_result"))
-            self._channel.send("commit", step=fields.get("step"), committed=committed, **common)
+            self._channel.send("commit", step=fields.get("step"), committed=committed, quorum_id=quorum_id)
             if committed:
                 step_completed.emit()
         else:
-            self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], **common)
+            self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], quorum_id=quorum_id)
 
 
 def observe_torchft(channel: Channel) -> None:

@@ -314,7 +314,7 @@ TORCHFT = """
 
 def test_torchfts_own_records_are_seen_and_not_printed(folder: Path) -> None:
     packets, out = observed(folder, TORCHFT)
-    common = {"quorum_id": 7, "torchft_id": "r0:uuid"}
+    common = {"quorum_id": 7}
     for packet in packets:
         assert packet.pop("m") > 0
     hello, *messages = packets

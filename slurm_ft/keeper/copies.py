@@ -133,10 +133,6 @@ class Replicator:
         """Starts sending copies in the background."""
         threading.Thread(target=self.run, name="send copies", daemon=True).start()
 
-    def close(self) -> None:
-        """Stops accepting connections."""
-        self.listener.close()
-
     def _log(self, message: str) -> None:
         """Logs `message`, unless it repeats the previous one."""
         if message != self._last_message:

@@ -85,7 +85,7 @@ class Host:
         return {step: tensors[0] for step, tensors in data.items()}
 
     def die(self) -> None:
-        self.copies.close()
+        self.copies.listener.close()
         self.store.stopped.set()
 
 

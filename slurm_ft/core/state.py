@@ -59,8 +59,9 @@ class Failure:
 
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
-    any. `nonfinite`: the node is blamed for non-finite gradients. `refused`: a rank has found that it would not
-    continue the same training, so the replica must not restart.
+    any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the attempt has made no update
+    since it loaded a state of slurm-ft's. `refused`: a rank has found that it would not continue the same training, so
+    the replica must not restart.
     """
 
     t: float
@@ -76,6 +77,7 @@ class Failure:
     diverged: bool = False
     cause: str = ""
     nonfinite: bool = False
+    jit_resume: bool = False
     refused: bool = False
 
     @property

@@ -31,7 +31,7 @@ from slurm_ft.train.recovery.memory.schedule import MAX_BLOCKED, AgreedSchedule,
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.recovery.memory.store import StateStore
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
-from slurm_ft.train.recovery.resume import Recovery, Store, describe
+from slurm_ft.train.recovery.resume import Recovery, Store, describe, newest
 from slurm_ft.train.recovery.stored_states import StoredStates
 from slurm_ft.train.runtime import collectives, ending, protection
 from slurm_ft.train.runtime.timeouts import default_timeouts
@@ -217,7 +217,7 @@ class Kept:
         recovery.choose(not_before=newer_than if wins_tie else newer_than + 1)
         resumed = self._restore_chosen(newer_than)
         self.continue_at(resumed.step if resumed else max(newer_than, 0))
-        recovery.report()
+        restored = self.report(resumed)
         has_small_state = resumed is not None or bool(loop and self.count and loop.restore_beside(self.count))
         if not has_small_state:
             seeds.restored_nothing(self.count)
@@ -225,6 +225,26 @@ class Kept:
             seeds.warn_of_own_generators()
         if loop:
             loop.after_restore(has_own_checkpoint=newer_than > 0)
+        return restored
+
+    def restore_from_memory(
+        self, rivals: Sequence[Candidate], not_before: int = 0, offered: Sequence[Candidate] = ()
+    ) -> Candidate | None:
+        """Restores the keeper's state and returns it, unless one of `rivals` is better. For slurm-ft's own front ends.
+
+        The caller restores a rival by itself. `offered` is as in `memory_store`.
+        """
+        recovery = self._recovery
+        recovery.offer(self.memory_store(offered))
+        chosen = recovery.choose(not_before)
+        is_best = chosen is not None and newest([*rivals, chosen]) == chosen
+        resumed = recovery.restore() if is_best else None
+        self.continue_at(resumed.step if resumed else max([0, *(rival.step for rival in rivals)]))
+        return resumed
+
+    def report(self, resumed: Candidate | None) -> Restored:
+        """Tells the agent of the state that has been restored, if any. For slurm-ft's own front ends."""
+        self._recovery.report()
         source = NONE if resumed is None else SNAPSHOT if resumed.source == NEIGHBOR else resumed.source
         return Restored(source, self.count, bool(resumed and resumed.status == PENDING), "; ".join(self._reasons))
 

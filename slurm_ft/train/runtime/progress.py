@@ -203,9 +203,7 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
 
 def report_load(source: str, step: int) -> None:
     """Precedes the load of a state, so that the controller can count a crash during it."""
-    agent = channel()
-    if agent is not None:
-        agent.send("progress", phase="restore", loads=source, loads_step=step)
+    send("progress", phase="restore", loads=source, loads_step=step)
 
 
 def report_training(is_repeated: bool) -> None:

@@ -8,8 +8,7 @@ from slurm_ft.train.kept import keep
 from slurm_ft.train.patches.torch import prepend_step_post_hook
 from slurm_ft.train.patches.torchft import before_sync_writes
 from slurm_ft.train.patches.torchft_internals import SyncView
-from slurm_ft.train.recovery.candidate import DISK, PENDING
-from slurm_ft.train.recovery.resume import Recovery
+from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state.training_state import in_flight
 from slurm_ft.train.titan.replica import Replica
 
@@ -35,19 +34,15 @@ class KeptState:
             sync=trainer.sync,
         )
 
-    def restore(self, recovery: Recovery) -> bool:
-        """Resumes from memory unless `recovery` has been offered a newer checkpoint. Returns whether it did."""
+    def restore(self, saved_step: int) -> bool:
+        """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
-        recovery.offer(self.kept.memory_store())
-        chosen = recovery.choose(not_before=-1)
-        assert chosen is not None
-        resumed = recovery.restore() if chosen.source != DISK else None
-        self.kept.continue_at(max(chosen.step, 0))
+        resumed = self.kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
         if resumed is not None:
-            recovery.report()
+            restored = self.kept.report(resumed)
             trainer.set_schedules(trainer.step)
-            self.pending = resumed.status == PENDING
-            if self.pending:
+            self.pending = restored.pending
+            if restored.pending:
                 trainer.step -= 1  # the loop counts it again
         if self.kept.active:
             self._watch()

@@ -231,7 +231,7 @@ class Trainer(Replica):
     def _restore(self, start: Start) -> Start:
         """Loads the kept state or a checkpoint, unless a peer will heal this replica. Returns how it then starts."""
         recovery = self._storage.recovery()
-        if self._kept_state.restore(recovery):
+        if self._kept_state.restore(recovery.step):
             continues_interval = start == Start.LATE and not self._peers_are_ahead()
             return Start.TOGETHER if continues_interval else start
         # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.

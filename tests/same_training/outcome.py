@@ -24,11 +24,35 @@ class Outcome:
     output: str = ""
     destroyed: list = field(default_factory=list)
     """The files that were complete at the fault, and whose contents are nowhere now."""
+    refusals: list = field(default_factory=list)
+    """The exit code and output of each job that slurm-ft has refused, and after which the user went on."""
+
+
+def updates(outcome):
+    return [row for row in outcome.records if row["kind"] == "update"]
+
+
+def trainings(scenario, outcome):
+    """Returns the names of the trainings, with the trials of a search that were killed."""
+    if not scenario.search:
+        return scenario.trainings
+    numbers = [int(row["training"].removeprefix("trial-")) for row in outcome.records if row["kind"] == "start"]
+    return [f"trial-{number}" for number in range(1, max(2, *numbers) + 1)]
+
+
+def last_seeds(outcome):
+    """Returns the name of the random states with which each (training, rank) has last started from step 0."""
+    return {(row["training"], row["rank"]): row["seeds"] for row in updates(outcome) if row["step"] == 1}
 
 
 def read_records(path):
     text = path.read_text() if path.exists() else ""
     return [json.loads(line) for line in text.split("\n")[:-1]]  # the last line may be incomplete
+
+
+def add_record(path, kind):
+    with path.open("a") as file:
+        print(json.dumps({"kind": kind}), file=file)
 
 
 def output_files(folder, pattern):

@@ -8,6 +8,7 @@ import pytest
 from tests.same_training.scenario import CI_SEEDS, parse
 
 PROPERTY = "same_training"
+OUTCOMES = ("same", "repeated work", "stopped", "wrong", "error")
 
 
 def pytest_addoption(parser):
@@ -44,9 +45,9 @@ def pytest_terminal_summary(terminalreporter):
     if not rows:
         return
     terminalreporter.section("same training")
-    terminalreporter.line(f"{'outcome':8} {'repeated':>8} {'seed':>10}  scenario")
+    terminalreporter.line(f"{'outcome':13} {'repeated':>8} {'seed':>10}  scenario")
     for row in rows:
-        terminalreporter.line(f"{row['outcome']:8} {row['repeated']:>8} {row['seed']:>10}  {row['scenario']}")
+        terminalreporter.line(f"{row['outcome']:13} {row['repeated']:>8} {row['seed']:>10}  {row['scenario']}")
     counts = Counter(row["outcome"] for row in rows)
-    outcomes = ", ".join(f"{counts[name]} {name}" for name in ("same", "stopped", "wrong", "error"))
+    outcomes = ", ".join(f"{counts[name]} {name}" for name in OUTCOMES)
     terminalreporter.line(f"{len(rows)} runs: {outcomes}; {sum(row['repeated'] for row in rows)} updates repeated")

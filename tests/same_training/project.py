@@ -21,9 +21,10 @@ NEXT_EXPERIMENT = {"lr": 0.03, "data_seed": 1, "output": "out-next"}
 GUARD_MESSAGE = "has files, but no checkpoint"
 
 
-def render(scenario, template):
+def render(scenario, template, edit="no", trials=2):
+    """`edit` is the value of `rerun` whose edit the user has made. A search ends when `trials` are complete."""
     values = dataclasses.asdict(scenario) | {"scenario": scenario, "python": sys.executable}
-    return TEMPLATES.get_template(template).render(values, guard_message=GUARD_MESSAGE)
+    return TEMPLATES.get_template(template).render(values, guard_message=GUARD_MESSAGE, edit=edit, trials=trials)
 
 
 def write_config(scenario, folder, values):
@@ -33,12 +34,16 @@ def write_config(scenario, folder, values):
     (folder / scenario.config_file).write_text(json.dumps(values, indent=2))
 
 
-def write(scenario, folder):
+def write_script(scenario, folder, **options):
+    (folder / "train.py").write_text(render(scenario, f"{scenario.front}.py.j2", **options))
+
+
+def write(scenario, folder, **options):
     """Returns the command that runs the project in `folder`."""
     for module in ("task.py", "probe.py"):
         shutil.copy(HERE / "programs" / module, folder)
     write_config(scenario, folder, CONFIG)
-    (folder / "train.py").write_text(render(scenario, f"{scenario.front}.py.j2"))
+    write_script(scenario, folder, **options)
     if scenario.several != "shell":
         return [sys.executable, "train.py"]
     (folder / "run.sh").write_text(render(scenario, "run.sh.j2"))

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 CI_SEEDS = (215, 358, 367, 558, 584, 644, 839, 1110, 1288)
 """test_scenarios.py checks what these cover. Choose them again after a change to the fields of `Scenario`."""
+LONG_SCENARIOS = ()
+"""The values and combinations that CI's seeds lack."""
+FIRST_SEED_OF_EXTENSIONS = 1_000_000
 
 
 def choice(*values):
@@ -15,6 +18,11 @@ def choice(*values):
 
 def sometimes():
     return choice(False, False, True)
+
+
+def extension(*values):
+    """Declares a field that a second generator draws afterwards, so that it does not change the other fields."""
+    return dataclasses.field(default=values[0], metadata={"values": values, "is_extension": True})
 
 
 @dataclass(frozen=True)
@@ -47,9 +55,57 @@ class Scenario:
     rank: int = choice(0, 1)
     training: int = choice(0, 1)
 
+    # stop:   `slurm-ft stop`, and a resubmission
+    # stops:  three stops that find a rank in a slow step, the last two in the first step after the resume
+    # shrink: a stop, a resubmission on one rank, and one on the original two. grow has three ranks instead of one
+    # sick:   the rank raises an error, and from then on does so in every step on its node. The run has a spare
+    fault: str = extension("kill", "stop", "stops", "shrink", "grow", "sick")
+    # What the user changes before resubmitting the run that has ended with code 0: nothing, the epochs or the loss.
+    rerun: str = extension("no", "no", "no", "no", "unchanged", "longer", "edited")
+    search: bool = extension(False, True)  # the loop takes trials from a database, and a killed one never returns
+    differ: str = extension("seed", "loss", "lr")  # all that differs between two trainings, besides the directory
+    named: bool = extension(False, True)  # keep(name=...), which is shared if the directory is
+    extra_state: bool = extension(False, False, True)  # a module has get_extra_state
+    only_model: bool = extension(False, False, True)  # save_only_model, save_total_limit and --save-every
+    callback: str = extension("none", "none", "swa", "backbone")
+
     @property
     def trainings(self):
+        """A search adds a trial for each one that is killed."""
+        if self.search:
+            return ["trial-1", "trial-2"]
         return ["first"] if self.several == "no" else ["first", "second"]
+
+    @property
+    def other_ranks(self):
+        """The size of the resubmission that has another number of ranks, if there is one."""
+        return {"shrink": 1, "grow": 3}.get(self.fault)
+
+    @property
+    def stop_finds_rank_held(self):
+        """Whether the rank stays held during a stop. Otherwise it goes on, and can write the requested checkpoint."""
+        return self.fault == "stops" or (self.fault == "stop" and self.phase in ("startup", "after"))
+
+    @property
+    def is_unnamed(self):
+        return self.front == "keep" and not self.named
+
+    @property
+    def is_indistinguishable(self):
+        """Whether the trainings share their name, hyperparameters, seed, arguments and environment variables."""
+        shares_name = self.shared_directory or self.is_unnamed
+        differs_visibly = self.search or self.differ == "lr" or (self.differ == "seed" and not self.unseeded)
+        return self.several == "loop" and shares_name and not differs_visibly
+
+    @property
+    def is_undecidable(self):
+        """Whether a restart's second training looks in every way like a repetition of the finished first."""
+        precedes_second = self.phase == "startup" and self.training == 1
+        # Rank 0 goes on to mark the first as done, unless it needs the held rank for a collective.
+        rank_0_goes_on = self.rank == 1 and not self.fsdp and self.front != "trainer"
+        follows_first = self.phase == "after" and self.training == 0 and rank_0_goes_on
+        fails_between = self.scope != "none" and (precedes_second or follows_first)
+        return self.is_indistinguishable and not self.is_unnamed and self.skips_finished and fails_between
 
     @property
     def config_file(self):
@@ -57,8 +113,13 @@ class Scenario:
 
     def conflicts(self):
         """Returns why nobody would write this script, or why its fault cannot happen."""
+        rules = self.basic_rules() | self.script_rules() | self.fault_rules() | self.rerun_rules()
+        return [reason for reason, applies in rules.items() if applies]
+
+    def basic_rules(self):
+        """A change to these gives existing seeds another meaning."""
         single = self.several == "no"
-        rules = {
+        return {
             "there is no such rank": self.rank >= self.ranks,
             "there is no such training": self.training >= len(self.trainings),
             "one rank is all ranks": self.scope == "all" and self.ranks == 1,
@@ -83,7 +144,55 @@ class Scenario:
             and self.several == "shell"
             and self.training == 0,
         }
-        return [reason for reason, applies in rules.items() if applies]
+
+    def script_rules(self):
+        is_plain_loop = self.several == "loop" and not (self.stages or self.skips_finished)
+        return {
+            "search needs several=loop, without stages and skips_finished": self.search and not is_plain_loop,
+            "differ needs several, and no search": self.differ != "seed" and (self.several == "no" or self.search),
+            "named needs front=keep": self.named and self.front != "keep",
+            "PEFT saves only its adapter": self.extra_state and self.tuning == "peft",
+            "only_model needs front=trainer and save_steps": self.only_model
+            and (self.front != "trainer" or not self.save_steps),
+            "callback needs front=lightning and no fsdp": self.callback != "none"
+            and (self.front != "lightning" or self.fsdp),
+            "the callback freezes the backbone itself": self.callback == "backbone" and self.tuning != "full",
+            "DDP does not reduce the gradients of an unfrozen backbone": self.callback == "backbone" and self.ranks > 1,
+        }
+
+    def fault_rules(self):
+        is_stop = self.fault not in ("kill", "sick")
+        holds_again = is_stop and self.fault != "stop"
+        has_steps_left = self.phase not in ("startup", "after") and self.step <= 12
+        return {
+            "nothing tells the second training from the finished first": self.is_undecidable,
+            "only rank 0 saves only the model": self.only_model and self.phase == "save" and self.rank > 0,
+            "a stop needs scope=job": is_stop and self.scope not in ("job", "none"),
+            "a resubmission reads the edited config": self.edited_config and (is_stop or self.rerun != "no"),
+            "stops, shrink and grow need a fault in the first 12 steps": holds_again and not has_steps_left,
+            "a stopped trial never resumes": holds_again and self.search,
+            "shrink and grow need two ranks and one training": self.other_ranks
+            and (self.ranks == 1 or self.several != "no"),
+            "the loop's own shards fit only two ranks": self.other_ranks
+            and self.front == "keep"
+            and self.fsdp
+            and self.save_steps,
+            "sick needs scope=rank": self.fault == "sick" and self.scope not in ("rank", "none"),
+            "sick needs two ranks that slurm-ft starts": self.fault == "sick"
+            and (self.ranks == 1 or self.several == "shell"),
+            "sick needs a step after the fault": self.fault == "sick" and self.phase == "after",
+        }
+
+    def rerun_rules(self):
+        asks_to_resume = self.resumes or (self.front == "keep" and self.save_steps > 0)
+        ends_with_other_weights = self.callback == "swa" or (self.front == "trainer" and self.best_model)
+        resumes_inexactly = self.resumes and self.only_model
+        cannot_extend = self.early_stopping or self.stages or ends_with_other_weights or resumes_inexactly
+        return {
+            "the rerun would skip every training": self.rerun != "no" and (self.search or self.skips_finished),
+            "the edited script would ask for the old model": self.rerun == "edited" and asks_to_resume,
+            "more epochs would not equal one longer run": self.rerun == "longer" and cannot_extend,
+        }
 
     def __str__(self):
         """Returns the text from which `parse` makes this scenario."""
@@ -96,15 +205,32 @@ class Scenario:
 
 
 VALUES = {field.name: field.metadata["values"] for field in dataclasses.fields(Scenario)}
+EXTENSIONS = [field.name for field in dataclasses.fields(Scenario) if "is_extension" in field.metadata]
 
 
 def draw(seed):
+    scenario = draw_basic(seed)
+    if seed >= FIRST_SEED_OF_EXTENSIONS:
+        return extend(scenario, seed)
+    return dataclasses.replace(scenario, differ="lr") if scenario.is_undecidable else scenario
+
+
+def extend(basic, seed):
+    generator = random.Random(f"extensions of {seed}")
+    while True:
+        scenario = dataclasses.replace(basic, **{name: generator.choice(VALUES[name]) for name in EXTENSIONS})
+        if not scenario.conflicts():
+            return scenario
+
+
+def draw_basic(seed):
     generator = random.Random(seed)
     # These are drawn once, or the values with the fewest conflicts would crowd out the others.
     fixed = {name: generator.choice(VALUES[name]) for name in ("front", "several", "scope", "phase")}
     while True:
-        scenario = Scenario(**{name: generator.choice(values) for name, values in VALUES.items()} | fixed)
-        if not scenario.conflicts():
+        drawn = {name: generator.choice(values) for name, values in VALUES.items() if name not in EXTENSIONS}
+        scenario = Scenario(**drawn | fixed)
+        if not any(scenario.basic_rules().values()):
             return scenario
 
 

@@ -9,7 +9,7 @@ from tests.same_training import outcome, verdict
 from tests.same_training.disturbed import run_with_fault
 from tests.same_training.oracle import Oracle
 from tests.same_training.plugin import PROPERTY
-from tests.same_training.scenario import parse
+from tests.same_training.scenario import FIRST_SEED_OF_EXTENSIONS, LONG_SCENARIOS, parse
 
 PACKAGES = {"keep": "torch", "trainer": "transformers", "lightning": "lightning", "peft": "peft", "hydra": "hydra"}
 
@@ -33,20 +33,28 @@ def check(text, oracle, folder, node):
     node.user_properties.append((PROPERTY, row))
 
     # The oracle comes second, because it starts an unseeded script with the random states that the run has drawn.
-    actual = run_with_fault(scenario, folder / "run", folder / "probe")
-    oracle.run(scenario, folder / "oracle", folder / "probe")
-    expected = outcome.read(folder / "oracle", folder / "probe" / "oracle.jsonl")
-    assert len(expected.results) == len(scenario.trainings)
-    assert bool(expected.logs) == (scenario.logs != "none")
-    steps = 20 if scenario.early_stopping else 24
-    assert len(verdict.updates(expected)) == steps * scenario.ranks * len(scenario.trainings)
+    outcomes = run_with_fault(scenario, folder / "run", folder / "probe")
+    expected = None
+    problems = []
+    for actual, edit in zip(outcomes, ("no", scenario.rerun), strict=False):
+        if edit != "unchanged":
+            expected = oracle.run(scenario, folder / f"oracle-{edit}", folder / "probe", actual, edit)
+            check_oracle(scenario, expected, len(outcome.trainings(scenario, actual)), edit)
+        problems += verdict.problems(scenario, expected, actual)
 
-    problems = verdict.problems(scenario, expected, actual)
-    row["repeated"] = verdict.repeated_updates(actual)
+    last = outcomes[-1]
+    row["repeated"] = verdict.repeated_updates(last)
     if problems:
         row["outcome"] = "wrong"
-        pytest.fail("\n".join(problems), pytrace=False)
-    row["outcome"] = "stopped" if actual.code else "same"
+        pytest.fail("\n".join(dict.fromkeys(problems)), pytrace=False)
+    row["outcome"] = verdict.harmless_outcome(scenario, last)
+
+
+def check_oracle(scenario, expected, trainings, edit):
+    epochs = 5 if scenario.early_stopping else 7 if edit == "longer" else 6
+    assert len(expected.results) == trainings
+    assert bool(expected.logs) == (scenario.logs != "none")
+    assert len(outcome.updates(expected)) == 4 * epochs * scenario.ranks * trainings
 
 
 def test_scenario(scenario_text, oracle, tmp_path, request):
@@ -54,6 +62,12 @@ def test_scenario(scenario_text, oracle, tmp_path, request):
 
 
 @pytest.mark.tier("long")
+@pytest.mark.parametrize("text", LONG_SCENARIOS)
+def test_fixed_scenario(text, oracle, tmp_path, request):
+    check(text, oracle, tmp_path, request.node)
+
+
+@pytest.mark.tier("long")
 @pytest.mark.parametrize("number", range(30))
 def test_new_seed(number, oracle, tmp_path, request):
-    check(str(random.SystemRandom().randrange(1 << 30)), oracle, tmp_path, request.node)
+    check(str(random.SystemRandom().randrange(FIRST_SEED_OF_EXTENSIONS, 1 << 30)), oracle, tmp_path, request.node)

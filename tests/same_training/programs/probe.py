@@ -4,6 +4,7 @@ Its files are in the directory $PROBE, outside the project, where slurm-ft has n
 """
 
 import gc
+import hashlib
 import json
 import os
 import pickle
@@ -20,8 +21,9 @@ FOLDER = Path(os.environ["PROBE"])
 PLAN = json.loads((FOLDER / "plan.json").read_text())
 IS_ORACLE = "ORACLE" in os.environ
 RANK = int(os.environ.get("RANK", 0))
-SEEDS = FOLDER / f"seeds-{os.environ.get('TRAINING', 'all')}-{RANK}.pickle"
-"""The random states at the start of the first process that made an update. The oracle starts with them too."""
+RECORDS = os.open(os.environ.get("ORACLE", FOLDER / "run.jsonl"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+"""Opened once, because slurm-ft would take each later opening for a file that the script writes."""
+SICK_MARKER = FOLDER / f"sick-{os.environ.get('SLURM_FT_HOST')}"
 SCRIPT_OR_FRAMEWORK = ("__main__", "transformers.", "lightning.")
 
 
@@ -30,12 +32,15 @@ class Training:
     out = ""
     count_steps = int
     batches = ()
+    random_states = b""
+    seeds = ""
+    """The name of the random states with which it has started."""
+    on_update = None
 
 
 def record(kind, **fields):
     row = {"kind": kind, "training": Training.name, "rank": RANK, "pid": os.getpid(), **fields}
-    with open(FOLDER / ("oracle.jsonl" if IS_ORACLE else "run.jsonl"), "a") as file:
-        file.write(json.dumps(row) + "\n")
+    os.write(RECORDS, f"{json.dumps(row)}\n".encode())
 
 
 def completed_steps():
@@ -43,7 +48,13 @@ def completed_steps():
 
 
 def reaches(phase):
-    if IS_ORACLE or (phase, Training.name, RANK) != (PLAN["phase"], PLAN["training"], PLAN["rank"]):
+    if IS_ORACLE:
+        return
+    if phase == "step" and SICK_MARKER.exists():
+        fail_like_a_bad_gpu()
+    if (FOLDER / "stopping").exists():
+        await_stop(phase)
+    if (phase, Training.name, RANK) != (PLAN["phase"], PLAN["training"], PLAN["rank"]):
         return
     step = completed_steps() + (phase == "step")
     too_early = phase not in ("startup", "after") and step < PLAN["step"]
@@ -52,6 +63,33 @@ def reaches(phase):
     record("fault", phase=phase, step=step)
     while not (FOLDER / "released").exists():
         time.sleep(0.01)
+    if PLAN["falls_sick"]:
+        SICK_MARKER.touch()
+        fail_like_a_bad_gpu()
+
+
+def fail_like_a_bad_gpu():
+    raise RuntimeError("CUDA error: an illegal memory access was encountered")
+
+
+def await_stop(phase):
+    """Gives the request for a checkpoint time to arrive. However late it is, the script does not end before it."""
+    if phase == "step":
+        time.sleep(0.2)
+    while phase == "after":
+        time.sleep(0.01)
+
+
+def take_random_states():
+    """The oracle starts each training with the random states with which the run has last started it from step 0."""
+    if seeds := json.loads(os.environ.get("SEEDS", "{}")).get(f"{Training.name}/{RANK}"):
+        python_state, numpy_state, torch_state = pickle.loads((FOLDER / seeds).read_bytes())
+        random.setstate(python_state)
+        numpy.random.set_state(numpy_state)
+        torch.set_rng_state(torch.from_numpy(torch_state))
+    torch_state = torch.get_rng_state().numpy()
+    Training.random_states = pickle.dumps((random.getstate(), numpy.random.get_state(), torch_state))
+    Training.seeds = hashlib.sha256(torch_state.tobytes()).hexdigest()[:16]
 
 
 def starts(name, out):
@@ -59,12 +97,18 @@ def starts(name, out):
     Training.out = str(out.absolute())
     Training.count_steps = int
     Training.batches = ()
+    Training.on_update = None
+    take_random_states()
     record("start")
     reaches("startup")
 
 
 def counts_steps(function):
     Training.count_steps = function
+
+
+def calls_on_update(function):
+    Training.on_update = function
 
 
 def trains_on(ids):
@@ -84,10 +128,13 @@ def after_update(optimizer, *_):
         return
     if not Training.batches:  # torch's checkpoint code creates an optimizer's state by a step with zero gradients
         return
-    if not IS_ORACLE and not SEEDS.exists():
-        SEEDS.with_suffix(".new").write_bytes(INITIAL_STATES)
-        SEEDS.with_suffix(".new").rename(SEEDS)
-    record("update", step=completed_steps() + 1, examples=Training.batches, out=Training.out)
+    if Training.on_update:
+        Training.on_update()
+    step = completed_steps() + 1
+    if step == 1 and not IS_ORACLE:
+        (FOLDER / f"{os.getpid()}.new").write_bytes(Training.random_states)
+        (FOLDER / f"{os.getpid()}.new").rename(FOLDER / Training.seeds)
+    record("update", step=step, examples=Training.batches, out=Training.out, seeds=Training.seeds)
     Training.batches = ()
 
 
@@ -98,12 +145,6 @@ def save(*arguments, **options):
     return TORCH_SAVE(*arguments, **options)
 
 
-if IS_ORACLE and SEEDS.exists():
-    python_state, numpy_state, torch_state = pickle.loads(SEEDS.read_bytes())
-    random.setstate(python_state)
-    numpy.random.set_state(numpy_state)
-    torch.set_rng_state(torch.from_numpy(torch_state))
-INITIAL_STATES = pickle.dumps((random.getstate(), numpy.random.get_state(), torch.get_rng_state().numpy()))
 register_optimizer_step_post_hook(after_update)
 TORCH_SAVE = torch.save
 torch.save = save

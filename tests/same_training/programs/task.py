@@ -11,16 +11,32 @@ OVERFITTING = [90, 50, 30, 60, 70, 80]
 """Added to the validation loss of each epoch. With a patience of two, training stops after the fifth."""
 
 
+class UpdateCounter(torch.nn.Module):
+    """Its count is in `state_dict()`, but is neither a parameter nor a buffer."""
+
+    count = 0
+
+    def advance(self):
+        self.count += 1
+
+    def get_extra_state(self):
+        return torch.tensor(self.count)
+
+    def set_extra_state(self, state):
+        self.count = int(state)
+
+
 class Net(torch.nn.Module):
-    def __init__(self, dropout):
+    def __init__(self, dropout, loss):
         super().__init__()
+        self.loss = getattr(torch.nn.functional, loss)
         self.body = torch.nn.Linear(8, 16)
         self.dropout = torch.nn.Dropout(dropout)
         self.head = torch.nn.Linear(16, 1)
 
     def forward(self, x, labels, ids):
         prediction = self.head(self.dropout(self.body(x).tanh())).squeeze(-1)
-        loss = torch.nn.functional.mse_loss(prediction, labels)
+        loss = self.loss(prediction, labels)
         if self.training:
             probe.trains_on(ids.tolist())
             return {"loss": loss}

@@ -1,0 +1,79 @@
+"""Finds where a run has gone back to an earlier step, and decides how far its scenario allows that."""
+
+from typing import NamedTuple
+
+
+class Rollback(NamedTuple):
+    training: str
+    reached: int
+    """The last step before it."""
+    resumed: int
+    earlier: list
+    """The records before it."""
+
+    def follows(self, kind):
+        return any(row["kind"] == kind for row in self.earlier)
+
+
+def rollbacks(records):
+    reached = {}
+    for number, row in enumerate(records):
+        if row["kind"] == "update" and row["rank"] == 0:
+            name = row["training"]
+            if row["step"] <= reached.get(name, 0):
+                yield Rollback(name, reached[name], row["step"] - 1, records[:number])
+            reached[name] = row["step"]
+
+
+def has_finished(scenario, rollback):
+    ends = [row for row in rollback.earlier if row["kind"] == "finished" and row["training"] == rollback.training]
+    return len({row["rank"] for row in ends}) == scenario.ranks
+
+
+def may_start_over(scenario, rollback):
+    """Returns whether slurm-ft need not have any state that it knows to be this training's."""
+    is_rerun = rollback.follows("rerun")
+    if scenario.scope == "none" and not is_rerun:
+        return False
+    if scenario.is_indistinguishable or (is_rerun and scenario.rerun == "edited"):
+        return True
+    if not has_finished(scenario, rollback):
+        return False
+    has_lost_its_copy = any(
+        row["kind"] == "finished" and row["training"] > rollback.training  # the names sort in the order of the loop
+        for row in rollback.earlier
+    )
+    faulty = scenario.trainings[scenario.training]
+    precedes_result = not is_rerun and (scenario.phase, faulty, scenario.rank) == ("after", rollback.training, 0)
+    return has_lost_its_copy or (scenario.is_unnamed and not precedes_result)
+
+
+def saves_at_fault(scenario):
+    """Returns whether the state of the last update outlasts the fault."""
+    # These callbacks resume exactly only at some steps, and the interval of snapshots depends on the machine's load.
+    if scenario.callback != "none" or scenario.fsdp:
+        return False
+    is_stop = scenario.scope == "job" and scenario.fault != "kill"
+    has_survivor = scenario.ranks > 1 and (is_stop or scenario.scope == "rank")
+    framework_saves = is_stop and scenario.front != "keep" and not scenario.stop_finds_rank_held
+    return has_survivor or framework_saves
+
+
+def own_checkpoint(scenario, reached):
+    """Returns the step of the script's last checkpoint that is certainly complete, usable and found."""
+    is_usable = scenario.save_steps and not scenario.only_model and scenario.callback == "none"
+    # A loop looks only in this attempt's directory, and last_save() may not have learned of the latest ones.
+    is_found = scenario.front != "keep" or (scenario.resumes and scenario.directory == "fixed")
+    return (reached - 1) // scenario.save_steps * scenario.save_steps if is_usable and is_found else 0
+
+
+def earliest_step(scenario, rollback):
+    """Returns the earliest step from which this training may resume."""
+    is_rerun = rollback.follows("rerun")
+    if may_start_over(scenario, rollback):
+        return 0
+    if is_rerun and scenario.rerun == "longer":
+        return own_checkpoint(scenario, rollback.reached)
+    if scenario.scope == "none" or has_finished(scenario, rollback) or saves_at_fault(scenario):
+        return rollback.reached
+    return own_checkpoint(scenario, rollback.reached)

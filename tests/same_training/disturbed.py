@@ -51,7 +51,7 @@ class Jobs:
         scenario = self.scenario
         plan = {name: getattr(scenario, name) for name in ("phase", "step", "rank", "accumulation")}
         plan["training"] = scenario.trainings[scenario.training]
-        plan["falls_sick"] = scenario.fault == "sick" and scenario.scope != "none"
+        plan["falls_sick"] = scenario.fault == "sick"
         (self.probe / "plan.json").write_text(json.dumps(plan | changes))
         (self.probe / "released").unlink(missing_ok=True)
 

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from tests.same_training.scenario import CI_SEEDS, parse
+from tests.same_training.scenario import CI_SCENARIOS, parse
 
 PROPERTY = "same_training"
 OUTCOMES = ("same", "repeated work", "stopped", "wrong", "error")
@@ -30,7 +30,7 @@ def expand(words):
 def pytest_generate_tests(metafunc):
     if "scenario_text" not in metafunc.fixturenames:
         return
-    texts = list(expand(metafunc.config.getoption("--scenarios") or " ".join(map(str, CI_SEEDS))))
+    texts = list(expand(metafunc.config.getoption("--scenarios") or " ".join(CI_SCENARIOS)))
     for text in texts:
         try:
             parse(text)

@@ -4,10 +4,38 @@ import dataclasses
 import random
 from dataclasses import dataclass
 
-CI_SEEDS = (215, 358, 367, 558, 584, 644, 839, 1110, 1288)
-"""test_scenarios.py checks what these cover. Choose them again after a change to the fields of `Scenario`."""
-LONG_SCENARIOS = ()
-"""The values and combinations that CI's seeds lack."""
+CI_SCENARIOS = (
+    "215,differ=lr,named",
+    "358,extra_state",
+    "367",
+    "558,differ=lr,extra_state",
+    "644,fault=stop",
+    "839,rerun=edited",
+    "1110,rank=0,only_model",
+    "1288,callback=swa,step=14",
+    "front=keep,unseeded,save_steps=0,several=loop,scope=all,search",
+)
+"""test_scenarios.py checks what these cover. A change to a field that is no extension gives the seeds new meanings."""
+LONG_SCENARIOS = (
+    "584",
+    "770001",
+    "770016",
+    "front=keep,scope=rank,rank=1,fault=sick",
+    "front=trainer,scope=rank,fault=sick",
+    "front=keep,save_steps=0,scope=job,fault=stops",
+    "front=lightning,scope=job,fault=stops",
+    "front=keep,fsdp,save_steps=0,scope=job,fault=shrink",
+    "front=trainer,scope=job,fault=grow",
+    "front=keep,save_steps=0,rerun=edited",
+    "front=keep,save_steps=0,rerun=longer",
+    "front=trainer,several=loop,rerun=unchanged",
+    "front=trainer,ranks=1,rerun=longer",
+    "front=trainer,unseeded,several=loop,scope=rank,search",
+    "front=trainer,several=loop,shared_directory,scope=rank,training=1,differ=loss",
+    "front=lightning,scope=rank,rank=1,extra_state",
+    "front=lightning,ranks=1,scope=job,fault=stop,callback=backbone",
+)
+"""The values and combinations that CI lacks."""
 FIRST_SEED_OF_EXTENSIONS = 1_000_000
 
 
@@ -21,7 +49,7 @@ def sometimes():
 
 
 def extension(*values):
-    """Declares a field that a second generator draws afterwards, so that it does not change the other fields."""
+    """Declares a field that keeps its default in the seeds below `FIRST_SEED_OF_EXTENSIONS`."""
     return dataclasses.field(default=values[0], metadata={"values": values, "is_extension": True})
 
 
@@ -94,18 +122,9 @@ class Scenario:
     def is_indistinguishable(self):
         """Whether the trainings share their name, hyperparameters, seed, arguments and environment variables."""
         shares_name = self.shared_directory or self.is_unnamed
-        differs_visibly = self.search or self.differ == "lr" or (self.differ == "seed" and not self.unseeded)
+        has_own_seed = self.differ == "seed" and not self.unseeded and self.front != "trainer"  # Trainer sets its own
+        differs_visibly = self.search or self.differ == "lr" or has_own_seed
         return self.several == "loop" and shares_name and not differs_visibly
-
-    @property
-    def is_undecidable(self):
-        """Whether a restart's second training looks in every way like a repetition of the finished first."""
-        precedes_second = self.phase == "startup" and self.training == 1
-        # Rank 0 goes on to mark the first as done, unless it needs the held rank for a collective.
-        rank_0_goes_on = self.rank == 1 and not self.fsdp and self.front != "trainer"
-        follows_first = self.phase == "after" and self.training == 0 and rank_0_goes_on
-        fails_between = self.scope != "none" and (precedes_second or follows_first)
-        return self.is_indistinguishable and not self.is_unnamed and self.skips_finished and fails_between
 
     @property
     def config_file(self):
@@ -165,9 +184,8 @@ class Scenario:
         holds_again = is_stop and self.fault != "stop"
         has_steps_left = self.phase not in ("startup", "after") and self.step <= 12
         return {
-            "nothing tells the second training from the finished first": self.is_undecidable,
             "only rank 0 saves only the model": self.only_model and self.phase == "save" and self.rank > 0,
-            "a stop needs scope=job": is_stop and self.scope not in ("job", "none"),
+            "a stop needs scope=job": is_stop and self.scope != "job",
             "a resubmission reads the edited config": self.edited_config and (is_stop or self.rerun != "no"),
             "stops, shrink and grow need a fault in the first 12 steps": holds_again and not has_steps_left,
             "a stopped trial never resumes": holds_again and self.search,
@@ -177,7 +195,7 @@ class Scenario:
             and self.front == "keep"
             and self.fsdp
             and self.save_steps,
-            "sick needs scope=rank": self.fault == "sick" and self.scope not in ("rank", "none"),
+            "sick needs scope=rank": self.fault == "sick" and self.scope != "rank",
             "sick needs two ranks that slurm-ft starts": self.fault == "sick"
             and (self.ranks == 1 or self.several == "shell"),
             "sick needs a step after the fault": self.fault == "sick" and self.phase == "after",
@@ -206,21 +224,45 @@ class Scenario:
 
 VALUES = {field.name: field.metadata["values"] for field in dataclasses.fields(Scenario)}
 EXTENSIONS = [field.name for field in dataclasses.fields(Scenario) if "is_extension" in field.metadata]
+THEMES = (
+    {"fault": "stop", "scope": "job"},
+    {"fault": "stops", "scope": "job"},
+    {"fault": "shrink", "scope": "job"},
+    {"fault": "grow", "scope": "job"},
+    {"fault": "sick", "scope": "rank"},
+    {"rerun": "unchanged"},
+    {"rerun": "longer"},
+    {"rerun": "edited"},
+    {"search": True},
+    {"several": "loop", "shared_directory": True},
+    {"several": "loop", "skips_finished": True},
+    {"several": "shell"},
+    {"front": "trainer", "only_model": True},
+    {"front": "lightning", "callback": "swa"},
+    {"front": "lightning", "callback": "backbone"},
+)
 
 
 def draw(seed):
-    scenario = draw_basic(seed)
-    if seed >= FIRST_SEED_OF_EXTENSIONS:
-        return extend(scenario, seed)
-    return dataclasses.replace(scenario, differ="lr") if scenario.is_undecidable else scenario
+    return draw_basic(seed) if seed < FIRST_SEED_OF_EXTENSIONS else draw_extended(seed)
 
 
-def extend(basic, seed):
-    generator = random.Random(f"extensions of {seed}")
-    while True:
-        scenario = dataclasses.replace(basic, **{name: generator.choice(VALUES[name]) for name in EXTENSIONS})
-        if not scenario.conflicts():
-            return scenario
+def draw_extended(seed):
+    generator = random.Random(seed)
+    # Some extensions conflict with most scripts, so consecutive seeds insist on each of them in turn.
+    fixed = {"front": generator.choice(VALUES["front"])} | THEMES[seed % len(THEMES)]
+    free = [name for name in VALUES if name not in fixed]
+
+    def redraw(scenario, names):
+        return dataclasses.replace(scenario, **{name: generator.choice(VALUES[name]) for name in names})
+
+    # Drawing all fields again after each conflict would take thousands of tries.
+    scenario = redraw(Scenario(**fixed), free)
+    while conflicts := scenario.conflicts():
+        other = redraw(scenario, generator.sample(free, 4))
+        if len(other.conflicts()) <= len(conflicts):
+            scenario = other
+    return scenario
 
 
 def draw_basic(seed):

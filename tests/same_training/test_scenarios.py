@@ -6,7 +6,17 @@ import pytest
 
 from tests.same_training import outcome, project, verdict
 from tests.same_training.plugin import expand
-from tests.same_training.scenario import CI_SEEDS, VALUES, Scenario, draw, parse
+from tests.same_training.scenario import (
+    CI_SCENARIOS,
+    EXTENSIONS,
+    FIRST_SEED_OF_EXTENSIONS,
+    LONG_SCENARIOS,
+    THEMES,
+    VALUES,
+    Scenario,
+    draw,
+    parse,
+)
 
 pytestmark = pytest.mark.tier("quick")
 
@@ -17,20 +27,34 @@ def values(scenarios, name):
     return {getattr(scenario, name) for scenario in scenarios}
 
 
-@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"step"}))
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"step", *EXTENSIONS}))
 def test_ci_has_every_value(name):
-    assert values(map(draw, CI_SEEDS), name) == set(VALUES[name])
+    assert values(map(parse, CI_SCENARIOS), name) == set(VALUES[name])
+
+
+@pytest.mark.parametrize("name", EXTENSIONS)
+def test_ci_varies_every_extension_and_the_long_tier_has_its_other_values(name):
+    assert len(values(map(parse, CI_SCENARIOS), name)) > 1
+    assert values(map(parse, CI_SCENARIOS + LONG_SCENARIOS), name) == set(VALUES[name])
+
+
+def test_old_seeds_keep_their_meaning():
+    assert draw(770016) == parse(
+        "unseeded,stream,best_model,save_steps=3,resumes,directory=hydra,several=loop,skips_finished,"
+        "scope=rank,step=2,training=1"
+    )
 
 
 def test_ci_fails_every_phase_and_loses_a_job_of_every_front_end():
-    disturbed = [scenario for scenario in map(draw, CI_SEEDS) if scenario.scope != "none"]
+    disturbed = [scenario for scenario in map(parse, CI_SCENARIOS) if scenario.scope != "none"]
     assert values(disturbed, "phase") == set(VALUES["phase"])
     for scope in ("rank", "job"):
         assert values([scenario for scenario in disturbed if scenario.scope == scope], "front") == FRONTS
 
 
 def test_scripts_compile_and_import_only_their_framework():
-    for scenario in map(draw, range(200)):
+    extended = range(FIRST_SEED_OF_EXTENSIONS, FIRST_SEED_OF_EXTENSIONS + 4 * len(THEMES))
+    for scenario in map(draw, [*range(60), *extended]):
         script = project.render(scenario, f"{scenario.front}.py.j2")
         compile(script, str(scenario), "exec")
         assert ("transformers" in script) == (scenario.front == "trainer")
@@ -45,14 +69,15 @@ def test_command_line_takes_seeds_ranges_and_fields():
             parse(text)
 
 
-def update(step, examples=None):
-    return {"kind": "update", "training": "first", "rank": 0, "step": step, "examples": examples or [[step]]}
+def update(step, examples=None, training="first", seeds="a"):
+    place = {"training": training, "rank": 0, "step": step}
+    return {"kind": "update", **place, "examples": examples or [[step]], "seeds": seeds}
 
 
 FAULT = {"kind": "fault"}
 FINISHED = {"kind": "finished", "training": "first", "rank": 0}
 EXPECTED = outcome.Outcome([update(1), update(2), FINISHED], {"result": ["a"]}, {"logs": [(1, "0.5"), (2, "0.4")]})
-STOP = {"code": 93, "output": "config.json has changed", "results": {}, "records": [update(1), FAULT]}
+STOP = {"code": 1, "output": f"out {project.GUARD_MESSAGE}", "results": {}, "records": [update(1), FAULT]}
 
 
 @pytest.mark.parametrize(
@@ -60,7 +85,7 @@ STOP = {"code": 93, "output": "config.json has changed", "results": {}, "records
     [
         ({}, None),
         ({"records": [update(1), FAULT, update(1), update(2)]}, None),
-        ({"records": [update(1), update(2, [[7]]), update(2)]}, "other examples"),
+        ({"records": [update(1), update(2, [[7]]), FAULT, update(2)]}, "other examples"),
         ({"records": [update(1), update(2), update(3)]}, "other examples"),
         ({"records": [update(2)]}, "never made"),
         ({"records": [*EXPECTED.records, FAULT, update(2)]}, "trained again"),
@@ -78,13 +103,56 @@ STOP = {"code": 93, "output": "config.json has changed", "results": {}, "records
 def test_verdict(changes, problem):
     actual = copy.copy(EXPECTED)
     vars(actual).update(changes)
-    found = verdict.problems(parse("ranks=1,scope=rank,edited_config"), EXPECTED, actual)
+    found = verdict.problems(parse("ranks=1,resumes,guard,scope=rank,named"), EXPECTED, actual)
     assert [problem in line for line in found] == ([True] if problem else [])
+
+
+RERUN = {"kind": "rerun"}
+REFUSAL = {"code": verdict.REFUSED, "output": "resubmit with --force-resume", "results": {}, "logs": {}}
+
+
+@pytest.mark.parametrize(
+    ("rerun", "changes", "problem"),
+    [
+        ("unchanged", {}, None),
+        ("unchanged", {"records": [*EXPECTED.records, RERUN, update(1), update(2)]}, "trained again"),
+        ("unchanged", REFUSAL, "named none"),
+        ("edited", REFUSAL, None),
+        ("edited", REFUSAL | {"code": 1}, "instead of 93"),
+        ("edited", {"results": {"result": ["the old model"]}}, "instead of"),
+    ],
+)
+def test_verdict_of_a_rerun(rerun, changes, problem):
+    actual = copy.copy(EXPECTED)
+    vars(actual).update({"records": [*EXPECTED.records, RERUN]} | changes)
+    found = verdict.problems(parse(f"ranks=1,save_steps=0,named,rerun={rerun}"), EXPECTED, actual)
+    assert [problem in line for line in found] == ([True] if problem else [])
+
+
+def test_training_in_doubt_may_start_over_but_must_end_with_the_right_model():
+    scenario = parse("save_steps=0,several=loop,differ=loss,scope=rank")
+    actual = copy.copy(EXPECTED)
+    actual.records = [update(1), FAULT, *EXPECTED.records]
+    assert not verdict.problems(scenario, EXPECTED, actual)
+    assert verdict.harmless_outcome(scenario, actual) == "repeated work"
+
+    (problem,) = verdict.problems(parse(f"{scenario},differ=lr"), EXPECTED, actual)
+    assert "although step 1 was safe" in problem
+
+    actual.results = {"result": ["b"]}
+    (problem,) = verdict.problems(scenario, EXPECTED, actual)
+    assert "instead of" in problem
+
+
+def test_unseeded_trainings_must_not_share_their_random_state():
+    duplicates = outcome.Outcome([update(1), update(1, training="second")], {}, {})
+    (problem,) = verdict.problems(parse("ranks=1,unseeded,save_steps=0,several=loop"), duplicates, duplicates)
+    assert "same random state" in problem
 
 
 def test_undisturbed_run_must_not_stop():
     actual = outcome.Outcome(logs={}, **STOP)
-    (problem,) = verdict.problems(parse("ranks=1,edited_config"), EXPECTED, actual)
+    (problem,) = verdict.problems(parse("ranks=1,resumes,guard"), EXPECTED, actual)
     assert "undisturbed run was stopped" in problem
 
 

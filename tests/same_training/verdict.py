@@ -190,8 +190,10 @@ def problems_of_log(scenario, expected, actual, directory):
             if is_new_start and is_logged_here(back.training):
                 repeated -= Counter(step + 1 - offset for step in range(back.resumed, back.reached))
     if lacking or wrong or repeated:
-        extra = sorted(wrong + repeated)
-        yield f"the CSV log in {directory} lacks the steps {sorted(lacking)}, and has wrong or repeated rows for {extra}"
+        yield (
+            f"the CSV log in {directory} lacks the steps {sorted(lacking)}, "
+            f"and has wrong or repeated rows for {sorted(wrong + repeated)}"
+        )
 
 
 def problems_of_stop(scenario, actual):

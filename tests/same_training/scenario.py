@@ -9,7 +9,7 @@ CI_SCENARIOS = (
     "358,extra_state",
     "367",
     "558,differ=lr,extra_state",
-    "644,fault=stop",
+    "644,skips_finished=false,fault=stop",
     "839,rerun=edited",
     "1110,rank=0,only_model",
     "1288,callback=swa,step=14",
@@ -113,6 +113,10 @@ class Scenario:
     def stop_finds_rank_held(self):
         """Whether the rank stays held during a stop. Otherwise it goes on, and can write the requested checkpoint."""
         return self.fault == "stops" or (self.fault == "stop" and self.phase in ("startup", "after"))
+
+    @property
+    def has_frozen_weights(self):
+        return self.tuning != "full" or self.callback == "backbone"
 
     @property
     def is_unnamed(self):

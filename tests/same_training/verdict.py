@@ -71,9 +71,11 @@ def causes(scenario, actual):
     if since("rerun", actual):
         return {REMEDY: True} if scenario.rerun == "edited" else {}
     skips_draws = scenario.several == "loop" and scenario.skips_finished and scenario.training == 1
+    has_other_draws = scenario.unseeded and skips_draws
     has_checkpoints = scenario.save_steps or scenario.best_model or scenario.fault not in ("kill", "sick")
     refusals = {
-        CANNOT_CONTINUE + "(has changed|has drawn other random numbers)": scenario.unseeded and skips_draws,
+        CANNOT_CONTINUE + "(has changed|has drawn other random numbers)": has_other_draws,
+        CANNOT_CONTINUE + "frozen weights differ": has_other_draws and scenario.has_frozen_weights,
         CANNOT_CONTINUE + "would overwrite": scenario.is_indistinguishable and has_checkpoints,
     }
     loses_best = scenario.front == "keep" and scenario.best_model and scenario.directory != "fixed"

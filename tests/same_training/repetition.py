@@ -72,8 +72,8 @@ def earliest_step(scenario, rollback):
     is_rerun = rollback.follows("rerun")
     if may_start_over(scenario, rollback):
         return 0
-    if is_rerun and scenario.rerun == "longer":
-        return own_checkpoint(scenario, rollback.reached)
+    if is_rerun:  # a run that succeeds deletes slurm-ft's own copies, and has completed its last checkpoint
+        return own_checkpoint(scenario, rollback.reached + 1)
     if scenario.scope == "none" or has_finished(scenario, rollback) or saves_at_fault(scenario):
         return rollback.reached
     return own_checkpoint(scenario, rollback.reached)

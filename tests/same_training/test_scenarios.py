@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from tests.same_training import outcome, project, verdict
+from tests.same_training import outcome, project, repetition, verdict
 from tests.same_training.plugin import expand
 from tests.same_training.scenario import (
     CI_SCENARIOS,
@@ -115,7 +115,6 @@ REFUSAL = {"code": verdict.REFUSED, "output": "resubmit with --force-resume", "r
     ("rerun", "changes", "problem"),
     [
         ("unchanged", {}, None),
-        ("unchanged", {"records": [*EXPECTED.records, RERUN, update(1), update(2)]}, "trained again"),
         ("unchanged", REFUSAL, "named none"),
         ("edited", REFUSAL, None),
         ("edited", REFUSAL | {"code": 1}, "instead of 93"),
@@ -127,6 +126,13 @@ def test_verdict_of_a_rerun(rerun, changes, problem):
     vars(actual).update({"records": [*EXPECTED.records, RERUN]} | changes)
     found = verdict.problems(parse(f"ranks=1,save_steps=0,named,rerun={rerun}"), EXPECTED, actual)
     assert [problem in line for line in found] == ([True] if problem else [])
+
+
+@pytest.mark.parametrize(("save_steps", "earliest"), [(0, 0), (3, 6), (4, 8)])
+def test_rerun_repeats_only_the_steps_after_the_last_checkpoint(save_steps, earliest):
+    rollback = repetition.Rollback("first", reached=8, resumed=0, earlier=[FINISHED, RERUN])
+    scenario = parse(f"front=trainer,ranks=1,save_steps={save_steps},rerun=unchanged")
+    assert repetition.earliest_step(scenario, rollback) == earliest
 
 
 def test_training_in_doubt_may_start_over_but_must_end_with_the_right_model():

@@ -25,8 +25,10 @@ def harmless_outcome(scenario, actual):
     """Names an outcome without problems. The updates that any fault may cost are not repeated work."""
     if actual.code:
         return "stopped"
-    rollbacks = repetition.rollbacks(actual.records)
-    return "repeated work" if any(repetition.may_start_over(scenario, back) for back in rollbacks) else "same"
+    for rollback in repetition.rollbacks(actual.records):
+        if repetition.may_start_over(scenario, rollback) or rollback.follows("rerun"):
+            return "repeated work"
+    return "same"
 
 
 def since(kind, outcome):

@@ -119,10 +119,13 @@ def problems_of_seeds(scenario, actual):
     """The oracle takes the run's random states, so it would not notice that they are not random."""
     if not scenario.unseeded:
         return
-    abandoned = abandoned_trials(scenario, actual)
+    # A restarted process has its earlier seeds, so the first training that its loop reaches has the draws of the first
+    # one before. That is no duplicate if their hyperparameters differ.
+    skips_to_other_rate = scenario.several == "loop" and scenario.skips_finished and scenario.differ == "lr"
+    may_share = scenario.search or skips_to_other_rate
     users = {}
     for (name, rank), seeds in last_seeds(actual).items():
-        if name not in abandoned and users.setdefault((rank, seeds), name) != name:
+        if not may_share and users.setdefault((rank, seeds), name) != name:
             yield f"{users[rank, seeds]} and {name} started with the same random state in rank {rank}"
     discarded = discarded_updates(scenario, actual)
     starts = {(*place(row), row["seeds"]) for row in updates(actual) if row["step"] == 1 and row not in discarded}

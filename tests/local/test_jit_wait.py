@@ -64,13 +64,14 @@ def test_survivors_finish_writing_after_each_kind_of_failure(run):
 
 
 @pytest.mark.tier("quick")
-def test_a_bad_checkpoint_falls_back_within_a_budget_of_one_restart(run):
-    start(run, "--ranks-per-node=2", "--restarts-in-place=1", "--restarts-by-step=0", "--timeout=backoff=0")
+def test_a_bad_checkpoint_is_given_up_when_the_budget_is_spent(run):
+    start(run, "--ranks-per-node=2", "--restarts-in-place=2", "--restarts-by-step=0", "--timeout=backoff=0")
     for name in ("poisoned", "release-1"):
         (run.folder / name).touch()
     run.trains(0, 1, 0), run.trains(0, 1, 1)
     run.inject(0, "exit:1")
     run.trains(0, 4)
+    assert [event.data["step"] for event in run.events(Kind.STATE_GIVEN_UP)] == [5]
     assert run.finished() == 0
 
 

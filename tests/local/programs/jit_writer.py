@@ -1,7 +1,7 @@
 """A rank without torch that speaks the packets of just-in-time checkpoints: `jit_writer.py FOLDER`.
 
 A write lasts until the test creates FOLDER/release-ATTEMPT. Each `writing` packet adds a byte to
-FOLDER/writing-ATTEMPT-RANK. While FOLDER/poisoned exists, two resumes fail, and the third starts from step 0.
+FOLDER/writing-ATTEMPT-RANK. While FOLDER/poisoned exists, each resume fails until the state is given up.
 """
 
 import os
@@ -10,6 +10,7 @@ import threading
 import time
 from pathlib import Path
 
+from slurm_ft.train import saved
 from slurm_ft.train.runtime import progress
 
 folder = Path(sys.argv[1])
@@ -34,10 +35,13 @@ def write(command=None):
 
 
 step = int(checkpoint.read_text()) if checkpoint.exists() else 0
-if step and (folder / "poisoned").exists():
-    if int(attempt) <= 3:
-        sys.exit(1)
+is_poisoned = (folder / "poisoned").exists()
+if step and os.environ.get("SLURM_FT_GIVEN_UP_STEP") == str(step):
     step = 0
+if step and is_poisoned:
+    progress.report_load("jit", step)
+    agent.flush()
+    sys.exit(1)
 if step:
     progress.report_phase("healed", source="jit", step=step)
 progress.COMMANDS["jit"] = write
@@ -45,6 +49,8 @@ agent.send("jit", state="armed")
 for _ in range(5):
     step += 1
     progress.report(step=step)
+    if is_poisoned and step == 1:
+        saved(step, folder / "poisoned")
 (folder / f"pid-0-{attempt}-{rank}").write_text(str(os.getpid()))
 while not (folder / "finish").exists():
     if (folder / f"crash-{attempt}-{rank}").exists():

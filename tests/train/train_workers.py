@@ -710,16 +710,21 @@ def all_restart_with_a_delay() -> None:
 
 def disk_steps() -> None:
     """A checkpoint of a step that is no boundary any more, since the interval or the delay was changed."""
+    from slurm_ft.train.recovery.candidate import DISK, Candidate
+    from slurm_ft.train.recovery.resume import Recovery, Store
+
     for loaded, ends in ((12, 8), (10, 10), (16, 16)):
         trainer = scripted([Vote(True)], interval=8, delay=4)
 
-        def load(step: int, trainer: Any = trainer) -> bool:
-            trainer.step = step
-            return True
+        def load(point: Candidate, trainer: Any = trainer) -> Candidate:
+            trainer.step = point.step
+            return point
 
-        trainer._storage = SimpleNamespace(load=load)
+        recovery = Recovery(None)
+        recovery.offer(Store(lambda step=loaded: [Candidate(DISK, step)], load, discard=print))
+        recovery.choose()
         trainer._kept_state.kept = SimpleNamespace(begin=lambda: None)
-        trainer._load(loaded)
+        trainer._load(recovery)
         assert (trainer.step, trainer.committed_step, trainer.step_offset) == (ends, ends, ends // 8 * 8)
         trainer.run("together")
 

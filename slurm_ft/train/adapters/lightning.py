@@ -91,6 +91,8 @@ def _framework(trainer: Any, module: Any, loader: Any) -> Framework:
 def _describe(trainer: Any, module: Any, loader: Any) -> Given:
     """`loader` is the argument of `fit`. Any other exists only once training starts, as the optimizer does."""
     settings = {name: str(getattr(trainer, name, None)) for name in (*LENGTH, *SETTINGS)}
+    if trainer.max_epochs is None:  # `fit` has yet to choose the default
+        del settings["max_epochs"]
     settings |= hyperparameters(getattr(module, "hparams_initial", {}), "hparams.")
     if isinstance(loader, torch.utils.data.DataLoader):
         settings["batch_size"] = str(loader.batch_size)

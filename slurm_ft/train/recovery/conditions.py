@@ -10,6 +10,7 @@ from slurm_ft.train.runtime import refusal
 Conditions = Mapping[str, str]
 """What identifies the data and the settings, by a name for messages. A value that starts with `#` is a digest."""
 NAMED_CHANGES = 3
+OPTIMIZER_SETTINGS = ("lr", "learning_rate", "betas", "eps", "momentum", "weight_decay")
 
 
 def require_no(found: Sequence[str], state: str, is_automatic: bool) -> None:
@@ -22,4 +23,6 @@ def require_no(found: Sequence[str], state: str, is_automatic: bool) -> None:
             f"the restarted program differs from the one that wrote {state}: {text}",
             "undo that, or resubmit the run to accept it: the checkpoints on disk are unchanged",
         )
+    if any(change.partition(" ")[0] in OPTIMIZER_SETTINGS for change in found):
+        text += "; but the restored optimizer keeps its earlier values, unless the script sets them after the resume"
     warn("changed_conditions", f"resuming from {state} with changes: {text}")

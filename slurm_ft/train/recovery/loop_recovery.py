@@ -112,10 +112,6 @@ class LoopRecovery:
                 elif self._step_state:
                     keep_sharded(step, self._step_state)
             report_phase("train")
-        else:
-            if not self._has_seen_data:
-                self._recovery.verify()
-            self._recovery.verify_end()
         self._training.finish(step)
         Catalog(self._training).delete_earlier_results()
         claiming.watch_ending(self._training)

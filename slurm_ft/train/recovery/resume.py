@@ -83,12 +83,11 @@ class Recovery:
         self._has_fallen_back = training is not None and bool(training.entry.rejected)
         self._changes: list[str] = []
         self._redrawn: list[str] = []  # the changes that other random numbers may have caused
-        self._edits: list[str] = []  # since the run has succeeded
         self._is_forced = training is not None and training.submission.force_resume
         self.is_restart = training is not None and training.is_restarted
         """Whether the training has begun before, and the user has not resubmitted the run since."""
         self.is_requested = True
-        """Whether the script has asked to resume, or may have more steps than it has said."""
+        """Whether the script has asked to resume. Only the adapters resume without that."""
         self.chosen: Candidate | None = None
         self.resumed: Candidate | None = None
         """What `restore` has loaded, or the checkpoint that the script has loaded by itself."""
@@ -213,13 +212,6 @@ class Recovery:
         self._redrawn = []
         training.start(self.conditions, has_resumed=resumed is not None)
 
-    def verify_end(self) -> None:
-        """Follows a loop that has made no update. It declares no length, so only its end shows that it has no more."""
-        if self.resumed and self.resumed.source != DISK:  # otherwise the script has loaded its own checkpoint
-            self.is_requested = False
-            self._require_unchanged_result(self.resumed)
-            self._warn_of_old_result()
-
     def _resumes_old_result(self) -> bool:
         training = self._training
         return training is not None and training.is_old_result and not (training.is_extended or self.is_requested)
@@ -227,12 +219,11 @@ class Recovery:
     def _require_unchanged_result(self, resumed: Candidate | None) -> None:
         """Without a resume, the script would train again. With one, it would save the old weights as its result."""
         training = self._training
-        if not (resumed and training and training.is_writer and training.is_old_result) or self._is_forced:
+        if not (resumed and training and training.is_writer and self._resumes_old_result()) or self._is_forced:
             return
-        self._edits += [*_changes_since_success(training), *self._changes]  # the training's start overwrites its entry
-        if self._edits and self._resumes_old_result():
+        if found := [*_changes_since_success(training), *self._changes]:
             refusal.refuse(
-                f"it has finished in an earlier job, and would return that result although {self._edits[0]}",
+                f"it has finished in an earlier job, and would return that result although {found[0]}",
                 "use a new --run-dir to train it again, or add --force-resume to keep the result",
             )
 

@@ -175,7 +175,7 @@ def _meant_by_resubmission(new: Identity, named: Sequence[Known], known: Sequenc
     (only,) = left
     old = only.identity
     if not named:
-        is_related = old.inputs == new.inputs or not changes(old.settings, new.settings)
+        is_related = old.inputs == new.inputs or _has_same_settings(only, new)
         return only if len(known) == 1 and is_related and not only.is_over else None
     if _changes_swept_setting(new, old, named):
         return None

@@ -379,3 +379,8 @@ def test_placeholder_alternates_while_attempts_do_not_reach_the_training(run, tm
         resume_marker.place()
         seen.append([path.name for path in out.glob("checkpoint-*")])
     assert seen == [["checkpoint-13"], [], ["checkpoint-13"]]
+
+
+def test_only_training_of_a_run_that_was_moved_and_extended_continues(run):
+    store_notes(run, "old", notes_of_66baa699("old", name="/before/out"))
+    assert (run.train("after/out", steps=20), run.first_step) == (0, 3)

@@ -5,11 +5,9 @@ import os
 import pytest
 
 from slurm_ft import env
-from slurm_ft.train.recovery.candidate import JIT, Candidate
-from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.world.pins import Pins, Read, check_command, stamp_of
 from slurm_ft.util.files import write_json
-from tests.unit.train.fake_run import FakeStore, Refused
+from tests.unit.train.fake_run import Refused
 
 REMEDY = "use a new --run-dir to train it again, or add --force-resume"
 
@@ -160,17 +158,6 @@ def test_requeue_before_the_training_does_not_lift_the_refusal(run):
     run.submit(after=75, job_id="2", requeues=1)
     with pytest.raises(Refused, match=REMEDY):
         train(run)
-
-
-def test_loop_that_declares_no_length_is_refused_when_it_ends_without_an_update(run):
-    run.submit(after=0)
-    recovery = Recovery(run.claim(argv=["--loss=focal"]))
-    recovery.offer(FakeStore(Candidate(JIT, 10)).store)
-    recovery.choose()
-    recovery.restore()
-    recovery.verify()
-    with pytest.raises(Refused, match=REMEDY):
-        recovery.verify_end()
 
 
 def test_success_that_skips_the_training_does_not_vouch_for_an_edit(run):

@@ -171,7 +171,7 @@ def test_changed_conditions_stop_every_restart_until_the_user_resubmits(run):
         run.restart()
     run.restart(by_user=True)
     verify(run, lr="0.2")
-    assert "lr was 0.1 and is 0.2" in run.warnings["changed_conditions"]
+    assert "lr was 0.1 and is 0.2; but the restored optimizer keeps" in run.warnings["changed_conditions"]
 
 
 @pytest.mark.parametrize(("lacking", "phase"), [([], "healed"), (["the averaged weights"], "resumed")])

@@ -18,7 +18,7 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import ending, refusal, volatile
 from slurm_ft.train.world.identity import Identity, Known, Match, changes, recognize
 
-OWN_NAME = "give each training its own directory, or its own name in `keep`"
+OWN_NAME = "give each training its own directory (output_dir, default_root_dir), or its own name in `keep`"
 
 
 class Start(NamedTuple):

@@ -112,6 +112,8 @@ class LoopRecovery:
                 elif self._step_state:
                     keep_sharded(step, self._step_state)
             report_phase("train")
+        else:  # a loop declares no length, so only its end shows that it has no more steps
+            self._recovery.warn_of_old_result()
         self._training.finish(step)
         Catalog(self._training).delete_earlier_results()
         claiming.watch_ending(self._training)

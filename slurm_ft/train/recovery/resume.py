@@ -204,7 +204,8 @@ class Recovery:
             conditions.require_no(self._changes, describe(resumed), training.has_same_files)
         if resumed and resumed.source != DISK and not training.entry.submission and training.entry.released_key:
             warn("unverified", f"{describe(resumed)} is from an earlier release, so its data is unverified")
-        self._warn_of_old_result()
+        if not (self.is_requested or training.is_extended):
+            self.warn_of_old_result()
         is_repeated = training.may_be_repeated or training.entry.is_over or (training.entry.has_started and not resumed)
         if training.is_writer:
             progress.report_training(is_repeated and not training.is_extended)
@@ -227,11 +228,12 @@ class Recovery:
                 "use a new --run-dir to train it again, or add --force-resume to keep the result",
             )
 
-    def _warn_of_old_result(self) -> None:
+    def warn_of_old_result(self) -> None:
+        """A run that has failed after its training is not refused, because the edit may be to what has failed."""
         resumed = self.resumed
-        if resumed and self._training and self._resumes_old_result() and resumed.step == self._training.entry.finished:
+        if resumed and self._training and not self.is_restart and resumed.step == self._training.entry.finished:
             finished = f"this training has finished at step {resumed.step} in an earlier job, so nothing is trained"
-            warn("nothing_to_train", f"{finished}; to train it again, use a new --run-dir")
+            warn("nothing_to_train", f"{finished}, and no edit affects it; to train it again, use a new --run-dir")
 
     # Reporting
 

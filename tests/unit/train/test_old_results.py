@@ -130,6 +130,16 @@ def test_training_that_the_script_has_broken_off_is_an_old_result_too(run):
         train(run, name="pruned")
 
 
+def test_run_that_has_failed_after_its_training_says_that_an_edit_has_no_effect(run):
+    run.restart()
+    train(run)
+    assert not run.warnings
+    fix_loss(run)
+    run.submit(after=93)
+    assert train(run) == 10
+    assert "nothing is trained, and no edit affects it" in run.warnings["nothing_to_train"]
+
+
 def test_edited_run_without_a_state_trains_again(run):
     (run.folder / "out" / "checkpoint-10").rmdir()
     fix_loss(run)

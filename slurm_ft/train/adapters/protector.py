@@ -39,7 +39,7 @@ from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.loop_recovery import saving_final_state
 from slurm_ft.train.recovery.memory.schedule import AgreedSchedule, SnapshotSchedule
-from slurm_ft.train.recovery.opening import Given, open_training
+from slurm_ft.train.recovery.opening import Given, open_training, require_own_draws
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.saver import Saver, local_saver
@@ -259,6 +259,8 @@ class Protector:
         if self.hooked:
             recovery.offer(self._stored.store)
         chosen = recovery.choose()
+        if chosen is None:
+            require_own_draws(self.training)
         if chosen is None and self.training.entry.checkpoints and self.training.is_writer:
             warn("checkpoints_gone", "training starts from the beginning, because its checkpoints no longer exist")
         self._resumes_own_state = chosen is not None and chosen.source != DISK

@@ -40,17 +40,13 @@ class Start(NamedTuple):
     is_unseeded: bool | None = False
 
 
-class RepeatedDraws(Exception):
-    """The training would be a duplicate of a finished one, only because slurm-ft has repeated the process's seeds."""
-
-
 def digest_name(name: str) -> str:
     """Returns `Identity.name`, as in earlier releases."""
     return hashlib.sha256(repr(volatile.mask(name)).encode()).hexdigest()[:12]
 
 
 def claim(start: Start) -> Training:
-    """Returns the entry of the training, which may be new. Raises RepeatedDraws, or stops the replica."""
+    """Returns the entry of the training, which may be new. It may stop the replica."""
     _ending.settle()
     known = journal.trainings()
     submission = journal.current_submission()
@@ -60,19 +56,25 @@ def claim(start: Start) -> Training:
     described = [_known(each, start.identity, known) for each in usable.values()]
     match = _match_released(start, usable.values()) or recognize(start.identity, described)
     training = usable.get(match.key)
-    if training is not None and training.has_lost_its_result:
+    waiting = [each for each in usable.values() if not each.is_claimed]
+    repeats_draws = any(_would_duplicate(start, each) for each in waiting if each is not training)
+    if training is not None and _builds_on_new_result(training, start.identity, known):
+        _announce_new(start, [training], [], submission.force_resume)
+        training.abandon()
+        training = _begin(start, known)
+    elif training is not None and training.has_lost_its_result:
         warn("result_lost", "training again, because the best checkpoint of this training was overwritten or deleted")
         training.abandon()
         place = training.entry.place
         training = _begin(start, known)
         training.entry.replaces = place
     elif training is None:
-        waiting = [each for each in usable.values() if not each.is_claimed]
         _announce_new(start, waiting, [usable[key] for key in match.in_doubt], submission.force_resume)
         training = _begin(start, known)
     training.identity = start.identity
     training.draws = f"{start.seed}.{start.position}"
     training.has_other_draws = _has_other_draws(training, start)
+    training.repeats_draws = repeats_draws
     training.submission = submission
     training.others = [each for each in known if each is not training]
     _move_on(training)
@@ -103,6 +105,13 @@ def _was_passed_by(training: Training, known: Sequence[Training]) -> bool:
     return any(entry.place > training.entry.place for entry in named)
 
 
+def _builds_on_new_result(training: Training, new: Identity, known: Sequence[Training]) -> bool:
+    """Returns whether a resubmission has trained an earlier stage again, and so changed this one's initial weights."""
+    has_other_weights = training.entry.identity.weights not in ("", new.weights) and not new.has_loaded
+    has_retrained = any(each.is_claimed and each.entry.trained_in == training.submission.id for each in known)
+    return training.is_resubmitted and has_retrained and has_other_weights and not training.entry.is_over
+
+
 def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
     waiting = [each for each in usable if each.entry.released_key and not each.is_claimed]
     keys = released.keys(start.name) if waiting else ()
@@ -130,22 +139,17 @@ def _announce_new(start: Start, waiting: Sequence[Training], in_doubt: Sequence[
             refusal.refuse(
                 f"{_difference(each, new, each in in_doubt)}, and a start from the beginning would overwrite its "
                 f"checkpoints in {directory}",
-                f"undo the change or {OWN_NAME}; with --force-resume, a resubmission goes on regardless",
+                f"undo the change, seed a random split, or {OWN_NAME}; "
+                "with --force-resume, a resubmission goes on regardless",
             )
     if in_doubt:
         why = "it cannot be told from the command's other trainings"
         warn("alike_trainings", f"this training starts from the beginning, because {why}: {OWN_NAME}")
-    elif interrupted:
-        last = interrupted[-1]
-        why = f"{_difference(last, new, False)}; the state of that one stays in {last.folder}"
-        warn("another_training", f"this training starts from the beginning, because {why}")
-    elif any(each.entry.identity.name == new.name for each in waiting):
-        why = "it differs from a finished one in its arguments, data, settings or initial weights"
+    elif related := [each for each in waiting if each.entry.identity.name == new.name] or interrupted:
+        why = f"{_difference(related[-1], new, False)}; the state of that one stays in {related[-1].folder}"
         warn("another_training", f"this training starts from the beginning, because {why}")
     for each in in_doubt:  # otherwise the next attempt would be in doubt about this training too
         each.abandon()
-    if any(_would_duplicate(start, each) for each in waiting):
-        raise RepeatedDraws
 
 
 def _shared_directory(training: Training, directories: Collection[str]) -> str:
@@ -154,13 +158,14 @@ def _shared_directory(training: Training, directories: Collection[str]) -> str:
     return next((directory for directory in directories if os.path.realpath(directory) in real), "")
 
 
-def _difference(interrupted: Training, new: Identity, is_in_doubt: bool) -> str:
+def _difference(earlier: Training, new: Identity, is_in_doubt: bool) -> str:
     if is_in_doubt:
         return "this training cannot be told from an interrupted one"
-    old = interrupted.entry.identity
+    old = earlier.entry.identity
     found = changes(old.settings | old.data, new.settings | new.data)
     other = "its directory or name" if old.name != new.name else "its arguments or its initial weights"
-    return f"it differs from the interrupted training ({found[0] if found else f'in {other}'})"
+    kind = "a finished" if earlier.entry.is_over else "the interrupted"
+    return f"it differs from {kind} training ({found[0] if found else f'in {other}'})"
 
 
 def _would_duplicate(start: Start, earlier: Training) -> bool:

@@ -167,6 +167,8 @@ class Training:
         """`Entry.draws` in this attempt."""
         self.has_other_draws = False
         """Whether this attempt's start-up has drawn other random numbers than the one whose state it resumes."""
+        self.repeats_draws = False
+        """Whether a start from the beginning would duplicate a finished training, because of the repeated seeds."""
         self.may_be_repeated = False
         """Whether this is a new entry for what an earlier attempt may have trained already."""
         self.submission = Submission()

@@ -31,6 +31,7 @@ from slurm_ft.train.recovery.memory.schedule import MAX_BLOCKED, AgreedSchedule,
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.recovery.memory.store import StateStore
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
+from slurm_ft.train.recovery.opening import require_own_draws
 from slurm_ft.train.recovery.resume import Recovery, Store, describe, newest
 from slurm_ft.train.recovery.stored_states import StoredStates
 from slurm_ft.train.runtime import collectives, ending, protection
@@ -217,6 +218,8 @@ class Kept:
         recovery.choose(not_before=newer_than if wins_tie else newer_than + 1)
         resumed = self._restore_chosen(newer_than)
         self.continue_at(resumed.step if resumed else max(newer_than, 0))
+        if self._training is not None and not self.count:
+            require_own_draws(self._training)
         restored = self.report(resumed)
         has_small_state = resumed is not None or bool(loop and self.count and loop.restore_beside(self.count))
         if not has_small_state:

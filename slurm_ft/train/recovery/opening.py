@@ -56,27 +56,29 @@ class Given(NamedTuple):
 def open_training(describe: Callable[[], Given]) -> Training:
     """Returns the training that the caller starts. A collective, in which only rank 0 calls `describe`."""
 
-    def claim() -> Training | None:
-        try:
-            claimed = claiming.claim(_start(describe()))
-        except claiming.RepeatedDraws:
-            return None
+    def claim() -> Training:
+        claimed = claiming.claim(_start(describe()))
         claimed.hosts = hosts
         return claimed
 
     group = collectives.replica()
     hosts = group.collect(os.environ.get(env.HOST, ""))
     training = group.broadcast(claim)
-    if training is None:
+    for each in (training, *training.others):
+        each.is_writer = group.rank == 0
+    return training
+
+
+def require_own_draws(training: Training) -> None:
+    """Precedes a start from the beginning. A collective, which raises if the replica needs new seeds."""
+    if training.repeats_draws:
+        training.abandon()  # it has no state, and the next attempt may have other data
         seeds.renew()
-        group.barrier()  # the first rank that exits ends the others
+        collectives.replica().barrier()  # the first rank that exits ends the others
         raise RuntimeError(
             "this training has drawn the same random numbers as a finished one, which the script may have skipped; "
             "the next attempt gets new seeds"
         )
-    for each in (training, *training.others):
-        each.is_writer = group.rank == 0
-    return training
 
 
 def _start(given: Given) -> claiming.Start:

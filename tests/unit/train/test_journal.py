@@ -237,25 +237,49 @@ def test_nameless_training_is_repeated_if_its_loop_may_have_noted_it_as_done(run
 # Seeds
 
 
-def test_training_with_the_draws_of_a_skipped_one_needs_new_seeds(run):
+@pytest.mark.parametrize("was_interrupted", [False, True])
+def test_training_with_the_draws_of_a_skipped_one_needs_new_seeds(run, was_interrupted):
     run.train("member-0", process_seed="a")
+    if was_interrupted:
+        assert not run.claim("member-1", process_seed="a", weights="second").repeats_draws
     run.restart()
-    with pytest.raises(claiming.RepeatedDraws):
-        run.train("member-1", process_seed="a")
+    assert run.claim("member-1", process_seed="a").repeats_draws
     run.restart()
-    assert run.train("member-1", process_seed="b", weights="other") == 1
+    training = run.claim("member-1", process_seed="b", weights="other")
+    assert (training.entry.number, training.repeats_draws) == (1, False)
+
+
+def test_repeated_training_may_have_its_own_draws(run):
+    run.train(process_seed="a")
+    run.restart()
+    assert not run.claim(process_seed="a").repeats_draws
 
 
 def test_training_with_other_arguments_may_repeat_the_draws_of_a_finished_one(run):
     run.train("focal", argv=["--loss=focal"], process_seed="a")
     run.submit(after=0)
-    assert run.train("hinge", argv=["--loss=hinge"], process_seed="a") == 1
+    assert not run.claim("hinge", argv=["--loss=hinge"], process_seed="a").repeats_draws
 
 
 def test_script_that_seeds_itself_may_repeat_its_draws(run):
     run.train("member-0")
     run.restart()
-    assert run.train("member-1") == 1
+    assert not run.claim("member-1").repeats_draws
+
+
+@pytest.mark.parametrize(("edit", "first_step"), [({"lr": 0.2}, 0), ({"steps": 20}, 0), ({}, 5)])
+def test_second_stage_starts_over_if_a_resubmission_trains_the_first_again(run, edit, first_step):
+    run.train("pre")
+    run.train("fine", weights="of the first stage", finishes=False)
+    run.submit()
+    run.train("pre", **edit)
+    run.train("fine", weights="other", finishes=False)
+    assert run.first_step == first_step
+    assert ("another_training" in run.warnings) == bool(edit)
+    run.restart()
+    run.train("pre", **edit)
+    run.train("fine", weights="other")
+    assert run.first_step == 5
 
 
 # Entries of earlier releases

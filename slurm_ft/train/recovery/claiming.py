@@ -16,7 +16,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import journal, released
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import ending, refusal, volatile
-from slurm_ft.train.world.identity import Identity, Known, Match, changes, recognize
+from slurm_ft.train.world.identity import Identity, Known, Match, changes, digest, recognize
 
 OWN_NAME = "give each training its own directory (output_dir, default_root_dir), or its own name in `keep`"
 
@@ -57,8 +57,10 @@ def claim(start: Start) -> Training:
     match = _match_released(start, usable.values()) or recognize(start.identity, described)
     training = usable.get(match.key)
     waiting = [each for each in usable.values() if not each.is_claimed]
+    started = [[each.folder.name, each.entry.trained_in] for each in usable.values() if each.is_claimed]
+    predecessors = digest(started) if started else ""
     repeats_draws = any(_would_duplicate(start, each) for each in waiting if each is not training)
-    if training is not None and _builds_on_new_result(training, start.identity, known):
+    if training is not None and _builds_on_new_result(training, start.identity, predecessors):
         _announce_new(start, [training], [], submission.force_resume)
         training.abandon()
         training = _begin(start, known)
@@ -75,6 +77,7 @@ def claim(start: Start) -> Training:
     training.draws = f"{start.seed}.{start.position}"
     training.has_other_draws = _has_other_draws(training, start)
     training.repeats_draws = repeats_draws
+    training.predecessors = predecessors
     training.submission = submission
     training.others = [each for each in known if each is not training]
     _move_on(training)
@@ -105,10 +108,11 @@ def _was_passed_by(training: Training, known: Sequence[Training]) -> bool:
     return any(entry.place > training.entry.place for entry in named)
 
 
-def _builds_on_new_result(training: Training, new: Identity, known: Sequence[Training]) -> bool:
+def _builds_on_new_result(training: Training, new: Identity, predecessors: str) -> bool:
     """Returns whether a resubmission has trained an earlier stage again, and so changed this one's initial weights."""
     has_other_weights = training.entry.identity.weights not in ("", new.weights) and not new.has_loaded
-    has_retrained = any(each.is_claimed and each.entry.trained_in == training.submission.id for each in known)
+    recorded = training.entry.predecessors
+    has_retrained = bool(recorded and predecessors) and recorded != predecessors
     return training.is_resubmitted and has_retrained and has_other_weights and not training.entry.is_over
 
 

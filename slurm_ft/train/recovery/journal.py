@@ -59,6 +59,8 @@ class Entry:
     """The place of the training whose lost result it repeats."""
     draws: str = ""
     """Says which random numbers its start-up has drawn: the process's seed, and how many trainings came before."""
+    predecessors: str = ""
+    """A digest of the trainings that preceded it at its last start, and of the submissions that had trained them."""
     conditions: dict[str, str] = field(default_factory=dict)
     """Its data and settings just before its first update, when more is known of them than in `identity`."""
     data_varies: bool = False
@@ -165,6 +167,8 @@ class Training:
         """What it is given in this attempt."""
         self.draws = ""
         """`Entry.draws` in this attempt."""
+        self.predecessors = ""
+        """`Entry.predecessors` in this attempt."""
         self.has_other_draws = False
         """Whether this attempt's start-up has drawn other random numbers than the one whose state it resumes."""
         self.repeats_draws = False
@@ -221,6 +225,7 @@ class Training:
                 entry.identity = self.identity
                 entry.draws = self.draws
             entry.released_key = ""
+            entry.predecessors = self.predecessors
             entry.conditions = conditions
             entry.submission = _submission()
             entry.has_started = True

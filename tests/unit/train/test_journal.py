@@ -268,11 +268,13 @@ def test_script_that_seeds_itself_may_repeat_its_draws(run):
 
 
 @pytest.mark.parametrize(("edit", "first_step"), [({"lr": 0.2}, 0), ({"steps": 20}, 0), ({}, 5)])
-def test_second_stage_starts_over_if_a_resubmission_trains_the_first_again(run, edit, first_step):
+@pytest.mark.parametrize("jobs", [1, 2])
+def test_second_stage_starts_over_if_a_resubmission_trains_the_first_again(run, edit, first_step, jobs):
     run.train("pre")
     run.train("fine", weights="of the first stage", finishes=False)
-    run.submit()
-    run.train("pre", **edit)
+    for _ in range(jobs):
+        run.submit()
+        run.train("pre", **edit)
     run.train("fine", weights="other", finishes=False)
     assert run.first_step == first_step
     assert ("another_training" in run.warnings) == bool(edit)

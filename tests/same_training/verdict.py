@@ -75,10 +75,12 @@ def causes(scenario, actual):
     skips_draws = scenario.several == "loop" and scenario.skips_finished and scenario.training == 1
     has_other_draws = scenario.unseeded and skips_draws
     has_checkpoints = scenario.save_steps or scenario.best_model or scenario.fault not in ("kill", "sick")
+    trials_share_files = scenario.search and scenario.shared_directory
+    may_overwrite = has_checkpoints and (scenario.is_indistinguishable or trials_share_files)
     refusals = {
         CANNOT_CONTINUE + "(has changed|has drawn other random numbers)": has_other_draws,
         CANNOT_CONTINUE + "frozen weights differ": has_other_draws and scenario.has_frozen_weights,
-        CANNOT_CONTINUE + "would overwrite": scenario.is_indistinguishable and has_checkpoints,
+        CANNOT_CONTINUE + "would overwrite": may_overwrite,
     }
     loses_best = scenario.front == "keep" and scenario.best_model and scenario.directory != "fixed"
     errors_of_script = {

@@ -18,8 +18,10 @@ CI_SCENARIOS = (
 """test_scenarios.py checks what these cover. A change to a field that is no extension gives the seeds new meanings."""
 LONG_SCENARIOS = (
     "584",
+    "644",
     "770001",
     "770016",
+    "1000005",
     "front=keep,scope=rank,rank=1,fault=sick",
     "front=trainer,scope=rank,fault=sick",
     "front=keep,save_steps=0,scope=job,fault=stops",

@@ -80,6 +80,7 @@ def causes(scenario, actual):
     refusals = {
         CANNOT_CONTINUE + "(has changed|has drawn other random numbers)": has_other_draws,
         CANNOT_CONTINUE + "frozen weights differ": has_other_draws and scenario.has_frozen_weights,
+        CANNOT_CONTINUE + "differs from what this training saved": has_other_draws and scenario.tuning == "peft",
         CANNOT_CONTINUE + "would overwrite": may_overwrite,
     }
     loses_best = scenario.front == "keep" and scenario.best_model and scenario.directory != "fixed"

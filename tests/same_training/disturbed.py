@@ -158,7 +158,7 @@ class Jobs:
         """Returns the outcome of resubmitting the finished run."""
         edit = self.scenario.rerun
         # The user has collected the old results, so those that are there afterwards are the new job's.
-        for pattern in {"unchanged": [], "longer": ["result-*"], "edited": ["result-*", "metrics*.csv"]}[edit]:
+        for pattern in ["result-*", "metrics*.csv"] if edit == "edited" else ["result-*"]:
             for path in outcome.output_files(self.run.folder, pattern):
                 path.unlink()
         if edit != "unchanged":

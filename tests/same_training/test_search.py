@@ -34,12 +34,10 @@ def check(text, oracle, folder, node):
 
     # The oracle comes second, because it starts an unseeded script with the random states that the run has drawn.
     outcomes = run_with_fault(scenario, folder / "run", folder / "probe")
-    expected = None
     problems = []
     for actual, edit in zip(outcomes, ("no", scenario.rerun), strict=False):
-        if edit != "unchanged":
-            expected = oracle.run(scenario, folder / f"oracle-{edit}", folder / "probe", actual, edit)
-            check_oracle(scenario, expected, len(outcome.trainings(scenario, actual)), edit)
+        expected = oracle.run(scenario, folder / f"oracle-{edit}", folder / "probe", actual, edit)
+        check_oracle(scenario, expected, len(outcome.trainings(scenario, actual)), edit)
         problems += verdict.problems(scenario, expected, actual)
 
     last = outcomes[-1]

@@ -47,8 +47,9 @@ def has_advanced(outcome):
 def discarded_updates(scenario, actual):
     """Returns the updates that a later start from step 0 with new seeds has replaced, where the seeds may be new."""
     is_edited = scenario.rerun == "edited" and since("rerun", actual)
-    skips_draws = scenario.several == "loop" and scenario.skips_finished
-    if not (scenario.unseeded and (skips_draws or is_edited)):
+    # slurm-ft cannot tell a loop that repeats its first training from one that has skipped it and repeats its draws.
+    may_skip_draws = scenario.is_indistinguishable or (scenario.several == "loop" and scenario.skips_finished)
+    if not (scenario.unseeded and (may_skip_draws or is_edited)):
         return []
     last = last_seeds(actual)
     current = {}
@@ -98,12 +99,19 @@ def problems(scenario, expected, actual):
         *problems_of_seeds(scenario, actual),
         *problems_of_repetition(scenario, actual),
         *problems_of_resubmissions(scenario, actual),
+        *problems_of_results(scenario, expected, actual),
     ]
-    for path, contents in actual.results.items():
-        if contents != expected.results.get(path):
-            found.append(f"{path} is {contents} instead of {expected.results.get(path)}")
     found += problems_of_stop(scenario, actual) if actual.code else problems_of_success(scenario, expected, actual)
     return found
+
+
+def problems_of_results(scenario, expected, actual):
+    reseeded = {f"result-{update['training']}.json" for update in discarded_updates(scenario, actual)}
+    for path, contents in actual.results.items():
+        # An earlier dated directory still has the result that the earlier seeds gave before the fault.
+        current = contents[-1:] if path.rpartition("/")[2] in reseeded else contents
+        if current != expected.results.get(path):
+            yield f"{path} is {contents} instead of {expected.results.get(path)}"
 
 
 def problems_of_examples(scenario, expected, actual):

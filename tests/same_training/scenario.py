@@ -22,6 +22,7 @@ LONG_SCENARIOS = (
     "770001",
     "770016",
     "1000005",
+    "1000064",
     "front=keep,scope=rank,rank=1,fault=sick",
     "front=trainer,scope=rank,fault=sick",
     "front=keep,save_steps=0,scope=job,fault=stops",

@@ -39,6 +39,10 @@ class Start(NamedTuple):
     position: int = 0
     is_unseeded: bool | None = False
 
+    @property
+    def draws(self) -> str:
+        return f"{self.seed}.{self.position}"
+
 
 def digest_name(name: str) -> str:
     """Returns `Identity.name`, as in earlier releases."""
@@ -74,8 +78,9 @@ def claim(start: Start) -> Training:
         _announce_new(start, waiting, [usable[key] for key in match.in_doubt], submission.force_resume)
         training = _begin(start, known)
     training.identity = start.identity
-    training.draws = f"{start.seed}.{start.position}"
-    training.has_other_draws = _has_other_draws(training, start)
+    training.draws = start.draws
+    for each in (training, *waiting):
+        each.has_other_draws = _has_other_draws(each, start)
     training.repeats_draws = repeats_draws
     training.predecessors = predecessors
     training.submission = submission
@@ -185,7 +190,7 @@ def _would_duplicate(start: Start, earlier: Training) -> bool:
 def _has_other_draws(training: Training, start: Start) -> bool:
     entry = training.entry
     has_other_weights = not start.identity.has_loaded and start.identity.weights != entry.identity.weights
-    return entry.draws not in ("", training.draws) and bool(start.is_unseeded or has_other_weights)
+    return entry.draws not in ("", start.draws) and bool(start.is_unseeded or has_other_weights)
 
 
 def _move_on(training: Training) -> None:

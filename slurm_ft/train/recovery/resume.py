@@ -195,9 +195,10 @@ class Recovery:
         if training is None:
             return
         self._require_unchanged_result(resumed)
-        if resumed and self._redrawn and not self._is_forced:  # not even a resubmission means another split
+        redrawn = self._redrawn or (_redrawn_since(resumed, training) if resumed else [])
+        if resumed and redrawn and not self._is_forced:  # not even a resubmission means another split
             refusal.refuse(
-                f"{describe(resumed)} may be of another random split of the data: {self._redrawn[0]}",
+                f"{describe(resumed)} may be of another random split of the data: {redrawn[0]}",
                 "seed the split of each training; with --force-resume, a resubmission goes on regardless",
             )
         if resumed:
@@ -252,6 +253,17 @@ class Recovery:
                 "state_lacks", f"{describe(resumed)} lacks {missing}, so the result may differ from an undisturbed one"
             )
         progress.report_phase("resumed" if lacking else "healed", source=resumed.source, step=resumed.step)
+
+
+def _redrawn_since(resumed: Candidate, training: Training) -> list[str]:
+    """Other random numbers make a finished training look new. But its script may still resume from its checkpoint."""
+    new = training.identity
+    for other in training.others:
+        old = other.entry.identity
+        has_written_it = any(each.path == resumed.path for each in other.entry.checkpoints)
+        if has_written_it and other.has_other_draws and (old.name, old.settings) == (new.name, new.settings):
+            return changes(old.data, new.data) if new.data else [OTHER_DRAWS]
+    return []
 
 
 def _changes_since_success(training: Training) -> list[str]:

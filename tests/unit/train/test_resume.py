@@ -216,3 +216,12 @@ def test_other_random_numbers_do_not_continue_a_state_on_another_split(run, by_u
         start("b", second)
     run.submit(force=True)
     start("b", second)
+
+
+def test_script_does_not_resume_a_finished_training_on_another_split(run):
+    run.train("split", process_seed="a", saves=True)
+    own = FakeStore(Candidate(DISK, 10, path=str(run.folder / "split" / "checkpoint-10")))
+    for by_user in (False, True):
+        run.restart(by_user)
+        with pytest.raises(Refused, match="another random split"):
+            run.resume(run.claim("split", process_seed="b", data="#b", weights="other"), own, asks_to_resume=True)

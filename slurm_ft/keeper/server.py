@@ -25,6 +25,7 @@ import struct
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -323,6 +324,17 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
         replicator.start()
 
 
+def sigterm_handler(paths: RunPaths) -> Callable[..., None]:
+    """Returns a handler that lets the keeper serve until the run has ended."""
+    first_call = threading.Lock()  # a second signal may interrupt the handler itself
+
+    def handle(*_: object) -> None:
+        if first_call.acquire(blocking=False):
+            threading.Thread(target=_stop_after_run, args=(paths,), daemon=True).start()
+
+    return handle
+
+
 def _stop_after_run(paths: RunPaths) -> None:
     lease.wait_for_end(paths.lease, orphan_timeout=math.inf, interval=TICK)
     os.kill(os.getpid(), signal.SIGHUP)
@@ -359,8 +371,7 @@ def main() -> int:
         for number in STOP_SIGNALS:
             signal.signal(number, _raise_stop)
         if "SLURM_JOB_ID" in os.environ:
-            watch = threading.Thread(target=_stop_after_run, args=(RunPaths(options.run_dir),), daemon=True)
-            signal.signal(signal.SIGTERM, lambda *_: None if watch.ident else watch.start())
+            signal.signal(signal.SIGTERM, sigterm_handler(RunPaths(options.run_dir)))
         maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
         paths = RunPaths(options.run_dir)

@@ -11,6 +11,7 @@ import stat
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,8 +23,9 @@ from hypothesis import strategies as st
 from slurm_ft.keeper.address import check_private_directory, make_private_directory, socket_path
 from slurm_ft.keeper.client import KeeperClient, KeeperEntry
 from slurm_ft.keeper.protocol import PACKET_BYTES, KeeperRefused, close_all, receive
-from slurm_ft.keeper.server import handle_request
+from slurm_ft.keeper.server import handle_request, sigterm_handler
 from slurm_ft.keeper.store import MemoryStore
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent
 from tests.waiting import wait_until
 
@@ -249,3 +251,17 @@ def test_orphaned_keeper_exits_after_the_last_client() -> None:
         connected.close()
         _, stderr = keeper.process.communicate(timeout=10)
         assert "no controller for 0.2 s" in stderr
+
+
+def test_second_sigterm_may_interrupt_the_handler_of_the_first(tmp_path, monkeypatch):
+    handler = sigterm_handler(RunPaths(tmp_path))
+    started = []
+
+    def start(thread):
+        started.append(thread)
+        if len(started) == 1:
+            handler()
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    handler()
+    assert len(started) == 1

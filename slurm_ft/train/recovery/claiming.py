@@ -151,10 +151,11 @@ def _announce_new(start: Start, waiting: Sequence[Training], in_doubt: Sequence[
                 f"undo the change, seed a random split, or {OWN_NAME}; "
                 "with --force-resume, a resubmission goes on regardless",
             )
+    related = [each for each in waiting if each.entry.identity.name == new.name] or interrupted
     if in_doubt:
         why = "it cannot be told from the command's other trainings"
         warn("alike_trainings", f"this training starts from the beginning, because {why}: {OWN_NAME}")
-    elif related := [each for each in waiting if each.entry.identity.name == new.name] or interrupted:
+    elif related and new.weights not in related[-1].entry.saved_weights:  # otherwise the script may be resuming
         why = f"{_difference(related[-1], new, False)}; the state of that one stays in {related[-1].folder}"
         warn("another_training", f"this training starts from the beginning, because {why}")
     for each in in_doubt:  # otherwise the next attempt would be in doubt about this training too

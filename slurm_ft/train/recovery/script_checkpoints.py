@@ -122,7 +122,7 @@ class ScriptCheckpoints:
     def restore(self, step: int) -> bool:
         """Restores the small state that belongs to the script's checkpoint of `step`, if it can. A collective."""
         group = collectives.replica()
-        record = self._unverified = self._checkpoints.distribute_record(_name(step))
+        record = self._unverified = self._writer_of(step).distribute_record(_name(step))
         if record is None:
             warn("unverified", f"the script's checkpoint of step {step} has no fingerprint, so it is unverified")
             return False
@@ -136,6 +136,13 @@ class ScriptCheckpoints:
         if RNG not in own["items"]:
             warn("rank_rng", "only rank 0's RNG states are restored, because the script drew from them before it saved")
         return True
+
+    def _writer_of(self, step: int) -> Checkpoints:
+        """A finished training that loads only its weights looks like a new stage, until the script names their step."""
+        training = self._training
+        writers = (other for other in training.others if training.identity.weights in other.entry.saved_weights)
+        found = (each for each in map(Checkpoints, (training, *writers)) if each.has(_name(step)))
+        return next(found, self._checkpoints)
 
     def verify_early(self) -> None:
         """The script may load its checkpoint later. If it has, its first forward pass may change the weights."""

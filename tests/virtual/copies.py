@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Copies:
-    """It ignores the states after the step `up_to`."""
+    """It ignores the states after the step `up_to` that are only in memory. One in storage counts as that step."""
 
     def __init__(self, loop: KeepLoop, up_to: float = math.inf) -> None:
         paths = loop.cluster.paths
@@ -27,11 +27,11 @@ class Copies:
                 inventory = store.inventory()
                 manifests += inventory.manifests
                 self._held[keeper.host] = set().union(*inventory.pieces.values())
-        unstored = [(each.step, set(each.pieces()) - stored) for each in manifests if each.step <= up_to]
-        self._in_memory = [(step, pieces) for step, pieces in unstored if pieces]
+        unstored = [(each.step, set(each.pieces()) - stored) for each in manifests]
+        self._in_memory = [(step, pieces) for step, pieces in unstored if pieces and step <= up_to]
         checkpoint = last_save(paths.root)
-        own = min(checkpoint.step, up_to) if checkpoint else 0
-        self.newest_stored = max([own, *(step for step, pieces in unstored if not pieces)])
+        own = checkpoint.step if checkpoint else 0
+        self.newest_stored = min(up_to, max([own, *(step for step, pieces in unstored if not pieces)]))
         """The step of the newest state in storage, including the script's own checkpoints, or 0."""
 
     def step_after(self, losses: Sequence[Set[str]], choose: Callable[[list[int]], int]) -> int:

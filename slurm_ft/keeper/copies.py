@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from slurm_ft.keeper import network
@@ -41,6 +41,8 @@ NEIGHBORS_LIFETIME = 30.0
 PROBE_INTERVAL = 0.5
 """Seconds between the attempts to reach a keeper that has failed."""
 MAX_PROBE_INTERVAL = 5.0
+REGISTER_INTERVAL = 2.0
+"""Seconds between the attempts to write this keeper's address, as on a full disk."""
 
 
 class RemoteCopy(NamedTuple):
@@ -114,10 +116,20 @@ class Replicator:
         self._candidates_expire = 0.0
         self._failures: dict[str, str] = {}  # by node, until it answers again
 
-    def listen(self) -> None:
-        """Starts accepting copies from other keepers, and publishes this keeper's address."""
+    def listen(self, on_registered: Callable[[], object] = lambda: None) -> None:
+        """Starts accepting copies from other keepers. Calls `on_registered` once they can find this one's address."""
         self.listener.start()
-        self._registry.register(self._host, self._address)
+        if self._registry.register(self._host, self._address):
+            on_registered()
+        else:
+            self._log("cannot write its address to the run folder, so other nodes cannot reach it yet")
+            threading.Thread(target=self._register_later, args=(on_registered,), name="register", daemon=True).start()
+
+    def _register_later(self, on_registered: Callable[[], object]) -> None:
+        while not self._store.stopped.wait(REGISTER_INTERVAL):
+            if self._registry.register(self._host, self._address):
+                on_registered()
+                return
 
     def _log(self, message: str) -> None:
         """Logs `message`, unless it repeats the previous one."""

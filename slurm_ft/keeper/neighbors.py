@@ -77,8 +77,10 @@ class KeeperRegistry:
     def __init__(self, paths: RunPaths) -> None:
         self._paths = paths
 
-    def register(self, host: str, address: KeeperAddress) -> None:
+    def register(self, host: str, address: KeeperAddress) -> bool:
+        """Returns whether others will find this address. On a full disk, they may find an earlier keeper's."""
         self._write(self._paths.keepers / f"{host}.json", address._asdict())
+        return self.find(host) == address
 
     def find(self, host: str) -> KeeperAddress | None:
         data = _read(self._paths.keepers / f"{host}.json")

@@ -319,13 +319,13 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
         print(f"slurm-ft keeper on {host}: cannot serve other nodes: {error}", file=sys.stderr)
         return
     pieces = PieceStore(store)
-    keepers = RemoteKeepers(paths)
-    replicator.listener.operations |= PieceService(pieces, keepers).operations
+    replicator.listener.operations |= PieceService(pieces, RemoteKeepers(paths)).operations
     replicator.listener.on_request = server.note_activity
-    replicator.listen()
-    registered = keepers.registry.find(host)  # on a full disk, that may be an earlier keeper
-    if registered is not None and registered.port == replicator.listener.port:
+
+    def accept_pieces() -> None:
         server.pieces = pieces
+
+    replicator.listen(on_registered=accept_pieces)
     if copies > 1:
         server.replicator = replicator
 

@@ -132,3 +132,9 @@ def test_first_rank_serves_the_store_until_all_have_restored(seed):
     strikes = Strike("full-quota", "begins update 8", seconds=45.0), Strike("kill rank", "has finished")
     script = replace(FSDP, step_seconds=2.0, save_every=2)
     assert resumes(script, *strikes, seed=seed) == [8]
+
+
+def test_keeper_that_starts_on_a_full_disk_gets_copies_once_there_is_room():
+    script = replace(FSDP_EVERY_STEP, spares=1, steps=16, step_seconds=2.0)
+    strikes = Strike("full-disk", "begins update 3", seconds=3.0), Strike("kill keeper", host="node0")
+    assert resumes(script, *strikes, Strike("kill node", "begins update 15", host="node1")) == [14]

@@ -189,6 +189,6 @@ def watch(report: Callable[..., None]) -> None:
         if time.monotonic() - sent >= STEPS_INTERVAL:
             report("optimizer_steps", count=count)
             count = 0
-        sent = time.monotonic()
+            sent = time.monotonic()
 
     observer.before_update.subscribe(before_update)

@@ -16,6 +16,9 @@ from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import goodput, metrics, status
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.events import Event
+from slurm_ft.train.patches import observer
+from slurm_ft.train.runtime import utilization
 from tests.histories import History
 
 
@@ -123,6 +126,19 @@ def test_one_stalled_replica_of_a_sweep_is_named(start):
     training.run(100, [0, 1])
     training.run(400, [0])
     assert training.problems == ["replica 1 is stalled: no progress for 400 s"]
+
+
+def test_rank_reports_optimizer_steps_that_are_faster_than_its_reports(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: step / 16)
+    counts = []
+    monkeypatch.setattr(utilization, "time", clock)
+    monkeypatch.setattr(utilization, "meter", None)
+    monkeypatch.setattr(utilization, "Meter", lambda report: SimpleNamespace(on_optimizer_step=int))
+    monkeypatch.setattr(observer, "before_update", Event())
+    utilization.watch(lambda kind, count: counts.append(count))
+    for step in range(1, 8):
+        observer.before_update.emit(None, step)
+    assert counts == [1, 2, 2, 2]
 
 
 def test_optimizer_steps_count_between_rare_reports(start):

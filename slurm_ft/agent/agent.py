@@ -555,7 +555,8 @@ class Agent:
         attempt.startup = StartupWatch(
             timeout=policy.startup_timeout or startup_limit(policy.hang_after or HANG_AFTER),
             pids=attached_ranks,
-            is_starting=lambda: attempt is self._attempt and not attempt.aggregator.trained,
+            is_starting=lambda: attempt is self._attempt and not attempt.aggregator.is_past_startup,
+            has_trained=lambda: attempt.aggregator.trained,
             show_stacks=lambda: self._socket.broadcast({"type": "show_stacks"}),
         )
         self._spawn(attempt.startup.run())

@@ -35,6 +35,8 @@ Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
 """Approximate number of heartbeats between two reports of weight checksums."""
 MAX_PHASE_LENGTH = 100
+STARTUP_STEPS = 10
+"""Optimizer steps after which rank 0 has surely told the controller that it trains, also if it is on another node."""
 
 
 class _Weights(Enum):
@@ -70,6 +72,11 @@ class _RankState:
     @property
     def has_trained(self) -> bool:
         return bool(self.votes or self.optimizer_steps or (self.step_times and self.step_times.steps))
+
+    @property
+    def is_past_startup(self) -> bool:
+        has_reported = bool(self.votes or (self.step_times and self.step_times.steps))
+        return has_reported or self.optimizer_steps > STARTUP_STEPS
 
     def on_step(self, step: int, at: float) -> None:
         if step != self.step:
@@ -152,6 +159,11 @@ class ReportAggregator:
     def trained(self) -> bool:
         """Whether a rank has completed a training step in this attempt."""
         return any(rank.has_trained for rank in self._ranks.values())
+
+    @property
+    def is_past_startup(self) -> bool:
+        """Whether a rank has come so far that the controller judges the attempt by its steps."""
+        return any(rank.is_past_startup for rank in self._ranks.values())
 
     def handle_packet(self, rank: int, packet: Packet) -> None:
         """Processes a packet from a rank. Its `m` field is a timestamp on this node's monotonic clock."""

@@ -63,13 +63,14 @@ def _has_worked(before: procfs.Usage | None, after: procfs.Usage | None, seconds
 
 
 class StartupWatch:
-    """Watches one attempt until it trains. `status` is for the heartbeat, and None while nothing is known.
+    """Watches one attempt until its steps are timed. `status` is for the heartbeat, and None while nothing is known.
 
     Args:
         timeout: Seconds after which the start counts as slow.
         pids: Returns the PIDs of the ranks' commands, or nothing unless all ranks are attached. Otherwise they may work
             out of sight, as behind `ssh` or `docker run`.
-        is_starting: Returns whether the attempt still runs and has not trained.
+        is_starting: Returns whether the attempt still runs, and may still count as starting to the controller.
+        has_trained: Returns whether it has made a step. Then it can still get stuck, but its start is not slow.
         show_stacks: Makes the ranks write their stacks to their logs.
     """
 
@@ -78,12 +79,14 @@ class StartupWatch:
         timeout: float,
         pids: Callable[[], Collection[int]],
         is_starting: Callable[[], bool],
+        has_trained: Callable[[], bool],
         show_stacks: Callable[[], None],
     ) -> None:
         self._timeout = timeout
         self._interval = min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
         self._pids = pids
         self._is_starting = is_starting
+        self._has_trained = has_trained
         self._show_stacks = show_stacks
         self.status: Startup | None = None
 
@@ -102,7 +105,7 @@ class StartupWatch:
                 current = await proc.do(partial(sample, self._pids()))
                 is_idle = previous is not None and not has_worked(previous, current)
                 idle = idle + self._interval if is_idle and current.processes else 0.0
-                if elapsed >= self._timeout and not is_slow:
+                if elapsed >= self._timeout and not is_slow and not self._has_trained():
                     is_slow = True
                     self._show_stacks()
                     await asyncio.sleep(MIN_INTERVAL)

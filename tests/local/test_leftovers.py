@@ -153,3 +153,27 @@ def test_a_stale_lock_is_removed_and_a_restart_that_waits_for_another_is_ended(r
     assert "the stacks of its ranks are in" in run.noted("has not started to train")
     assert "wait_for_build" in run.log(0, 2).partition("the stacks of this rank follow")[2]
     assert (run.folder / "lock").exists()
+
+
+STALLS_AFTER_ONE_UPDATE = """
+import os, threading
+from slurm_ft.train import report
+from slurm_ft.train.runtime import progress
+attempt = os.environ["SLURM_FT_ATTEMPT"]
+if attempt == "1":
+    os.kill(os.getpid(), 9)
+if attempt == "2":
+    progress.channel().send("optimizer_steps", count=1)
+    threading.Event().wait()
+report(step=1)
+"""
+
+
+def test_a_restart_that_stalls_after_its_first_update_is_ended(run: Run) -> None:
+    run.program.write_text(STALLS_AFTER_ONE_UPDATE)
+    run.start("--timeout=startup=2", "--timeout=backoff=0", command=(PYTHON, str(run.program)))
+    assert run.ended()[0] == 0
+    failures = run.events(Kind.RANK_FAILED)
+    assert [failure.data["attempt"] for failure in failures] == [1, 2]
+    assert "no rank has computed, read or written" in failures[1].data["what"]
+    assert "has not started yet" not in run.log(0, 2)

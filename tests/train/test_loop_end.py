@@ -1,4 +1,4 @@
-"""A `keep` loop that has called `close` goes on after a restart, unless it may have skipped its `break`."""
+"""A `keep` loop that has ended goes on after a restart, unless it may have skipped its `break`."""
 
 import os
 import signal
@@ -35,7 +35,7 @@ def attempt(monkeypatch, tmp_path):
     monkeypatch.setattr(notices, "_warnings", {})
     attempts = iter(range(1, 10))
 
-    def run(ends_before=lambda batch: False, ends_after=lambda batch: False):
+    def run(ends_before=lambda batch: False, ends_after=lambda batch: False, wrap=iter, evaluate=int):
         monkeypatch.setenv("SLURM_FT_ATTEMPT", str(next(attempts)))
         monkeypatch.setattr(protection, "_reporter", protection.Reporter())
         monkeypatch.setattr(sigterm, "received", False)
@@ -46,7 +46,7 @@ def attempt(monkeypatch, tmp_path):
         trained = []
         try:
             kept.restore()
-            for batch in kept.batches(range(1, BATCHES + 1)):
+            for batch in wrap(kept.batches(range(1, BATCHES + 1))):
                 if ends_before(batch):
                     break
                 model(torch.ones(1)).backward()
@@ -55,8 +55,11 @@ def attempt(monkeypatch, tmp_path):
                 trained.append(batch)
                 if ends_after(batch):
                     break
-        except RuntimeError:
-            kept._end_training(is_finished=False)  # as the exit of the process does
+            evaluate()
+        except RuntimeError:  # as the exit of the process does
+            if trained:
+                kept._jit.write(lambda: None, stop=False)
+            kept._end_training(is_finished=False)
             raise
         finally:
             kept.close()
@@ -72,6 +75,41 @@ def test_loop_that_has_skipped_its_break_makes_no_further_update(attempt):
     with pytest.raises(RuntimeError, match="the loop goes on although its training had finished"):
         attempt(ends_after=lambda batch: batch >= ENDS_AT)
     assert attempt(ends_after=lambda batch: batch >= ENDS_AT) == [1, 2, 3]
+
+
+def fail():
+    raise RuntimeError("the evaluation fails")
+
+
+def progress_bar(batches):
+    for batch in batches:  # noqa: UP028 - as tqdm does
+        yield batch
+
+
+@pytest.mark.parametrize("wrap", [iter, progress_bar, lambda batches: map(int, batches)])
+def test_loop_that_fails_between_its_break_and_close_makes_no_further_update(attempt, wrap):
+    loop = {"ends_after": lambda batch: batch >= ENDS_AT, "wrap": wrap}
+    with pytest.raises(RuntimeError, match="the evaluation fails"):
+        attempt(**loop, evaluate=fail)
+    assert "break_behind_step" in notices._warnings
+    with pytest.raises(RuntimeError, match="the loop has skipped the `break`"):
+        attempt(**loop)
+    assert attempt(**loop) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("wrap", [iter, progress_bar])
+def test_exception_behind_a_step_is_no_break(attempt, wrap):
+    with pytest.raises(RuntimeError, match="the evaluation fails"):
+        attempt(ends_after=lambda batch: batch == ENDS_AT and fail(), wrap=wrap)
+    assert attempt() == [4, 5, 6]
+    assert not notices._warnings
+
+
+def test_loop_that_tests_before_a_step_loses_nothing_before_close(attempt):
+    with pytest.raises(RuntimeError, match="the evaluation fails"):
+        attempt(ends_before=lambda batch: batch > ENDS_AT, evaluate=fail)
+    assert attempt(ends_before=lambda batch: batch > ENDS_AT) == []
+    assert not notices._warnings
 
 
 def test_loop_that_tests_before_a_step_stays_finished(attempt):

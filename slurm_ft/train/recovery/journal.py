@@ -85,6 +85,8 @@ class Entry:
     """Its last step, once it has finished."""
     ended_before_update: bool = False
     """Whether a `keep` loop has finished within a step, so that a resume comes to the same test for its end."""
+    left_after: int | None = None
+    """The step behind which a `keep` loop has come to a `break`, until its next update."""
     superseded: bool = False
     """Whether the command has gone on to another training, as after an exception that it has caught."""
     may_be_skipped: bool = False
@@ -237,10 +239,11 @@ class Training:
             entry.has_started = True
 
     def note_update(self) -> None:
-        """Follows each update. Only the first of an attempt can change anything."""
-        if self.entry.is_over or self.entry.trained_in != _submission_id():
+        """Follows each update. Only the first of an attempt, or the first after a `break`, can change anything."""
+        if self.entry.is_over or self.entry.left_after is not None or self.entry.trained_in != _submission_id():
             with self.changing() as entry:
                 entry.finished = None
+                entry.left_after = None
                 entry.superseded = False
                 entry.may_be_skipped = False
                 entry.has_copies = True

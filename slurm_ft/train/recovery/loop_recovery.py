@@ -22,6 +22,11 @@ from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.training_state import TrainingState
 
+BREAK_BEHIND_STEP = (
+    "the loop has a `break` behind its step, which a resume would skip. A failure from there to the next update may "
+    "therefore repeat the steps since the script's last checkpoint; to avoid this, test for the end before the step"
+)
+
 
 class LoopRecovery:
     """All ranks call each method. `jit` is None for a state that only the keeper can hold."""
@@ -45,7 +50,10 @@ class LoopRecovery:
         self._settings = optimizer_settings(sources)
         self._has_seen_data = False
         self._has_updated = False
+        self._step = 0
         self._trained_to: tuple[int, int] | None = None
+        self._epochs = epochs
+        epochs.on_break.subscribe(self._note_break)
         sigterm.watch()
 
     def is_whole(self, step: int) -> bool:
@@ -98,6 +106,8 @@ class LoopRecovery:
         # that point, had only caught an exception.
         if chosen and chosen.step == entry.finished and not entry.ended_before_update and recovery.is_restart:
             recovery.reject(chosen, "the loop goes on although its training had finished")
+        if chosen and chosen.step == entry.left_after and recovery.is_restart:
+            recovery.reject(chosen, "the loop has skipped the `break` behind that step")
         wrong = self._own_checkpoints.wrong_weights() if self._own_checkpoints else ""
         if wrong and recovery.is_restart:
             hint = "check that the script loads its own checkpoint, and that no other training writes there"
@@ -111,9 +121,18 @@ class LoopRecovery:
 
     def after_update(self, step: int) -> None:
         self._training.note_update()
+        self._step = step
         self._trained_to = self._data_position()
         if self._step_state:
             self._step_state.mark(step, 0)
+
+    def _note_break(self) -> None:
+        """A resume comes to a `break` before a step again, and one that follows SIGTERM is meant to be passed."""
+        if self._data_position() != self._trained_to or sigterm.received:
+            return
+        with self._training.changing() as entry:
+            entry.left_after = self._step
+        warn("break_behind_step", BREAK_BEHIND_STEP)
 
     def _data_position(self) -> tuple[int, int]:
         return self._sources.position.epoch, self._sources.position.fetched
@@ -137,6 +156,7 @@ class LoopRecovery:
         claiming.watch_ending(self._training)
 
     def close(self) -> None:
+        self._epochs.on_break.unsubscribe(self._note_break)
         if self._own_checkpoints is not None:
             self._own_checkpoints.close()
 

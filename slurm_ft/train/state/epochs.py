@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import dis
 import enum
-from collections.abc import Iterable, Iterator
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
 from typing import Any
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.events import Event
 from slurm_ft.train.state import data_position
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.rng import load_random_states, random_states
+
+DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
+"""The instructions with which `break` and `return` leave a `for` loop. Neither can raise."""
 
 
 class Stage(enum.Enum):
@@ -22,6 +30,8 @@ class Stage(enum.Enum):
 
 class Epochs:
     def __init__(self, position: DataPosition) -> None:
+        self.on_break: Event[Callable[[], None]] = Event()
+        """Follows a `break` or a `return` from the loop over an epoch, unless something else holds its iterator."""
         self._position = position
         self._stage = Stage.BEFORE
         self._is_offer = False
@@ -80,5 +90,17 @@ class Epochs:
             position.restored = {}
 
     def _track(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        yield from self._position.track(iterator)
+        try:
+            yield from self._position.track(iterator)
+        except GeneratorExit:
+            if _is_at_break(sys._getframe().f_back):
+                self.on_break.emit()
+            raise
         self._stage = Stage.AFTER
+
+
+def _is_at_break(frame: FrameType | None) -> bool:
+    """Takes the frame that closes a generator. An exception in the loop closes it too, but at another instruction."""
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # such as that of a progress bar
+        frame = frame.f_back
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in DROPS_ITERATOR

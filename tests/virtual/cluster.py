@@ -15,6 +15,7 @@ from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
@@ -66,6 +67,7 @@ class Cluster:
         self.kernel.trace("the run is submitted again")
         self._earlier_events += len(self._read_log())
         self._log_size = 0
+        self.network.reboots.update(self.network.dead)
         self.network.dead.clear()
         self.slurm.start_job(self.hosts)
         self.submit()
@@ -162,6 +164,12 @@ class Cluster:
         """Returns the node of each head so far."""
         return [event.data["host"] for event in self.events(Kind.HEAD_STARTED)]
 
+    @property
+    def is_job_lost(self) -> bool:
+        """Whether the head's node has died just after a preemption had ended the deputy."""
+        is_cut_short = self.slurm.state == "PREEMPTED" and not self.events(Kind.RUN_ENDED)
+        return is_cut_short and self.heads()[-1] in self.network.dead
+
     def attempts(self) -> list[int]:
         """Returns how often each replica's ranks were started."""
         return [len(self.events(Kind.RANKS_STARTED, replica)) for replica in range(self.spec.replicas)]
@@ -191,7 +199,7 @@ class Cluster:
             self.heal(host)
         self.until(lambda: not self.kernel.living())
         invariants.check_end(self)
-        return self.events(Kind.RUN_ENDED)[0].data["code"]
+        return EXIT_TRY_AGAIN if self.is_job_lost else self.events(Kind.RUN_ENDED)[0].data["code"]
 
     def finish(self, within: float = 120.0) -> int:
         """Lets the training finish, then waits like `ended`."""

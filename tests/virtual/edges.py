@@ -145,7 +145,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (stdio.ignore_stdio_errors, nothing),
         (detached.detach_srun, detach_srun),
         (process.watch_if_same, watch_if_same),
-        (lease.machine, lambda: this_process().host),
+        (lease.machine, lambda: f"{this_process().host}:{net.reboots[this_process().host]}"),
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.release, lambda *arguments: []),
         (leftovers.release_for_other_nodes, lambda *arguments: []),

@@ -51,8 +51,9 @@ def check_job_end(cluster: Cluster) -> None:
 
 def check_end(cluster: Cluster) -> None:
     assert len(cluster.events(Kind.RUN_STARTED, relaunched=False)) == 1
-    (ended,) = cluster.events(Kind.RUN_ENDED)
-    assert lease.newest(cluster.paths.lease).ended == ended.data["code"]
+    if not cluster.is_job_lost:
+        (ended,) = cluster.events(Kind.RUN_ENDED)
+        assert lease.newest(cluster.paths.lease).ended == ended.data["code"]
     epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]
     assert epochs == sorted(set(epochs)), f"heads started in the epochs {epochs}"
     _check_commits(cluster)

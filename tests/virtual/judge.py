@@ -73,6 +73,7 @@ class Judge:
         self._ranks: list[Process] = []  # those that have restored it
         self._steps: dict[str, int] = {}  # the last update of each rank of the attempt
         self._kept = Kept()  # what must not be dropped
+        self._could_overwrite = False
         self._quiet_since = -math.inf  # when training went on after the last fault of a node
         self._log_checked_at = 0.0
         self.has_lacked_memory = False
@@ -178,7 +179,16 @@ class Judge:
             return
         self._check_log()
         self._check_stop()
+        if self._cluster.is_job_lost:  # only storage is left, and no statement about ranks or nodes applies
+            self._kept = self._find_kept(max, set(self._cluster.hosts))._replace(safe=0)
+            for fault in self.faults:
+                fault.statement = None
+            return
         found = self._find_kept(max)
+        may_overwrite = self._may_overwrite_newest(found)
+        if may_overwrite and not self._could_overwrite:
+            self._kept = Kept(*map(min, self._kept, self._find_kept(min)))
+        self._could_overwrite = may_overwrite
         # A restart drops an older state, while the one that it resumes is yet to be copied or stored.
         is_training = len(self._ranks) == len(self._steps) and all(rank.alive for rank in self._ranks)
         kept = self._kept if is_training else self._kept._replace(safe=0)
@@ -188,8 +198,20 @@ class Judge:
         doubtful = self._doubtful_hosts()
         if not self._loop.script.has_snapshots:
             self._kept = self._find_kept(max, doubtful) if doubtful else found
-        elif not doubtful and self._kernel.now - self._quiet_since > MAX_PROBE_INTERVAL:
+        elif not doubtful and not may_overwrite and self._kernel.now - self._quiet_since > MAX_PROBE_INTERVAL:
             self._kept = found
+
+    def _may_overwrite_newest(self, found: Kept) -> bool:
+        """Returns whether the ranks may keep the older of two snapshots, although there is no fault.
+
+        They do while they have no neighbor. And no meeting precedes the final state, so they may not know that a spaced
+        snapshot has just become complete.
+        """
+        script = self._loop.script
+        statement = self._statement()
+        copies_fail = statement is not None and "cannot be copied" in "; ".join(statement.data["advice"])
+        saves_final_state = script.steps in self._steps.values() and found.safe < script.steps
+        return script.has_snapshots and not script.every_step and (copies_fail or saves_final_state)
 
     def _doubtful_hosts(self) -> set[str]:
         if any(fault.isolates_head for fault in self.faults):

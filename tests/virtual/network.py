@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from unittest import mock
 
 from slurm_ft.util.files import write_atomic
@@ -22,6 +23,7 @@ class Network:
         self.kernel = kernel
         self.cut: set[str] = set()
         self.dead: set[str] = set()
+        self.reboots: Counter[str] = Counter()
         self.servers: dict[str, Server] = {}
 
     def is_up(self, host: str) -> bool:

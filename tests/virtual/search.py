@@ -15,6 +15,7 @@ import sys
 from collections import Counter
 from typing import NamedTuple
 
+from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from tests.virtual.faults import Faults, Strike
 from tests.virtual.keep_loop import KeepLoop, Script, keeping
@@ -83,6 +84,13 @@ def draw(seed: int) -> Plan:
     return Plan(script, strikes, rng.choice([0.0, 0.0, 0.02]), rng.choice([0.0, 0.02, 0.3]), rng.choice([0.0, 0.03]))
 
 
+def _is_crash_loop(loop: KeepLoop) -> bool:
+    """Returns whether three attempts were killed at the same step, as the OOM killer would do it."""
+    failures = loop.cluster.events(Kind.RANK_FAILED, signal="SIGKILL")
+    attempts = {event.data["attempt"]: event.data["train_step"] for event in failures}
+    return 3 in Counter(attempts.values()).values()
+
+
 def run_to_the_end(loop: KeepLoop) -> list[int]:
     """Resubmits the run until it has finished. Returns the exit code of each job."""
     cluster = loop.cluster
@@ -99,6 +107,7 @@ def run_to_the_end(loop: KeepLoop) -> list[int]:
         if codes[-1] == 0:
             return codes
         may_go_on = codes[-1] in (STOPPED, EXIT_TRY_AGAIN) or loop.sick  # another fault may have taken the spare
+        may_go_on = may_go_on or _is_crash_loop(loop)
         assert may_go_on and len(codes) < MAX_JOBS, f"the jobs end with {codes}"
         cluster.until(lambda: not any(fault.is_active for fault in loop.judge.faults))
         loop.sick.clear()

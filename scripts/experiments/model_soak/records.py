@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 LAST_STEP = "last-step"
 """The file that ends the training, at the first evaluation at or after the step that it contains."""
 EVALUATION_STEPS = 10
+GROUP_TIMEOUT = 150
+"""Seconds after which torch gives up on a peer. Nothing else ends a start that hangs in `init_process_group`."""
 
 
 class Record(NamedTuple):

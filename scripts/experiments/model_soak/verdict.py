@@ -175,8 +175,8 @@ def _promised_step(
     if loss == "nothing":
         return attempt.reached()
     if loss == "since_snapshot":
-        # No snapshot is complete while a keeper is away.
-        until = min([attempt.ended_at, *(strike.t for strike in causes if strike.kind in HITS_KEEPER)])
+        # No snapshot is complete while a keeper is away or a rank hangs. The signal that ends a rank also wakes it.
+        until = min([attempt.ended_at, *(strike.t for strike in causes if strike.kind in HITS_KEEPER | {"hang"})])
         return _promised_snapshot(attempt, lines_of(statement.data)[0], until)
     if loss == "since_checkpoint":
         written = [event for event in events if event.kind is Kind.CHECKPOINT_ENDED and event.t <= attempt.ended_at]

@@ -12,11 +12,12 @@ import itertools
 import os
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from records import EVALUATION_STEPS, Recorder
+from records import EVALUATION_STEPS, GROUP_TIMEOUT, Recorder
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -88,7 +89,7 @@ def train(layout: str, recorder: Recorder, pause: float) -> None:
 
 def main(layout: str, folder: str, pause: str) -> None:
     recorder = Recorder(Path(folder))
-    dist.init_process_group("gloo")
+    dist.init_process_group("gloo", timeout=timedelta(seconds=GROUP_TIMEOUT))
     train(layout, recorder, float(pause))
     dist.destroy_process_group()
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from records import EVALUATION_STEPS, Recorder
+from records import EVALUATION_STEPS, GROUP_TIMEOUT, Recorder
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments, set_seed
 
@@ -78,6 +78,7 @@ def main(layout: str, folder: str, pause: str) -> None:
         save_steps=45,
         save_total_limit=2,
         report_to=[],
+        ddp_timeout=GROUP_TIMEOUT,
         disable_tqdm=True,
         **LAYOUTS[layout],
     )

@@ -72,6 +72,7 @@ def test_one_wrong_update_is_found_although_a_later_attempt_repeats_it(change, m
         pytest.param(EVERY_STEP, [(100.5, "host", 1, B)], 99, id="node"),
         pytest.param(EVERY_STEP, [(95.5, "keeper", 1, A), (100.5, "kill", 1, A)], 94, id="keeper shortly before"),
         pytest.param(PACED, [(100.5, "kill", 1, A)], 90, id="paced"),
+        pytest.param(PACED, [(95.5, "hang", 1, A)], 85, id="steps after a hang"),
     ],
 )
 def test_a_restart_may_repeat_exactly_what_the_statement_allows(description, faults, oldest):

@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.services.standbys import Standbys, combine_steps
+from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
@@ -68,12 +69,17 @@ class Steps:
 
     def adopt(self, replica: Replica, pid: int) -> None:
         """Takes over a job step that an earlier controller launched."""
-        members = StepGroup.members(replica.step_name) or {replica.step_name: pid}
-        steps = {
-            name: self._launcher.adopt(self._request(replica, replica.step, name), leader)
-            for name, leader in members.items()
-        }
-        _, handle = combine_steps(steps)
+        request = self._request(replica, replica.step, replica.step_name)
+        handle: StepHandle
+        if members := StepGroup.members(replica.step_name):
+            # Each has only its own node. With all, it would kill its agent as soon as another one fails.
+            steps = {
+                name: self._launcher.adopt(replace(request, hosts=(host,), custom_name=name), leader)
+                for host, (name, leader) in zip(replica.hosts, members.items(), strict=True)
+            }
+            handle = StepGroup(steps)
+        else:
+            handle = self._launcher.adopt(request, pid)
         self._watch(replica.id, replica.step, handle)
 
     def end(self, replica: Replica, grace: float, lost: LostAgents) -> None:

@@ -121,6 +121,13 @@ def test_new_controller_lets_the_survivors_of_an_agent_write():
     assert resumes(replace(DDP, nodes=3, step_seconds=2.0, is_gloo=False), *strikes) == [3]
 
 
+def test_new_controller_lets_the_survivors_of_a_standby_agent_write():
+    """After a failover, the replica has one job step on each node."""
+    failover = Strike("kill node", "begins update 3", host="node1")
+    strikes = Strike("kill controller", "has made update 4"), Strike("kill agent", "begins update 8", host="node0")
+    assert resumes(replace(DDP, spares=1, step_seconds=2.0, is_gloo=False), failover, *strikes)[-1] in (7, 8)
+
+
 def test_stop_in_the_last_step_waits_for_the_final_snapshot_of_all_nodes():
     strikes = Strike("stop", "has made update 7"), Strike("freeze rank", "copies a snapshot", seconds=3.0)
     assert resumes(replace(FSDP, step_seconds=2.0), *strikes, copy_seconds=0.03) in ([], [8])

@@ -81,7 +81,15 @@ def draw(seed: int) -> Plan:
         later = f"begins update {update + 5}" if update + 5 <= script.steps else "has finished"
         anchor = rng.choice(["", "", "", "restores", "resumes", later])
         strikes.append(strike(anchor, 200))
-    return Plan(script, strikes, rng.choice([0.0, 0.0, 0.02]), rng.choice([0.0, 0.02, 0.3]), rng.choice([0.0, 0.03]))
+    delays = rng.choice([0.0, 0.0, 0.02]), rng.choice([0.0, 0.02, 0.3]), rng.choice([0.0, 0.03])
+    has_past = script.spares and update >= 5 and rng.random() < 0.3
+    return Plan(script, [*(_draw_past(rng, nodes) if has_past else []), *strikes], *delays)
+
+
+def _draw_past(rng: random.Random, nodes: int) -> list[Strike]:
+    """Returns faults after which the run has standby agents as its job steps, and perhaps a new controller."""
+    failover = Strike("kill node", "has made update 2", host=f"node{rng.randrange(nodes)}")
+    return [failover, *rng.choice([[], [Strike("kill controller", "has made update 3")]])]
 
 
 def _is_crash_loop(loop: KeepLoop) -> bool:

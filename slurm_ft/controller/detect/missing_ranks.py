@@ -42,9 +42,9 @@ class MissingRanks:
         for replica in replicas:
             for index in range(len(replica.hosts)) if replica.state in RANKS_RUN else ():
                 position = replica.id, index
-                if replica.hosts[index] in replica.unreachable:
+                if replica.hosts[index] in replica.unreachable or not _expected(replica, index):
                     continue
-                if position not in agents and _expected(replica, index):
+                if position not in agents:
                     self._update(replica, index, present=False, now=now)
                 attempt, since = self._since.get(position, (0, now))
                 if attempt == replica.attempt and now - since > self._timeout:

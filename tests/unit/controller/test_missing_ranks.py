@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from slurm_ft.controller.detect.missing_ranks import MissingRanks
 from slurm_ft.core.state import Replica, State
 
@@ -30,6 +32,12 @@ def test_missing_rank_is_detected_after_the_timeout() -> None:
 def test_finished_ranks_are_not_missing() -> None:
     done = Replica(0, ("a", "b"), 2, State.TRAINING, attempt=3, step=1, pid=1, done_ranks=frozenset({2, 3}))
     assert missing_ranks(done, (0, 2), (1, 0)) == []
+
+
+def test_ranks_whose_exit_is_reported_late_are_not_missing() -> None:
+    missing = MissingRanks(10.0)
+    missing.on_heartbeat(RUNNING, 1, {"attempt": 3, "ranks": 0}, 0.0)
+    assert not list(missing.find([replace(RUNNING, done_ranks=frozenset({2, 3}))], BOTH, 11.0))
 
 
 def test_ranks_of_an_unregistered_agent_are_missing() -> None:

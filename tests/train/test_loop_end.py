@@ -13,6 +13,8 @@ import torch
 
 from slurm_ft.train import keep, notices
 from slurm_ft.train.runtime import automatic, progress, protection, sigterm
+from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.epochs import Epochs
 from tests.waiting import wait_until
 
 BATCHES = 6
@@ -86,7 +88,12 @@ def progress_bar(batches):
         yield batch
 
 
-@pytest.mark.parametrize("wrap", [iter, progress_bar, lambda batches: map(int, batches)])
+def bar_in_a_variable(batches):
+    bar_in_a_variable.batches = batches
+    return progress_bar(batches)
+
+
+@pytest.mark.parametrize("wrap", [iter, progress_bar, bar_in_a_variable, lambda batches: map(int, batches)])
 def test_loop_that_fails_between_its_break_and_close_makes_no_further_update(attempt, wrap):
     loop = {"ends_after": lambda batch: batch >= ENDS_AT, "wrap": wrap}
     with pytest.raises(RuntimeError, match="the evaluation fails"):
@@ -115,6 +122,19 @@ def test_loop_that_tests_before_a_step_loses_nothing_before_close(attempt):
 def test_loop_that_tests_before_a_step_stays_finished(attempt):
     assert attempt(ends_before=lambda batch: batch > ENDS_AT) == [1, 2, 3]
     assert attempt(ends_before=lambda batch: batch > ENDS_AT) == []
+
+
+def test_second_loop_continues_the_epoch_and_a_short_epoch_gets_a_warning(monkeypatch):
+    monkeypatch.setattr(notices, "_warnings", {})
+    epochs = Epochs(DataPosition())
+    batches = epochs.batches(range(4), None, 0)
+    for _ in batches:
+        break
+    assert (next(batches), list(batches)) == (1, [2, 3])
+    next(epochs.batches(range(4), None, 0))
+    assert not notices._warnings
+    epochs.batches(range(4), None, 0)
+    assert "must come from kept.count" in notices._warnings["short_epoch"]
 
 
 def test_loop_that_has_caught_an_error_within_a_step_goes_on(attempt):

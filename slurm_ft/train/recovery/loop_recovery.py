@@ -23,8 +23,9 @@ from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.training_state import TrainingState
 
 BREAK_BEHIND_STEP = (
-    "the loop has a `break` behind its step, which a resume would skip. A failure from there to the next update may "
-    "therefore repeat the steps since the script's last checkpoint; to avoid this, test for the end before the step"
+    "the loop has a `break` behind its step, which a resume skips. After a failure between the two, it trains past "
+    "that point, and after one behind the `break`, it may fall back to the script's last checkpoint; to avoid both, "
+    "test kept.count before the step"
 )
 
 

@@ -130,6 +130,9 @@ class ScriptCheckpoints:
         own = record.small_state[group.rank] if record.small_state and record.ranks == group.size else None
         is_same = own is not None and self._step_state.fits(own) and self._has_same_hyperparameters(own)
         if not group.all(is_same) or own is None:
+            if own is None:
+                lacking = "the RNG states and the data position, unless the script restores them"
+                warn("state_lacks", f"the script's checkpoint of step {step} lacks {lacking}")
             return False
         self._step_state.restore(own)
         self._epochs.offer(own["epoch_ended"])

@@ -5,19 +5,25 @@ from __future__ import annotations
 import dis
 import enum
 import inspect
+import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.events import Event
+from slurm_ft.train.notices import warn
 from slurm_ft.train.state import data_position
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.rng import load_random_states, random_states
 
 DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
 """The instructions with which `break` and `return` leave a `for` loop. Neither can raise."""
+SHORT_EPOCH = (
+    "the loop has not iterated to the end of an epoch. After a restart, `enumerate` and `islice` count from the batch "
+    "at which it resumes, so a limit on an epoch's batches must come from kept.count"
+)
 
 
 class Stage(enum.Enum):
@@ -28,10 +34,31 @@ class Stage(enum.Enum):
     """The loader is exhausted."""
 
 
+class Batches:
+    """An iterator that notices a `break` from a `for` loop over it, also if a progress bar keeps it alive."""
+
+    def __init__(self, batches: Generator[Any, None, None], on_break: Callable[[], None]) -> None:
+        self._batches = batches
+        self._on_break = on_break
+        self.close = batches.close
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Only the loop refers to this generator, so Python closes it as soon as the loop is left."""
+        try:
+            yield from itertools.chain(self._batches)  # which has no `close`, so another loop can go on
+        except GeneratorExit:
+            if _is_at_break(sys._getframe().f_back):
+                self._on_break()
+            raise
+
+
 class Epochs:
     def __init__(self, position: DataPosition) -> None:
         self.on_break: Event[Callable[[], None]] = Event()
-        """Follows a `break` or a `return` from the loop over an epoch, unless something else holds its iterator."""
+        """Follows a `break` or a `return` from the loop over an epoch."""
         self._position = position
         self._stage = Stage.BEFORE
         self._is_offer = False
@@ -65,7 +92,13 @@ class Epochs:
             position.epoch = epoch
         elif self._stage is not Stage.BEFORE:
             position.epoch += 1
+        if self._stage is Stage.WITHIN:
+            warn("short_epoch", SHORT_EPOCH)
         self._stage = Stage.WITHIN
+        return Batches(self._start(loader, skip), self.on_break.emit)
+
+    def _start(self, loader: Iterable[Any], skip: int) -> Generator[Any, None, None]:
+        position = self._position
         if not position.restored:
             position.start_epoch([loader], skip)
             return self._track(data_position.skip([loader], loader.__iter__, skip) if skip else iter(loader))
@@ -89,13 +122,8 @@ class Epochs:
         elif epoch not in (None, position.epoch) or not (self._is_taken or skip):
             position.restored = {}
 
-    def _track(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        try:
-            yield from self._position.track(iterator)
-        except GeneratorExit:
-            if _is_at_break(sys._getframe().f_back):
-                self.on_break.emit()
-            raise
+    def _track(self, iterator: Iterator[Any]) -> Generator[Any, None, None]:
+        yield from self._position.track(iterator)
         self._stage = Stage.AFTER
 
 

@@ -75,14 +75,17 @@ class Faults:
             return [actor] if actor in found else found[-1:]
         return found
 
-    def _is_survivable(self, kind: str, host: str) -> bool:
+    def _is_survivable(self, kind: str, victims: list[Process]) -> bool:
         cluster = self._cluster
         if kind == "sick":
             return len(cluster.network.dead | self._loop.sick) < cluster.spec.spares
-        if kind == "kill node":  # only an agent can replace a head
+        lacks_head = kind == "kill node" or not self._kernel.living("controller")
+        if kind in ("kill node", "kill agent", "kill deputy") and lacks_head:  # only an agent can replace a head
             agents = [agent for agent in self._kernel.living("agent") if agent.option("replica")]
             # A standby agent counts once it has ranks.
-            return any(each.host != host for each in (*agents, *self._kernel.living("deputy", "rank")))
+            others = (*agents, *self._kernel.living("deputy", "rank"))
+            struck = {victim.host for victim in victims}
+            return any(each.host not in struck for each in others)
         return kind != "preempt" or cluster.slurm.is_up
 
     def _inject(self, strike: Strike, actor: Process) -> None:
@@ -90,12 +93,13 @@ class Faults:
         host = strike.host or actor.host
         role = kind.partition(" ")[2]
         victims = self._victims(role, host, actor) if role else []
-        if (role and not victims) or not self._is_survivable(kind, host):
+        if (role and not victims) or not self._is_survivable(kind, victims):
             return
         self.injected.append(kind)
         self._kernel.trace(f"FAULT: {kind} on {host}, for {strike.seconds:.1f} s if it ends")
         endangers_node = role in ("rank", "agent", "keeper", "node") or kind in ("cut", "sick", "no-memory")
         fault = Fault(
+            kind=kind,
             host=host if endangers_node else "",
             rank=victims[0].environ["RANK"] if role == "rank" else "",
             isolates_head=kind == "cut" and bool(self._kernel.living("head", host=host)),

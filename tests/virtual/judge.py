@@ -51,6 +51,7 @@ class Kept(NamedTuple):
 class Fault:
     """`host` is the node whose memory it endangers, or "". `rank` is set if it only kills that rank."""
 
+    kind: str
     host: str = ""
     rank: str = ""
     isolates_head: bool = False
@@ -140,7 +141,9 @@ class Judge:
         loss = statement.data["failed_rank" if is_one_rank else "failed_node"]
         reached = min(self._steps.values())
         problem = f"step {reached} is undone to step {step}, although: {statement.data['lines'][0]}"
-        if loss == "nothing" or (loss == "since_snapshot" and not harmful):
+        # Agents wait only 15 s for the controller to explain a SIGTERM. Then their ranks end as if they had failed.
+        is_unanswered = self._cluster.slurm.grace_ends and any(f.kind == "freeze controller" for f in self.faults)
+        if loss == "nothing" or (loss == "since_snapshot" and not harmful and not is_unanswered):
             assert step >= reached, problem
         elif loss == "since_snapshot" and "at most one update" in statement.data["lines"][0]:
             assert step >= max(self._steps.values()) - 1, problem

@@ -152,3 +152,27 @@ def test_loop_that_its_sigterm_handler_has_ended_goes_on(attempt):
     signal.signal(signal.SIGTERM, lambda *_: None)
     assert attempt(ends_after=is_terminated) == [1, 2, 3]
     assert attempt() == [4, 5, 6]
+
+
+def test_checkpoint_behind_an_untrained_batch_is_resumed_with_a_warning(attempt, monkeypatch, tmp_path):
+    def begin(number):
+        monkeypatch.setenv("SLURM_FT_ATTEMPT", str(number))
+        return keep(model, optimizer, name="saves")
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    kept = begin(1)
+    kept.restore()
+    for batch in kept.batches(range(1, BATCHES + 1)):
+        if batch > ENDS_AT:
+            break
+        with kept.step():
+            optimizer.step()
+    torch.save(model.state_dict(), tmp_path / "model.pt")
+    kept.close(drop=False)
+    kept = begin(2)
+    try:
+        assert kept.restore(newer_than=ENDS_AT).source == "none"
+    finally:
+        kept.close(drop=False)
+    assert "step 3 lacks the RNG states" in notices._warnings["state_lacks"]

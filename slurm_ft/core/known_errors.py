@@ -68,6 +68,7 @@ PATTERNS = {
     ],
 }
 
+PEER_EXIT = re.compile(r"Connection (closed|reset) by peer")
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)
 
@@ -82,8 +83,17 @@ def classify(failure: Mapping[str, Any]) -> str:
     has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
     if has_other_cause or failure.get("signal") == "SIGKILL":
         return ""
+    text = _error_text(failure)
+    return next((cause for cause, pattern in _patterns().items() if pattern.search(text)), "")
+
+
+def follows_peer_exit(failure: Mapping[str, Any]) -> bool:
+    """Returns whether a rank has failed only because another one had exited, whose own report may come later."""
+    return PEER_EXIT.search(_error_text(failure)) is not None
+
+
+def _error_text(failure: Mapping[str, Any]) -> str:
     # The text may be the tail of a log. Earlier tracebacks in it were handled, and indented lines are source code.
     last = UNCHAINED_TRACEBACK.split(RANK_PREFIX.sub("", str(failure.get("traceback", ""))))[-1]
     messages = [line for line in last.splitlines() if not line.startswith("    ")]
-    text = "\n".join([str(failure.get("what", "")), *messages])
-    return next((cause for cause, pattern in _patterns().items() if pattern.search(text)), "")
+    return "\n".join([str(failure.get("what", "")), *messages])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from slurm_ft.core import known_errors
 from slurm_ft.core.checkpoints import SHARED
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.state import RANKS_RUN, GivenUpState, LoadedState, Replica, RunState, State
@@ -37,7 +38,8 @@ def suspected_step(replica: Replica, failure: Event) -> int | None:
         return None
     was_stopped = failure.data.get("signal") == "SIGTERM"  # a preemption may reach a rank before the controller
     has_updated_unreported = replica.state is State.TRAINING and replica.furthest is None
-    return None if was_stopped or has_updated_unreported else replica.loaded.step
+    hides_the_cause = known_errors.follows_peer_exit(failure.data)  # which may be the other rank's node
+    return None if was_stopped or has_updated_unreported or hides_the_cause else replica.loaded.step
 
 
 def has_fallback(replica: Replica, loaded: LoadedState, state: RunState) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import functools
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -551,11 +552,14 @@ class RunSpec:
         return _build(RunSpec, fields, "run").validate()
 
 
+_field_types = functools.cache(get_type_hints)
+
+
 def _build(kind: type[T], value: Any, path: str) -> T:
     """Builds the dataclass `kind` recursively from JSON data. `path` locates the data in error messages."""
     if not isinstance(value, Mapping):
         raise SpecError([(f"{path} is not an object", "see run.json of another run")])
-    hints = get_type_hints(kind)
+    hints = _field_types(kind)
     problems = []
     for name in value:
         if name not in hints:

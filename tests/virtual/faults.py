@@ -75,17 +75,22 @@ class Faults:
             return [actor] if actor in found else found[-1:]
         return found
 
+    def _has_established_head(self) -> bool:
+        """Returns whether the newest head is alive, and has had a controller."""
+        newest = self._cluster.events(Kind.HEAD_STARTED)[-1]
+        return self._kernel.processes[newest.data["pid"]].alive
+
     def _is_survivable(self, kind: str, victims: list[Process]) -> bool:
         cluster = self._cluster
         if kind == "sick":
             return len(cluster.network.dead | self._loop.sick) < cluster.spec.spares
-        lacks_head = kind == "kill node" or not self._kernel.living("controller")
+        lacks_head = kind == "kill node" or not self._has_established_head()
         if kind in ("kill node", "kill agent", "kill deputy") and lacks_head:  # only an agent can replace a head
             agents = [agent for agent in self._kernel.living("agent") if agent.option("replica")]
-            # A standby agent counts once it has ranks.
-            others = (*agents, *self._kernel.living("deputy", "rank"))
-            struck = {victim.host for victim in victims}
-            return any(each.host not in struck for each in others)
+            agents += self._kernel.living("rank")  # a standby agent counts once it has ranks
+            struck = set() if kind == "kill deputy" else {victim.host for victim in victims}
+            has_deputy = any(deputy not in victims for deputy in self._kernel.living("deputy"))
+            return has_deputy or any(each.host not in struck for each in agents)
         return kind != "preempt" or cluster.slurm.is_up
 
     def _inject(self, strike: Strike, actor: Process) -> None:
@@ -100,6 +105,7 @@ class Faults:
         endangers_node = role in ("rank", "agent", "keeper", "node") or kind in ("cut", "sick", "no-memory")
         fault = Fault(
             kind=kind,
+            seconds=strike.seconds,
             host=host if endangers_node else "",
             rank=victims[0].environ["RANK"] if role == "rank" else "",
             isolates_head=kind == "cut" and bool(self._kernel.living("head", host=host)),

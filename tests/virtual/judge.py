@@ -33,6 +33,8 @@ UPDATES_AFTER_FAULT = 3
 """A fault is over once it has ended, and all ranks have made this many updates."""
 RECOVERY_SECONDS = 10.0
 """The time of training after which the protection must have recovered from a fault."""
+SIGTERM_PATIENCE = 15.0
+"""How long agents wait for the controller to explain a SIGTERM. Then their ranks end as if they had failed."""
 
 
 class Mark(NamedTuple):
@@ -52,6 +54,7 @@ class Fault:
     """`host` is the node whose memory it endangers, or "". `rank` is set if it only kills that rank."""
 
     kind: str
+    seconds: float = 0.0
     host: str = ""
     rank: str = ""
     isolates_head: bool = False
@@ -59,6 +62,11 @@ class Fault:
     is_active: bool = False
     updates: int = 0  # since its end
     resumed_at: float = math.inf  # the time of the first of those
+
+    @property
+    def may_stop_copies(self) -> bool:
+        """On a full disk, a new keeper cannot publish its address."""
+        return bool(self.host and not self.rank) or self.kind == "full-disk"
 
 
 class Judge:
@@ -71,6 +79,7 @@ class Judge:
         """The step from which each attempt has started."""
         self._attempt = 0
         self._restored = Mark(0, 0)
+        self._saved_at_stop: list[int] = []  # the steps, if the attempt was stopped
         self._ranks: list[Process] = []  # those that have restored it
         self._steps: dict[str, int] = {}  # the last update of each rank of the attempt
         self._kept = Kept()  # what must not be dropped
@@ -98,6 +107,7 @@ class Judge:
         self.resumes.append(step)
         self._attempt = attempt
         self._restored = mark
+        self._saved_at_stop = []
         self._steps = dict.fromkeys(map(str, range(self._cluster.spec.replica.ranks)), step)
         self._kept = Kept(kept)
         self._ranks = [this_process()]
@@ -112,7 +122,7 @@ class Judge:
             if not fault.is_active:
                 fault.updates += 1
                 fault.resumed_at = min(fault.resumed_at, self._kernel.now)
-            if fault.host and not fault.rank and not fault.is_active:
+            if fault.may_stop_copies and not fault.is_active:
                 self._quiet_since = max(self._quiet_since, fault.resumed_at)
         self.faults = [fault for fault in self.faults if not self._is_over(fault)]
         self._check_protection()
@@ -139,10 +149,12 @@ class Judge:
         ranks = {fault.rank for fault in harmful}
         is_one_rank = len(ranks) <= 1 and "" not in ranks
         loss = statement.data["failed_rank" if is_one_rank else "failed_node"]
+        if step in self._saved_at_stop:  # ranks train on after that checkpoint, until the controller ends them
+            return
         reached = min(self._steps.values())
         problem = f"step {reached} is undone to step {step}, although: {statement.data['lines'][0]}"
-        # Agents wait only 15 s for the controller to explain a SIGTERM. Then their ranks end as if they had failed.
-        is_unanswered = self._cluster.slurm.grace_ends and any(f.kind == "freeze controller" for f in self.faults)
+        freezes = [fault.seconds for fault in self.faults if fault.kind == "freeze controller"]
+        is_unanswered = self._cluster.slurm.grace_ends and sum(freezes) >= SIGTERM_PATIENCE
         if loss == "nothing" or (loss == "since_snapshot" and not harmful and not is_unanswered):
             assert step >= reached, problem
         elif loss == "since_snapshot" and "at most one update" in statement.data["lines"][0]:
@@ -178,7 +190,7 @@ class Judge:
 
     def check(self) -> None:
         """Call it often."""
-        if self._cluster.events(Kind.RUN_ENDED, code=0):
+        if self._cluster.events(Kind.STEP_ENDING, then="DONE"):  # if it restarts after all, `restored` checks the step
             return
         self._check_log()
         self._check_stop()
@@ -201,8 +213,12 @@ class Judge:
         doubtful = self._doubtful_hosts()
         if not self._loop.script.has_snapshots:
             self._kept = self._find_kept(max, doubtful) if doubtful else found
-        elif not doubtful and not may_overwrite and self._kernel.now - self._quiet_since > MAX_PROBE_INTERVAL:
+        elif not doubtful and not may_overwrite and self._have_copies_recovered():
             self._kept = found
+
+    def _have_copies_recovered(self) -> bool:
+        is_quiet = not any(fault.may_stop_copies for fault in self.faults)
+        return is_quiet and self._kernel.now - self._quiet_since > MAX_PROBE_INTERVAL
 
     def _may_overwrite_newest(self, found: Kept) -> bool:
         """Returns whether the ranks may keep the older of two snapshots, although there is no fault.
@@ -253,6 +269,7 @@ class Judge:
         if self._cluster.events(Kind.RUN_ENDED, code=0):
             assert min(self._steps.values()) == self._loop.script.steps, "the run succeeds before its last step"
             return
+        self._saved_at_stop += [each.data.get("step") for each in self._cluster.events(Kind.SAVE_ENDED, complete=True)]
         for line in results.stop_lines(ledger_of(self._cluster.paths)):
             for step in re.findall(r"\(training step (\d+)\)", line):
                 self._check_stored(int(step), line)

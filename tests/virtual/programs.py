@@ -15,7 +15,7 @@ from slurm_ft import env
 from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
 from slurm_ft.core.relaunch import Origin
-from slurm_ft.errors import RunFailed
+from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import supervise_run
 from slurm_ft.keeper import respawn, server
@@ -73,7 +73,10 @@ def head(process: Process) -> int:
         requeue_headless(paths)
         return 0
     if options.epoch:
-        return take_over(paths, options.epoch, options.host, options.address)
+        try:
+            return take_over(paths, options.epoch, options.host, options.address)
+        except LaunchError as error:  # as in its `main`; an agent then starts another head
+            return error.exit_code
     location = HeadLocation(os.environ["SLURM_JOB_ID"], tuple(options.hosts.split(",")), process.host, process.host)
     return supervise_run(paths, location)
 

@@ -16,7 +16,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from slurm_ft.core.events import Kind
-from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN
 from tests.virtual.faults import Faults, Strike
 from tests.virtual.keep_loop import KeepLoop, Script, keeping
 
@@ -115,7 +115,7 @@ def run_to_the_end(loop: KeepLoop) -> list[int]:
         if codes[-1] == 0:
             return codes
         may_go_on = codes[-1] in (STOPPED, EXIT_TRY_AGAIN) or loop.sick  # another fault may have taken the spare
-        may_go_on = may_go_on or _is_crash_loop(loop)
+        may_go_on = may_go_on or (codes[-1] == EXIT_PERMANENT and _is_crash_loop(loop))
         assert may_go_on and len(codes) < MAX_JOBS, f"the jobs end with {codes}"
         cluster.until(lambda: not any(fault.is_active for fault in loop.judge.faults))
         loop.sick.clear()
@@ -140,9 +140,12 @@ def main() -> int:
     parser.add_argument("--story", action="store_true", help="show the traceback and the story of a violation")
     options = parser.parse_args()
     gc.freeze()  # or each collection visits all of torch
+    gc.disable()
     injected: Counter[str] = Counter()
     violations = 0
     for seed in range(options.first, options.first + options.count):
+        # A killed process's file objects close their descriptors once more, which the next run may have reused.
+        gc.collect()
         plan = draw(seed)
         try:
             injected.update(play(seed, plan).faults.injected)

@@ -56,7 +56,9 @@ def survey(keepers: RemoteKeepers, situation: Situation) -> Survey:
             continue
         is_stored = jit_files.is_stored(newest.paths, newest)
         is_needed = not (is_stored and newest.replica in situation.training)
-        released = [m for m in at_rest if m.recency < newest.recency or (m == newest and not is_needed)]
+        # Survivors may each have saved the step on their own. The newest of those can still be lost with one node.
+        replaced = [m for m in at_rest if m.recency < newest.recency and (is_stored or m.step < newest.step)]
+        released = replaced if is_needed else [*replaced, newest]
         folders = {folder for m in released if not m.is_sharded for folder in m.folders}
         # The stages of a step can share the ranks' small state, also with one that is still being handed over.
         shared = {folder for m in at_rest if m not in released for folder in m.folders}

@@ -127,6 +127,14 @@ def test_kills_do_not_count_against_a_state(cause):
     assert not given_up(world)
 
 
+@pytest.mark.parametrize("error", ["Connection closed by peer [10.0.0.2]:4711", "Read error: Connection reset by peer"])
+def test_the_exit_of_a_peer_does_not_count_against_a_state(error):
+    """The peer may be on a bad node, and its own report may arrive later."""
+    world = trained()
+    crash_to_the_end(world, f"RuntimeError: {error}")
+    assert (world.code, given_up(world)) == (93, [])
+
+
 @pytest.mark.parametrize("then", ["finishes", "stops"])
 def test_a_state_is_not_blamed_for_what_follows(then):
     world = trained()

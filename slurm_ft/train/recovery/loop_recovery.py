@@ -14,7 +14,7 @@ from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Recovery
-from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints
+from slurm_ft.train.recovery.script_checkpoints import SMALL_STATE, ScriptCheckpoints
 from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.runtime import refusal, sigterm
 from slurm_ft.train.runtime.progress import report_phase
@@ -67,8 +67,7 @@ class LoopRecovery:
         self._recovery.resumed = Candidate(DISK, step)
         if self._own_checkpoints is not None:
             return self._own_checkpoints.restore(step)
-        lacking = "the RNG states and the data position, unless the script restores them"
-        warn("state_lacks", f"the script's checkpoint of step {step} is unverified, and lacks {lacking}")
+        warn("state_lacks", f"the script's checkpoint of step {step} is unverified, and lacks {SMALL_STATE}")
         return False
 
     def after_restore(self, has_own_checkpoint: bool) -> None:

@@ -28,6 +28,7 @@ from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
 
 MAX_DEPTH = 4
+SMALL_STATE = "the RNG states and the data position, unless the script restores them"
 
 
 class ScriptCheckpoints:
@@ -131,8 +132,7 @@ class ScriptCheckpoints:
         is_same = own is not None and self._step_state.fits(own) and self._has_same_hyperparameters(own)
         if not group.all(is_same) or own is None:
             if own is None:
-                lacking = "the RNG states and the data position, unless the script restores them"
-                warn("state_lacks", f"the script's checkpoint of step {step} lacks {lacking}")
+                warn("state_lacks", f"the script's checkpoint of step {step} lacks {SMALL_STATE}")
             return False
         self._step_state.restore(own)
         self._epochs.offer(own["epoch_ended"])

@@ -151,6 +151,18 @@ def test_memory_is_released_only_when_storage_has_the_state_and_training_has_res
     assert cluster.stores["h0"].inventory() == ([], {})
 
 
+def test_another_survivors_state_of_the_step_stays_until_the_newest_is_stored(cluster):
+    first = cluster.hand_over(5, "h0")
+    second = first._replace(name="step-5-later", exchange="exchange-6")
+    for name in second.pieces():
+        cluster.stores["h1"].put(second, name, Piece.of(iter([name.encode()])))
+    assert cluster.survey().unstored == [second]
+    assert cluster.stores["h0"].has(first.training, first.record)
+    cluster.store(second)
+    assert cluster.survey().stored == [second]
+    assert cluster.stores["h0"].inventory() == ([], {})
+
+
 def test_all_ranks_get_the_same_admission_and_an_older_state_makes_room(cluster, monkeypatch):
     older = cluster.hand_over(4, "h0")
     store = cluster.stores["h0"]

@@ -19,7 +19,7 @@ from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate_strings
 from slurm_ft.wire.protocol import LaunchRequest, Packet, RankCommand
 
 
-def _credentials(connection: socket.socket) -> tuple[int, int]:
+def peer_credentials(connection: socket.socket) -> tuple[int, int]:
     """Returns the PID and the user ID of the peer, as this process's namespaces number them."""
     pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return pid, uid
@@ -55,7 +55,7 @@ class RankSocket:
     def _accept(self) -> None:
         connection, _ = self._socket.accept()
         connection.setblocking(False)
-        _, uid = _credentials(connection)
+        _, uid = peer_credentials(connection)
         if uid != os.getuid():
             connection.close()
             return
@@ -115,11 +115,11 @@ class RankSocket:
     def attached_pid(self, rank: int) -> int | None:
         """Returns the PID of the process that gets the rank's commands, if it runs with the bootstrap."""
         connections = self._connections.get(rank)
-        return _credentials(connections[0])[0] if connections and connections[0] in self._attached else None
+        return peer_credentials(connections[0])[0] if connections and connections[0] in self._attached else None
 
     def pids(self) -> list[int]:
         """Returns the PIDs of all connected processes."""
-        return [_credentials(connection)[0] for connection in itertools.chain(*self._connections.values())]
+        return [peer_credentials(connection)[0] for connection in itertools.chain(*self._connections.values())]
 
     def _deliver_if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
         """Delivers a crash report only if the process is still connected. Otherwise its exit code, or that of its

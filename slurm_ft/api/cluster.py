@@ -4,21 +4,31 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.api.run import Run
-from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.head.head import print_status
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import local_run, slurm_job
+from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.titan_check import check_titan
+
+if TYPE_CHECKING:
+    import submitit
+
+    from slurm_ft.mesh import Allocation
 
 KINDS = ("auto", "slurm", "local")
 FROM_SETTINGS = ("time", "partition", "account", "qos", "gpus_per_node", "cpus_per_node", "mem")
@@ -32,7 +42,7 @@ CONVERTERS = {
 
 
 class Cluster:
-    """Submits runs to Slurm or to the local machine.
+    """Submits runs to Slurm or to the local machine, and allocates nodes for process meshes.
 
     As a context manager, a cluster waits for its runs at the end of the block. If the block raises, it stops them
     first. Without `with`, runs continue after the program exits.
@@ -101,15 +111,78 @@ class Cluster:
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
-            settings = config.settings(os.environ, Path.cwd())
-            spec = replace(spec, host=settings.with_node_records(spec.host, os.environ)).validate()
-            defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
-            named, flags = _sbatch_options({**defaults, **self._options})
-            job = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)
-            submitted = slurm_job.submit_run(job, self._shared)
+            submitted = slurm_job.submit_run(self._job_request(spec, folder), self._shared)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
         self._submitted.append(run)
         return run
+
+    def allocate(self, nodes: int, name: str = "mesh") -> Allocation:
+        """Submits a job for process meshes, and waits until it has started. Prints why it waits to stderr.
+
+        This process is the meshes' client, so the nodes must be able to connect to it. The job ends with the `with`
+        block, on `Allocation.release`, or when this process ends in any way.
+
+        Args:
+            nodes: The number of nodes, including spares.
+            name: The name of the job.
+
+        Returns:
+            The job's nodes.
+
+        Raises:
+            UsageError: Slurm cannot provide the requested resources.
+            TryAgain: Slurm did not respond.
+            LaunchError: Slurm rejected the job, it ended at once, or its nodes cannot reach this process.
+        """
+        from slurm_ft.mesh import Allocation, jobs  # most programs use no mesh
+
+        if self.kind == "local":
+            return replace(Allocation.local(nodes), runs=str(self._runs.absolute()))
+        request = self._mesh_request(nodes, name)
+        partition = parse_options(request.options).get("partition", "")
+        return jobs.allocate(request, partition, print_status)
+
+    def launch(self, function: Callable[..., Any], *args: Any, nodes: int, name: str = "mesh") -> submitit.Job[Any]:
+        """Submits a job that calls `function(allocation, *args)` once, on its first node, and returns immediately.
+
+        Unlike with `allocate`, the job does not depend on this process. It ends when the function does.
+
+        Args:
+            function: The meshes' client. It is serialized with cloudpickle.
+            *args: Its arguments after the `Allocation`.
+            nodes: The number of nodes, including spares.
+            name: The name of the job.
+
+        Returns:
+            submitit's handle, with `job_id`, `result()`, `stdout()` and `cancel()`.
+
+        Raises:
+            UsageError: Slurm cannot provide the requested resources.
+            TryAgain: Slurm did not respond.
+            LaunchError: Slurm rejected the job.
+        """
+        from slurm_ft.mesh import jobs  # most programs use no mesh
+
+        client = jobs.RunClient(function, args, str(self._runs.absolute()))
+        if self.kind == "local":
+            return jobs.launch_locally(client, nodes)
+        return slurm_job.submit_callable(self._mesh_request(nodes, name), client)[1]
+
+    def _mesh_request(self, nodes: int, name: str) -> slurm_job.JobRequest:
+        if nodes < 1:
+            raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
+        if not self._shared:
+            slurm_job.check_shared(self._runs, None)
+        request = self._job_request(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), None)
+        request = replace(request, options=(*request.options, "--no-requeue"))  # a mesh cannot continue in another job
+        return slurm_job.avoiding_bad_nodes(request)
+
+    def _job_request(self, spec: RunSpec, folder: str | None) -> slurm_job.JobRequest:
+        settings = config.settings(os.environ, Path.cwd())
+        spec = replace(spec, host=settings.with_node_records(spec.host, os.environ)).validate()
+        defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
+        named, flags = _sbatch_options({**defaults, **self._options})
+        return slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)
 
     def __enter__(self) -> Cluster:
         return self

@@ -19,18 +19,20 @@ Examples:
 
 
 FOLDER = files("slurm_ft").joinpath("sbatch_templates")
+SELF_CONTAINED = (".py", ".yaml")
+"""The suffixes of templates that need no sbatch script."""
 
 
 def names() -> list[str]:
-    """Returns the template names: sbatch scripts without their suffix, SkyPilot task files with it."""
-    templates = (
-        item.name.removesuffix(".sbatch") for item in FOLDER.iterdir() if item.name.endswith((".sbatch", ".yaml"))
-    )
-    return sorted(templates)
+    """Returns the template names: sbatch scripts without their suffix, Python programs and SkyPilot tasks with it."""
+    all_files = {item.name for item in FOLDER.iterdir()}
+    scripts = {name.removesuffix(".sbatch") for name in all_files if name.endswith(".sbatch")}
+    others = {name for name in all_files if name.endswith(SELF_CONTAINED)}
+    return sorted(scripts | others - {f"{name}.py" for name in scripts})
 
 
 def file_of(name: str) -> str:
-    return name if name.endswith(".yaml") else f"{name}.sbatch"
+    return name if name.endswith(SELF_CONTAINED) else f"{name}.sbatch"
 
 
 def text(name: str) -> str:
@@ -57,7 +59,7 @@ def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
 
 @click.group(epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 def templates_command() -> None:
-    """Example sbatch scripts, for `sbatch` or `slurm-ft submit`."""
+    """Example sbatch scripts, for `sbatch` or `slurm-ft submit`, and example programs."""
 
 
 @common.command("list", examples=("slurm-ft templates list", "slurm-ft templates list | grep titan"))
@@ -99,7 +101,7 @@ def copy(name: str, target: Path | None, dry_run: bool) -> None:
         )
     hint = (
         "see its header for how to launch it"
-        if name.endswith(".yaml")
+        if name.endswith(SELF_CONTAINED)
         else f"submit it with `slurm-ft submit {target}`"
     )
     common.print_message(f"wrote {target}; {hint}")

@@ -238,17 +238,23 @@ def await_settled(paths: RunPaths, deadline: Deadline) -> RunStatus:
 
 @dataclass(frozen=True)
 class Cancellation:
-    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`."""
+    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`.
+
+    A mesh is first stopped through `stop_file`, because its client may be a notebook outside of the job.
+    """
 
     jobs: tuple[str, ...] = ()
     pid: int | None = None
+    stop_file: Path | None = None
 
     @property
     def argv(self) -> list[str]:
         return ["scancel", *self.jobs] if self.pid is None else ["kill", "-TERM", str(self.pid)]
 
     def __str__(self) -> str:
-        return shlex.join(self.argv)
+        commands = [["touch", str(self.stop_file)]] if self.stop_file else []
+        commands += [self.argv] if self.jobs or self.pid else []
+        return "; ".join(map(shlex.join, commands))
 
 
 def pending_job(paths: RunPaths, status: RunStatus, cluster: str = "") -> str:
@@ -279,12 +285,17 @@ def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
     backend = backend_of(status.cluster)
     backend.check_cancel(status.job_id or paths.root.name)
     holder = liveness.holder(paths)
+    stop_file = paths.stop if os.path.exists(paths.mesh) and liveness.is_held(paths, time.time()) else None
     if backend.uses_slurm:
         job = job_of(paths, status)
         if not job:
             raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
         # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
-        return Cancellation(jobs=(*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job)))
+        return Cancellation(
+            jobs=(*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job)), stop_file=stop_file
+        )
+    if stop_file:
+        return Cancellation(stop_file=stop_file)
     if not liveness.is_held(paths, time.time()):
         raise RunFailed("the run has no live head process: there is nothing to cancel", "see `slurm-ft status`")
     if holder is None:
@@ -321,6 +332,13 @@ def is_head(pid: int, paths: RunPaths) -> bool:
 
 def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
     """Executes `plan` and returns a message for the user. Raises TryAgain if Slurm does not respond."""
+    if plan.stop_file:
+        stop(paths)
+        deadline = Deadline(CANCEL_SETTLE_TIMEOUT)
+        while plan.stop_file.exists() and not deadline.expired_or_wait():
+            pass
+        if not plan.jobs:
+            return "asked its client to stop the mesh"
     if plan.pid is None:
         message = "; ".join(_scancel(job, cluster) for job in plan.jobs)
         requeue.remove_jobs(paths, plan.jobs)

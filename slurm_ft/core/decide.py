@@ -73,6 +73,19 @@ def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int
     return training | dict(reasons)
 
 
+def explain_mesh(state: RunState) -> dict[int, str]:
+    """Returns the status message of each replica of a process mesh, whose client does not ask `decide`."""
+
+    def reason(replica: Replica) -> str:
+        if replica.state in FINAL:
+            return replica.why
+        if replica.state in RANKS_RUN | {State.FINISHED}:
+            return f"{replica.ranks} of {replica.ranks} processes are up"
+        return f"restarting: {replica.failure.what}" if replica.failure else "its processes are starting"
+
+    return {replica.id: reason(replica) for replica in state.replicas}
+
+
 def is_steady(state: RunState) -> bool:
     """Returns whether no timeout is pending, so that only a new event can change the result of `decide`."""
     if state.save or state.stop or state.first_done is not None:

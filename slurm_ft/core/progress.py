@@ -189,7 +189,7 @@ class RunProgress:
     def reason(self, state: RunState, replica: Replica, decided: str) -> str:
         """Returns the REASON column of `status`: the message from `decide`, amended if the replica is stalled or is not
         monitored for hangs."""
-        if state.stop or state.save or state.ended is not None or replica.jit.writing:
+        if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
             return decided
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"

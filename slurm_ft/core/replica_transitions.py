@@ -414,6 +414,16 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
     State.STOPPED: {},
 }
 
+_MESH_RESTART: dict[Kind, Handler] = {
+    Kind.STEP_LAUNCHED: _step_launched,
+    Kind.HOST_REPLACED: _host_replaced,
+    Kind.RANKS_STARTED: _ranks_started,
+}
+MESH_TRANSITIONS = {state: handlers | _MESH_RESTART for state, handlers in TRANSITIONS.items()} | {
+    State.FINISHED: _RANKS_RUN | _MESH_RESTART
+}
+"""A mesh may restart a part of a replica at any time, and its processes outlive a training."""
+
 _ATTEMPT_EVENTS = frozenset(
     {
         Kind.PROGRESSED,

@@ -552,7 +552,7 @@ class RunSpec:
         return _build(RunSpec, fields, "run").validate()
 
 
-_field_types = functools.cache(get_type_hints)
+_field_types: Callable[[Any], dict[str, Any]] = functools.cache(get_type_hints)
 
 
 def _build(kind: type[T], value: Any, path: str) -> T:

@@ -373,6 +373,7 @@ class RunState:
         moves: Planned moves to spare nodes, and the nodes that Slurm drains.
         layout_confirmed: A rank has shown that the guessed layout suits the program.
         relaunch: The number of replicas with which the run is about to start again, if the guess was wrong.
+        is_mesh: The run is a process mesh. Its client makes the decisions, and restarts single processes and nodes.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -407,6 +408,7 @@ class RunState:
     moves: Moves = field(default_factory=Moves)
     layout_confirmed: bool = False
     relaunch: int | None = None
+    is_mesh: bool = False
 
     @property
     def training_is_finished(self) -> bool:

@@ -21,7 +21,7 @@ from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.replica_transitions import TRANSITIONS, is_stale, ran_long, ranks_taken_over
+from slurm_ft.core.replica_transitions import MESH_TRANSITIONS, TRANSITIONS, is_stale, ran_long, ranks_taken_over
 from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
@@ -73,6 +73,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         saved_steps={int(owner): step for owner, step in data.get("saved_steps", {}).items()},
         trained=bool(data.get("trained")),
         faulty=frozenset(data.get("bad_hosts", ())),
+        is_mesh=bool(data.get("mesh")),
     )
 
 
@@ -216,7 +217,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
 
 def _transition(state: RunState, before: Replica, event: Event) -> RunState:
     """Runs the replica's state machine, and applies the consequences for the run."""
-    handler = TRANSITIONS[before.state].get(event.kind)
+    handler = (MESH_TRANSITIONS if state.is_mesh else TRANSITIONS)[before.state].get(event.kind)
     if handler is None:
         return state
     after = handler(before, event)

@@ -64,6 +64,7 @@ class Transfer:
         self.source = SnapshotFile(entry.descriptors[0])
         self.stamp = self.source.stamp
         self.content = self.source.inode, self.stamp
+        self.attempt = _attempt_of(self.source, self.stamp)
         self.connection: Connection | None = None
         self.is_cancelled = False
         self.done = threading.Event()
@@ -104,6 +105,8 @@ class Replicator:
         self._transfers: dict[str, Transfer] = {}
         self._writers: dict[str, Connection] = {}
         self._write_locks: dict[str, threading.Lock] = {}
+
+        self._attempts: dict[str, int] = {}  # the latest attempt that has sent each copy
 
         # What the neighbors have, by entry name.
         self._remote_copies: dict[str, RemoteCopy] = {}
@@ -198,6 +201,8 @@ class Replicator:
             elif transfer.stamp:
                 self._register_holder(transfer.name, host)
             return ""
+        # The list may be from just before a spare replaced the neighbor.
+        self._candidates_expire = min(self._candidates_expire, time.monotonic() + PROBE_INTERVAL)
         return failure
 
     def _send(self, transfer: Transfer, host: str, peer: KeeperAddress) -> None:
@@ -208,8 +213,14 @@ class Replicator:
             if transfer.is_cancelled:
                 raise SnapshotOverwritten
             self._holders[name].add(host)
-            details = {"bytes": source.size, TRAINING: transfer.entry.meta.get(TRAINING, "")}
+            details = {
+                "bytes": source.size,
+                "attempt": transfer.attempt,
+                TRAINING: transfer.entry.meta.get(TRAINING, ""),
+            }
             reply = network.request(connection, {"op": "hold", "name": name, "reserve": not transfer.stamp, **details})
+            if reply.get("superseded"):  # this node was frozen or cut off, and its rank has moved meanwhile
+                raise SnapshotOverwritten
             if not transfer.stamp:
                 return
             if reply["stamp"] == transfer.stamp.hex():  # sending it again would invalidate it for a while
@@ -299,6 +310,11 @@ class Replicator:
             raise KeeperRefused(f"the name of the training has more than {META_BYTES} bytes")
         if _has_hung_up(connection):  # a cancelled transfer must not interrupt the one that has replaced it
             return
+        if attempt := request.get("attempt"):
+            if attempt < self._attempts.get(name, 0):
+                connection.send_message({"ok": True, "superseded": True})
+                return
+            self._attempts[name] = attempt
         with self._exclusive_writer(name, connection):
             entry = self._find_entry(name)
             stamp = _stamp_of(entry)
@@ -365,6 +381,14 @@ def _has_hung_up(connection: Connection) -> bool:
     poller = select.poll()
     poller.register(connection.stream, select.POLLRDHUP)
     return bool(poller.poll(0))
+
+
+def _attempt_of(file: SnapshotFile, stamp: bytes) -> int:
+    """Returns the attempt that has taken a snapshot, or 0 if that is unknown."""
+    try:
+        return int(file.record(stamp)["manifest"]["attempt"])
+    except (ValueError, KeyError, TypeError):
+        return 0
 
 
 def _stamp_of(entry: Entry | None) -> bytes:

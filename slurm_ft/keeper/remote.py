@@ -97,7 +97,7 @@ class RemoteKeepers:
         def ask(host: str) -> None:
             reply = None
             with contextlib.suppress(*FAILURES):
-                reply = self._ask(host, {"op": "list"}, SURVEY_TIMEOUT if host in in_use else HANDSHAKE_SECONDS)
+                reply = self._list_patiently(host) if host in in_use else self._ask(host, {"op": "list"})
             replies.put((host, reply))
 
         waiting = set(self.registry.hosts() if only is None else only)
@@ -115,6 +115,16 @@ class RemoteKeepers:
             if reply is not None:
                 holdings.add(host, reply)
         return holdings
+
+    def _list_patiently(self, host: str) -> Message:
+        """After a slow failure it asks once more, because this process may have been the one that was paused."""
+        began = time.monotonic()
+        try:
+            return self._ask(host, {"op": "list"}, SURVEY_TIMEOUT)
+        except FAILURES:
+            if time.monotonic() - began < HANDSHAKE_SECONDS:
+                raise
+        return self._ask(host, {"op": "list"})
 
     def has(self, host: str, training: str, pieces: Sequence[str], patience: float) -> bool:
         """Returns False if the keeper lacks a piece, or does not answer in time."""

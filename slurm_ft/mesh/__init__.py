@@ -35,7 +35,9 @@ if TYPE_CHECKING:
     )
     from slurm_ft.mesh.extent import Extent, Point, Region
     from slurm_ft.mesh.future import Future
+    from slurm_ft.mesh.memory import lasting_memory
     from slurm_ft.mesh.process_mesh import ProcessMesh
+    from slurm_ft.mesh.rank import as_rank
     from slurm_ft.mesh.values import ValueMesh
     from slurm_ft.mesh.worker_context import Context, MeshView, context, current_mesh, current_rank
 
@@ -64,10 +66,12 @@ __all__ = [
     "Stream",
     "SupervisionError",
     "ValueMesh",
+    "as_rank",
     "context",
     "current_mesh",
     "current_rank",
     "endpoint",
+    "lasting_memory",
 ]
 
 # Names are imported on first use, so that workers and actor definitions do not load ZeroMQ.
@@ -89,7 +93,9 @@ _MODULES = {
     ),
     "extent": ("Extent", "Point", "Region"),
     "future": ("Future",),
+    "memory": ("lasting_memory",),
     "process_mesh": ("ProcessMesh",),
+    "rank": ("as_rank",),
     "values": ("ValueMesh",),
     "worker_context": ("Context", "MeshView", "context", "current_mesh", "current_rank"),
 }

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import secrets
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Any, Self
 
 from slurm_ft import env
+from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Launcher
@@ -25,14 +28,19 @@ from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.paths import mesh_file
 from slurm_ft.mesh.process_mesh import ProcessMesh
-from slurm_ft.mesh.runtime import Runtime
+from slurm_ft.mesh.run_files import RunFiles
+from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
 from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
+
+SEVERAL_CLIENTS = (
+    "this program runs in several tasks of a job step, and each starts its own mesh on all nodes; "
+    "to run it once, use Cluster.launch, or call it in the sbatch script without srun"
+)
 
 
 def default_fault_hook(failure: MeshFailure) -> None:
@@ -42,7 +50,9 @@ def default_fault_hook(failure: MeshFailure) -> None:
 
 @dataclass(frozen=True)
 class Allocation:
-    """A set of nodes on which process meshes can be started. Create one with `here` or `local`.
+    """A set of nodes on which process meshes can be started. Get one from `Cluster.allocate`, `here` or `local`.
+
+    As a context manager, it calls `release` at the end of the block.
 
     Attributes:
         hosts: The node names.
@@ -50,13 +60,20 @@ class Allocation:
         address: The IP address at which the other nodes reach this one.
         job_id: The Slurm job ID. Empty for a local allocation.
         surroundings: The older name of `environ`.
+        runs: The directory for the run folders of its meshes. Empty for the default of `processes`.
+        is_remote: Whether this process runs outside of the job.
+        resources: What `release` closes after it has stopped the meshes.
     """
 
     hosts: tuple[str, ...]
     kind: str
     address: str
     job_id: str = ""
-    surroundings: Mapping[str, str] | None = None
+    surroundings: Mapping[str, str] | None = field(default=None, repr=False)
+    runs: str = ""
+    is_remote: bool = False
+    resources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, init=False, repr=False, compare=False)
+    _meshes: list[Runtime] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @property
     def environ(self) -> Mapping[str, str] | None:
@@ -92,7 +109,9 @@ class Allocation:
         Raises:
             UsageError: The process is not running in a Slurm job.
         """
-        from slurm_ft.submit.placement import allocation_placement  # slow; local meshes skip it
+        # These imports are slow, and local meshes skip them.
+        from slurm_ft.submit.batch_step import is_secondary_task
+        from slurm_ft.submit.placement import allocation_placement
 
         if environ is None:
             environ = os.environ if surroundings is None else surroundings
@@ -103,13 +122,40 @@ class Allocation:
             raise UsageError(
                 error.message, "run this program in an sbatch script or under salloc, or use Allocation.local()"
             ) from None
+        if is_secondary_task(job_environ):
+            log.warning("%s", SEVERAL_CLIENTS)
         return Allocation(job.hosts, "slurm", job.address, job.job_id, job_environ)
 
     def launcher(self) -> Launcher:
         """Returns the launcher that starts job steps on these nodes."""
         if self._is_local:
             return LocalLauncher()
-        return SrunLauncher(site_allocation(self.environ or os.environ))
+        job = site_allocation(self.environ or os.environ)
+        return SrunLauncher(job, environ=self.environ if self.is_remote else None)
+
+    def release(self) -> None:
+        """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it."""
+        self.__exit__()
+
+    def stop_meshes(self, code: int, why: str) -> None:
+        """Stops the meshes on these nodes, and keeps the nodes.
+
+        Args:
+            code: The exit code of their runs.
+            why: The reason, for the runs and for the errors of later calls.
+        """
+        for runtime in list(self._meshes):
+            runtime.stop(STOP_GRACE, code, why)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
+        with self.resources:
+            self.stop_meshes(*outcome_of(error))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Allocation, tuple(getattr(self, each.name) for each in fields(self) if each.init)
 
     def processes(
         self,
@@ -137,9 +183,9 @@ class Allocation:
             policy: Restart budgets and timeouts. Default: `Policy()`.
             owner: An object whose `__supervise__(failure)` method, if it has one, is the last failure handler. See
                 `ProcessMesh.on_failure`.
-            folder: The directory in which a `mesh-...` subdirectory for keys and logs is created. All nodes must share
-                it. Default: `$SLURM_FT_RUNS` or `runs` in a Slurm job. A local mesh uses a temporary directory and
-                removes it when it stops.
+            folder: The directory in which the run folder, `mesh-...`, is created. All nodes must share it. Default:
+                that of the `Cluster`, or else `$SLURM_FT_RUNS` or `runs`. With `Allocation.local`, the default is a
+                temporary directory that is removed when the mesh stops.
             fault_hook: Called with each failure that is propagated instead of recovered. The default logs it.
 
         Returns:
@@ -155,12 +201,13 @@ class Allocation:
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         mesh_id = secrets.token_hex(4)
-        temporary = folder is None and self._is_local
+        temporary = folder is None and self._is_local and not self.runs
+        policy = policy or Policy()
         paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
         paths.create()
         make_keys(paths)
         write_json(
-            mesh_file(paths),
+            paths.mesh,
             {
                 "name": name,
                 "labels": extent.labels,
@@ -172,20 +219,32 @@ class Allocation:
                 "sys_path": [path or os.getcwd() for path in sys.path],
                 "temporary": temporary,
                 "client": os.getpid(),
+                "rank_settings": _rank_settings(policy),
             },
             0o600,
         )
-        mesh_state = MeshState(name, paths, layout, extent, policy or Policy())
-        runtime = Runtime(mesh_state, mesh_id, self.launcher(), owner, fault_hook, temporary)
+        mesh_state = MeshState(name, paths, layout, extent, policy)
+        files = RunFiles(mesh_state, self.kind, self.job_id)
+        runtime = Runtime(mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, temporary)
         started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
+        self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]
         return ProcessMesh(runtime, extent.region, started)
 
     def _default_directory(self, mesh_id: str) -> Path:
         if self._is_local:
-            return Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
+            return Path(self.runs, f"mesh-{mesh_id}") if self.runs else Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
         job_environ = self.environ or os.environ
-        return Path(job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
+        return Path(self.runs or job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
+
+
+def _rank_settings(policy: Policy) -> dict[str, object]:
+    """Returns the fields of a `RankContext` that come from the policy (rank.py)."""
+    return {
+        "min_replicas": policy.min_replicas,
+        "timeouts": timeouts.encode(timeouts.rank_timeouts(policy)),
+        "quorum_retries": timeouts.quorum_retries(policy),
+    }
 
 
 def _validate_shape(per_host: Mapping[str, int], replicas: int, spares: int) -> None:

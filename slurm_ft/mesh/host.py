@@ -33,8 +33,10 @@ from slurm_ft import env
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.preload import host_has_gpu
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
+from slurm_ft.faults.inject import inject
 from slurm_ft.mesh.framing import FramedConnection, Header, serve_framed
-from slurm_ft.mesh.paths import mesh_file, worker_log
+from slurm_ft.mesh.memory import MemoryHolder
+from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.wire import HostSocket
 from slurm_ft.node.affinity import split_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, visibility
@@ -56,6 +58,8 @@ EXIT_TIMEOUT = 5.0
 """Seconds before a worker that has closed its connection is killed."""
 CONNECT_TIMEOUT = 60.0
 KILL_TIMEOUT = 2.0
+CONTROL_MESSAGES = ("cancel", "met", "lost")
+"""These must reach a worker whose main thread is busy."""
 
 
 @dataclass
@@ -76,7 +80,7 @@ class _Worker:
 class Host:
     def __init__(self, folder: str, slot: int, incarnation: int, host: str) -> None:
         self._paths = RunPaths(folder)
-        self._config = read_json(mesh_file(self._paths))
+        self._config = read_json(self._paths.mesh)
         self._slot = slot
         self._incarnation = incarnation
         self._host = host
@@ -94,6 +98,7 @@ class Host:
     async def run(self) -> int:
         """Serves until shutdown and returns the exit code."""
         server, self._socket = await serve_framed(lambda: FramedConnection(self._from_worker, self._on_disconnect))
+        self._memory = MemoryHolder()
         self._environment, self._cpus = await self._prepare_environ()
         self._forker = ZygoteClient(
             ZygoteSpec(WORKER, [*PRELOAD, *self._config["preload"]], self._environment),
@@ -167,9 +172,16 @@ class Host:
 
     def _worker_environment(self, worker: _Worker, index: int) -> dict[str, str]:
         local = worker.local
-        device = self._visibility[local].device
+        visible = self._visibility[local].device
+        device = local if visible is None else visible
         config: dict[str, Any] = {
-            **{name: self._config[name] for name in ("labels", "sizes", "name", "sys_path")},
+            **{
+                name: self._config[name]
+                for name in ("labels", "sizes", "name", "sys_path", "per_host", "rank_settings")
+            },
+            "folder": str(self._paths.root),
+            "memory_socket": self._memory.socket_name,
+            "device": device,
             "socket": self._socket,
             "index": index,
             "local": local,
@@ -182,7 +194,7 @@ class Host:
             env.MESH: json.dumps(config),
             "RANK": str(index),
             "WORLD_SIZE": str(self._config["size"]),
-            "LOCAL_RANK": str(local if device is None else device),
+            "LOCAL_RANK": str(device),
             "LOCAL_WORLD_SIZE": str(self._per_host),
         }
 
@@ -265,6 +277,8 @@ class Host:
             self._fork(header["local"], header["incarnation"])
         elif kind == "kill":
             self._kill(self._workers[header["local"]])
+        elif kind == "inject":
+            inject(header["fault"], header["local"], header["seconds"], self._signal, lambda *_: False)
         elif kind == "stop":
             self._grace = header["grace"]
             self._stop_requested.set()
@@ -272,7 +286,7 @@ class Host:
             payload = parts[0] if parts else b""
             for local in header["to"]:
                 worker = self._workers[local]
-                connection = worker.control if kind in ("cancel", "met") or header.get("async") else worker.data
+                connection = worker.control if kind in CONTROL_MESSAGES or header.get("async") else worker.data
                 if connection is not None:
                     connection.send(raw, payload)
 
@@ -280,6 +294,10 @@ class Host:
         """Sends SIGKILL to a worker. The zygote kills the worker's children."""
         if worker.handle is not None:
             worker.handle.send_signal(signal.SIGKILL)
+
+    def _signal(self, number: int, local: int) -> bool:
+        handle = self._workers[local].handle
+        return handle is not None and handle.send_signal(number)
 
     def _shut_down(self, reason: str, code: int = EXIT_DONE) -> None:
         if self._stop_requested.is_set():  # later reasons are consequences of the first

@@ -20,7 +20,7 @@ from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.router import ActorRecord
-from slurm_ft.mesh.runtime import STOP_GRACE, Runtime
+from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
 from slurm_ft.mesh.serialization import dump
 from slurm_ft.mesh.state import Handler, ProcessState
 from slurm_ft.mesh.values import MAX_TABLE_ROWS, ValueMesh, html_table
@@ -58,7 +58,7 @@ class ProcessMesh(MeshBase):
 
     @property
     def folder(self) -> Path:
-        """The directory that holds the mesh's logs."""
+        """The mesh's run folder, for `slurm-ft status`, `logs` and `report`, or `Run.attach`."""
         return self._runtime.mesh_state.paths.root
 
     @property
@@ -237,14 +237,14 @@ class ProcessMesh(MeshBase):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.stop()
+    def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
+        self._runtime.stop(STOP_GRACE, *outcome_of(error))
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await asyncio.to_thread(self.stop)
+    async def __aexit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
+        await asyncio.to_thread(self.__exit__, kind, error, trace)
 
     def __reduce__(self) -> Any:
         return MeshView, (self.name, self._region)

@@ -10,21 +10,28 @@ import asyncio
 import atexit
 import os
 import shutil
+import signal
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from slurm_ft.errors import UsageError
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, LaunchError, UsageError
 from slurm_ft.launch.base import Launcher
+from slurm_ft.mesh import requests
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
+from slurm_ft.mesh.history import History
 from slurm_ft.mesh.router import CallRouter
+from slurm_ft.mesh.run_files import RunFiles
 from slurm_ft.mesh.state import Handler, MeshState
 from slurm_ft.mesh.supervisor import Supervisor
 from slurm_ft.mesh.values import log
 from slurm_ft.mesh.wire import ClientSocket
+from slurm_ft.util.aio import Tasks
 
 R = TypeVar("R")
 
@@ -73,6 +80,7 @@ class Runtime:
     def __init__(
         self,
         mesh_state: MeshState,
+        files: RunFiles,
         mesh_id: str,
         launcher: Launcher,
         owner: object,
@@ -82,10 +90,16 @@ class Runtime:
         self.mesh_state = mesh_state
         self._temporary = temporary
         self.router = CallRouter(mesh_state)
-        self.supervisor = Supervisor(mesh_state, self.router, mesh_id, launcher, owner, fault_hook)
+        self._files = files
+        self._history = History(mesh_state, files, mesh_id)
+        self.supervisor = Supervisor(mesh_state, self.router, self._history, mesh_id, launcher, owner, fault_hook)
         self.loop = _get_loop()
         self._stop_lock = threading.Lock()
         self.stopped = False
+        self._why_stopped = ""
+        self._tasks = Tasks(
+            lambda error: log.error("mesh %s: internal slurm-ft error", mesh_state.name, exc_info=error)
+        )
 
     def start(self, address: str, started: Call) -> None:
         """Listens on `address` and launches the host processes. Raises LaunchError if the bind fails."""
@@ -94,8 +108,13 @@ class Runtime:
             self.mesh_state.socket = ClientSocket(self.mesh_state.paths, address, self._from_host)
             self.router.wait_up(started)
             self.supervisor.start()
+            self._tasks.spawn(requests.serve(self.mesh_state, self._files, self._history, self._on_stop_request))
 
-        self.loop.run(start())
+        try:
+            self.loop.run(start())
+        except LaunchError as error:
+            self._end_run(error.exit_code, error.message)
+            raise
         _running.add(self)
 
     def check(self) -> None:
@@ -103,7 +122,8 @@ class Runtime:
         self._check_process()
         if self.stopped:
             raise UsageError(
-                f"the mesh {self.mesh_state.name} was stopped", "create a new one with `Allocation.processes`"
+                f"the mesh {self.mesh_state.name} was stopped{self._why_stopped}",
+                "create a new one with `Allocation.processes`",
             )
 
     def _check_process(self) -> None:
@@ -113,18 +133,33 @@ class Runtime:
                 "use it in the parent, or start the child with the `spawn` method and a mesh of its own",
             )
 
-    def stop(self, grace: float) -> None:
-        """Stops all workers: idle ones immediately, busy ones after `grace` seconds."""
+    def _on_stop_request(self) -> None:
+        arguments = STOP_GRACE, 128 + signal.SIGTERM, "the user requested a stop"
+        threading.Thread(target=self.stop, args=arguments, name="slurm-ft-mesh-stop", daemon=True).start()
+
+    def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
+        """Stops all workers: idle ones immediately, busy ones after `grace` seconds. `code` is the run's exit code."""
         self._check_process()
         with self._stop_lock:
             if not self.stopped:
+                self._why_stopped = why and f", because {why}"
                 self.stopped = True
                 try:
                     self.loop.run(self._stop(grace))
                 finally:
+                    self._end_run(code, why or "the program has stopped the mesh")
                     _running.discard(self)
                     paths = self.mesh_state.paths
                     shutil.rmtree(paths.root if self._temporary else paths.secret, ignore_errors=True)
+
+    def _end_run(self, code: int, why: str) -> None:
+        async def end() -> dict[str, Any]:
+            self.mesh_state.stopping = True
+            await self._tasks.cancel_all()
+            self._history.end(code, why)
+            return self._history.status()
+
+        self._files.close(self.loop.run(end()), code)
 
     async def _stop(self, grace: float) -> None:
         self.mesh_state.stopping = True
@@ -149,17 +184,33 @@ class Runtime:
         slot.last_seen = time.monotonic()
         if kind == "rs":
             for result, payload in zip(header["rs"], parts, strict=True):
-                self.router.on_result(slot, result, payload)
+                if result["k"] == "report":
+                    self.supervisor.on_report(slot, result)
+                else:
+                    self.router.on_result(slot, result, payload)
         elif kind == "up":
             self.supervisor.on_up(slot, header)
         elif kind == "died":
             self.supervisor.on_died(slot, header)
 
 
+def outcome_of(error: BaseException | None) -> tuple[int, str]:
+    """Returns the exit code and the reason of a mesh that is stopped by this exception of its program."""
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        return EXIT_DONE, ""
+    if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+        return 128 + signal.SIGINT, "the program was interrupted"
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        return error.code, f"the program exits with code {error.code}"
+    return EXIT_FAILED, f"the program raised {traceback.format_exception_only(error)[0].splitlines()[0]}"
+
+
 def _stop_all() -> None:
+    is_interactive = hasattr(sys, "ps1")  # its last error has not ended the program
+    outcome = outcome_of(None if is_interactive else getattr(sys, "last_value", None))
     for runtime in list(_running):
         try:
-            runtime.stop(STOP_GRACE)
+            runtime.stop(STOP_GRACE, *outcome)
         except UsageError:
             pass
         except Exception:  # threads may be gone at exit; still stop the other meshes

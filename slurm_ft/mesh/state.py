@@ -76,7 +76,7 @@ class MeshState:
     """The processes and nodes of one mesh, and the client's socket to them.
 
     `failed` maps process indices to propagated failures, and user threads read it. `generation` counts restarts and
-    shrinks.
+    shrinks. `coupled` has the replicas whose processes are the ranks of a training (rank.py), and so fail together.
     """
 
     def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
@@ -92,6 +92,7 @@ class MeshState:
         self.failed: dict[int, MeshFailure] = {}
         self.restarts: list[RestartRecord] = []
         self.generation = 0
+        self.coupled: set[int] = set()
         self.stopping = False
         self.socket: ClientSocket
 
@@ -105,8 +106,19 @@ class MeshState:
     def slot_of(self, process: MeshProcess) -> MeshSlot:
         return self.slots[process.index // self.per_host]
 
-    def send_command(self, process: MeshProcess, kind: str, **fields: int) -> None:
-        """Sends a "fork" or "kill" command for a worker to its host process, if that is connected."""
+    def processes_of_replica(self, replica: int) -> list[MeshProcess]:
+        size = len(self.processes) // self.replicas
+        return self.processes[replica * size : (replica + 1) * size]
+
+    def rank_of(self, process: MeshProcess) -> tuple[int, int]:
+        """Returns the replica of a process, and its rank there."""
+        return divmod(process.index, len(self.processes) // self.replicas)
+
+    def replica_of_slot(self, slot: MeshSlot) -> int:
+        return slot.number * self.replicas // len(self.slots)
+
+    def send_command(self, process: MeshProcess, kind: str, **fields: object) -> None:
+        """Sends a "fork", "kill" or "inject" command for a worker to its host process, if that is connected."""
         if peer := self.slot_of(process).peer:
             self.socket.send(peer, {"k": kind, "local": process.index % self.per_host, **fields})
 

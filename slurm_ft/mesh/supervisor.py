@@ -22,6 +22,7 @@ from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
+from slurm_ft.mesh.history import History
 from slurm_ft.mesh.host_steps import HostStep, HostSteps, kill_step, monitor_heartbeats
 from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.router import CallRouter
@@ -51,6 +52,7 @@ class Supervisor:
         self,
         mesh_state: MeshState,
         router: CallRouter,
+        history: History,
         mesh_id: str,
         launcher: Launcher,
         owner: object,
@@ -58,6 +60,7 @@ class Supervisor:
     ) -> None:
         self._state = mesh_state
         self._router = router
+        self._history = history
         self._id = mesh_id
         self._steps = HostSteps(launcher, f"mesh {mesh_state.name}")
         self._owner = owner
@@ -117,7 +120,20 @@ class Supervisor:
             process.state = ProcessState.UP
             process.pid = header["pid"]
             process.failure = None
+            self._history.started(self._state.rank_of(process)[0])
             self._router.on_up(process)
+
+    def on_report(self, slot: MeshSlot, header: Header) -> None:
+        """Handles a report of a process that is a rank (rank.py)."""
+        process = self._state.process_at(slot, header["local"])
+        if process.state is not ProcessState.UP:  # it belongs to an attempt that has failed
+            return
+        replica, _ = self._state.rank_of(process)
+        if header["report"]["type"] == "rank_started":
+            self._state.coupled.add(replica)
+        self._history.on_report(process, header["report"])
+        if self._history.has_finished(replica):
+            self._state.coupled.discard(replica)
 
     def on_died(self, slot: MeshSlot, header: Header) -> None:
         process = self._state.process_at(slot, header["local"])
@@ -131,12 +147,14 @@ class Supervisor:
         code = header["code"]
         cause = f"killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
         exit_status = {"signal": -code} if code < 0 else {"code": code}
-        self._start_recovery(loss, self._supervise(loss, self._mark_lost([process], cause, "process", **exit_status)))
+        failure = self._mark_lost([process], cause, "process", **exit_status)
+        self._history.process_failed(process, failure)
+        self._start_recovery(loss, self._supervise(loss, failure))
 
     # Failures and recovery.
 
     def _mark_lost(self, lost: list[MeshProcess], cause: str, kind: str, **exit_status: int) -> MeshFailure:
-        """Fails the calls in flight to these processes. Later calls wait for the recovery."""
+        """Fails the calls in flight to these processes of one node. Later calls wait for the recovery."""
         mesh_state = self._state
         first = lost[0]
         points = tuple(mesh_state.extent.point(process.index) for process in lost)
@@ -145,13 +163,28 @@ class Supervisor:
         failure = MeshFailure(
             mesh_state.name, points, host, cause, kind=kind, incarnation=first.incarnation, log=log_file, **exit_status
         )
-        for process in lost:
+        replica, _ = mesh_state.rank_of(first)
+        is_coupled = replica in mesh_state.coupled
+        ranks = mesh_state.processes_of_replica(replica) if is_coupled else []
+        siblings = [process for process in ranks if process.state is ProcessState.UP and process not in lost]
+        for process in (*lost, *siblings):
             process.state = ProcessState.RECOVERING
             process.failure = failure
             process.pid = 0
             process.restart_requested = False
             self._router.on_lost(process, failure)
+        for process in siblings:
+            self._kill_and_restart(process)
+        # Collectives with the lost processes would otherwise wait for their timeout.
+        indices = [process.index for process in (*lost, *siblings)]
+        member = self._history.torchft_id(replica) if is_coupled else None
+        mesh_state.send(range(mesh_state.extent.size), {"k": "lost", "indices": indices, "member": member})
         return failure
+
+    def _kill_and_restart(self, process: MeshProcess) -> None:
+        """Takes a process that is marked as lost. Its restart costs no budget."""
+        process.restart_requested = True
+        self._state.send_command(process, "kill")
 
     def _on_host_lost(self, slot: MeshSlot, cause: str, silent: bool = False) -> None:
         if self._state.stopping or slot.state in (*TERMINAL_STATES, ProcessState.RECOVERING):
@@ -160,6 +193,7 @@ class Supervisor:
         slot.state = ProcessState.RECOVERING
         slot.peer = b""
         if alive := self._affected(loss):
+            self._history.host_failed(slot, cause, time.monotonic() - slot.last_seen if silent else None)
             self._start_recovery(loss, self._supervise(loss, self._mark_lost(alive, cause, "host")))
         else:
             self._release_host(slot, ProcessState.REMOVED)
@@ -234,7 +268,9 @@ class Supervisor:
             return
         self._begin_incarnation(slot)
         if action is Action.REPLACE:
-            slot.host = self._state.spares.pop(0)
+            spare = self._state.spares.pop(0)
+            self._history.replaced(slot, spare)
+            slot.host = spare
         old = self._steps.retire(slot.number, unreachable=action is Action.REPLACE)
         self._start_recovery(Loss(slot.number), self._relaunch(slot, old))
 
@@ -250,6 +286,8 @@ class Supervisor:
                 self._state.failed[process.index] = process.failure  # before another thread sees the state
             process.state = state
             self._router.abandon(process)
+        if affected and affected[0].failure is not None:
+            self._history.given_up(affected[0].failure, affected[0])
         if action is Action.SHRINK:
             self._state.generation += 1
             for other in self._state.slots:
@@ -272,9 +310,7 @@ class Supervisor:
         """Returns the processes that `Action.SHRINK` removes: a replica, a node or a single process."""
         mesh_state = self._state
         if mesh_state.replicas > 1:
-            size = mesh_state.extent.size // mesh_state.replicas
-            first = loss.slot * mesh_state.per_host // size * size
-            return mesh_state.processes[first : first + size]
+            return mesh_state.processes_of_replica(mesh_state.replica_of_slot(mesh_state.slots[loss.slot]))
         if len(mesh_state.slots) > 1 or loss.index is None:
             return mesh_state.processes_of(mesh_state.slots[loss.slot])
         return [mesh_state.processes[loss.index]]
@@ -289,8 +325,7 @@ class Supervisor:
             elif slot.state is ProcessState.UP and process.state is ProcessState.UP:
                 # Mark the process as lost before it exits, so that new calls wait for its replacement.
                 self._mark_lost([process], "restarted on request", "process")
-                process.restart_requested = True
-                self._state.send_command(process, "kill")
+                self._kill_and_restart(process)
             elif slot.state is ProcessState.UP and process.state in TERMINAL_STATES:
                 self._revive([process])
                 self._execute(Loss(slot.number, process.index), Action.RESTART)
@@ -334,6 +369,7 @@ class Supervisor:
         argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options]
         slot.last_seen = time.monotonic()
         slot.state = ProcessState.STARTING
+        self._history.launched(slot)
 
         def on_exit(ended: Ended) -> None:
             self._on_host_lost(slot, f"{ended.what}{_last_line(log_file)}")

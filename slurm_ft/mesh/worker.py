@@ -25,11 +25,12 @@ from slurm_ft.errors import UsageError
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.framing import FramedConnection, Header, WorkerConnection
+from slurm_ft.mesh.link import Link, set_link
 from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
 
-INTERRUPT = signal.SIGRTMIN + 5
-"""The signal that cancels a sync call. The C library reserves the first few real-time signals."""
+INTERRUPT = signal.SIGRTMIN + 6
+"""The signal that cancels a sync call. The C library reserves the first few, and a rank the one before it."""
 
 
 class _Cancelled(BaseException):
@@ -58,6 +59,8 @@ class Worker:
         self._main_thread = threading.get_ident()
         self._loop = asyncio.new_event_loop()
         self._extent = Extent(tuple(config["labels"]), tuple(config["sizes"]))
+        self._link = Link(config, self._loop, self._send)
+        set_link(self._link)
 
     def run(self) -> None:
         """Serves calls until the host process closes the connection."""
@@ -93,6 +96,9 @@ class Worker:
             event, response = self._pending_rendezvous[header["key"]]
             response.append(header)
             event.set()
+        elif header["k"] == "lost":
+            for callback in list(self._link.on_loss):
+                callback(header)
         elif header["k"] == "call":
             self._call_async(header, payload)
         elif header["k"] == "cancel":

@@ -5,14 +5,19 @@ from __future__ import annotations
 import builtins
 import contextvars
 import datetime
-import json
+import hashlib
 import os
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.extent import Extent, Point, Region
+
+if TYPE_CHECKING:
+    from slurm_ft.native import Communicator
 
 
 @dataclass(frozen=True)
@@ -94,23 +99,48 @@ class MeshView:
         current = context()
         rank = self.point.rank
         store_timeout = datetime.timedelta(seconds=timeout)
-        assert current.rendezvous is not None
         has_gpus = torch.cuda.is_available()
         if has_gpus:
             torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
         _destroy_process_group()
-        # Each initialization needs a unique key, even if one call initializes the same region twice.
-        region_key = json.dumps([self.region.sizes, self.region.strides, self.region.offset])
-        key = f"{current.call}/{_count_init(current.call, region_key)}/{region_key}"
         if rank == 0:
             store = dist.TCPStore(current.address, 0, is_master=True, wait_for_workers=False, timeout=store_timeout)
-            current.rendezvous(key, list(self.region), f"{current.address} {store.port}", timeout)
+            meet(list(self.region), f"{current.address} {store.port}", timeout)
         else:
-            address, port = current.rendezvous(key, list(self.region), None, timeout).split()
+            address, port = meet(list(self.region), None, timeout).split()
             store = dist.TCPStore(address, int(port), is_master=False, timeout=store_timeout)
         backend_name = backend or ("cpu:gloo,cuda:nccl" if has_gpus else "gloo")
         dist.init_process_group(backend_name, store=store, rank=rank, world_size=self.size, timeout=store_timeout)
         return init_device_mesh("cuda" if has_gpus else "cpu", self.region.sizes, mesh_dim_names=self.region.labels)
+
+    def communicator(self, dimension: str = "", timeout: float = 60.0) -> Communicator:
+        """Creates a native communicator: with RCCL or NCCL on GPUs, and otherwise with the host library.
+
+        This is a collective: all its processes must run it within the same sync call. When one of them is lost, the
+        others' collectives raise a `NativeError` at once. Call it again in all of them to get a new one.
+
+        Args:
+            dimension: The processes that differ only in this dimension form a group, ranked by their coordinate in it.
+                Default: all processes of this view.
+            timeout: Seconds to wait for the other processes.
+
+        Returns:
+            A `slurm_ft.native.Communicator` that is ready for collectives.
+
+        Raises:
+            UsageError: The dimension is unknown, or the group spans nodes although there is no GPU.
+            MeshError: Another process failed during the rendezvous.
+            TimeoutError: Another process did not join in time.
+            NativeError: There is no native library, or it has failed.
+        """
+        from slurm_ft.mesh import communicators
+
+        labels = self.region.labels
+        if dimension and dimension not in labels:
+            raise UsageError(f"the mesh has no dimension {dimension}", f"use one of {', '.join(labels)}")
+        fixed = {label: self.point[label] for label in labels if dimension not in ("", label)}
+        members = list(self.region.slice(**fixed))
+        return communicators.create(members, context().rank.index, partial(meet, members, timeout=timeout), timeout)
 
 
 @dataclass(frozen=True)
@@ -195,17 +225,20 @@ def current_mesh() -> MeshView:
     return context().mesh
 
 
-_init_counts: tuple[int, dict[str, int]] = (0, {})
+_meetings: dict[int, Counter[str]] = {}
+"""How often each group has met in the running call."""
 
 
-def _count_init(call: int, region_key: str) -> int:
-    """Counts a process group initialization. Returns how many came before it for the same call and region."""
-    global _init_counts
-    if _init_counts[0] != call:
-        _init_counts = (call, {})
-    count = _init_counts[1].get(region_key, 0)
-    _init_counts[1][region_key] = count + 1
-    return count
+def meet(members: Sequence[int], value: str | None, timeout: float) -> str:
+    """Blocks until `members`, which are indices in the whole mesh, have called it. Returns the one `value` given."""
+    current = context()
+    assert current.rendezvous is not None
+    if current.call not in _meetings:
+        _meetings.clear()
+    counts = _meetings.setdefault(current.call, Counter())
+    group = hashlib.sha256(repr(list(members)).encode()).hexdigest()[:16]
+    counts[group] += 1
+    return current.rendezvous(f"{current.call}/{counts[group]}/{group}", list(members), value, timeout)
 
 
 def _destroy_process_group() -> None:

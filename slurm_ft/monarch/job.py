@@ -5,21 +5,15 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.errors import UsageError
-from slurm_ft.launch.base import Launcher
-from slurm_ft.launch.local import launcher as local
-from slurm_ft.launch.local.launcher import LocalLauncher
-from slurm_ft.launch.slurm.srun import SrunLauncher
-from slurm_ft.launch.slurm.srun_command import site_allocation
+from slurm_ft.errors import LaunchError, UsageError
+from slurm_ft.mesh import Allocation
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.monarch.tls import copy_authority, prepare_client
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 CLIENT_FOLDER = prepare_client(os.environ)  # Monarch reads the certificate when it is first imported
 
@@ -42,29 +36,35 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
             selects "slurm" inside a job.
         folder: A directory for logs and keys that all nodes share. Default: `runs/monarch-JOBID` in a Slurm job,
             otherwise a temporary directory.
+        allocation: The nodes to use instead of those that `cluster` selects, as from `Cluster.allocate`.
 
     Raises:
         UsageError: The allocation has too few nodes.
     """
 
     def __init__(
-        self, meshes: Mapping[str, int], spares: int = 0, cluster: str = "auto", folder: str | Path | None = None
+        self,
+        meshes: Mapping[str, int],
+        spares: int = 0,
+        cluster: str = "auto",
+        folder: str | Path | None = None,
+        *,
+        allocation: Allocation | None = None,
     ) -> None:
         super().__init__()
         self._meshes = dict(meshes)
         self._count = sum(self._meshes.values())
-        slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
-        if slurm:
-            allocation = allocation_placement(os.environ)
-            self._hosts = list(allocation.hosts)
-            self._address = allocation.address
-            self._launcher: Callable[[], Launcher] = partial(SrunLauncher, site_allocation(os.environ))
-            folder = folder or Path("runs", f"monarch-{allocation.job_id}")
-        else:
-            self._hosts = local.hosts(self._count + spares)
-            self._address = LOOPBACK
-            self._launcher = LocalLauncher
-            folder = folder or tempfile.mkdtemp(prefix="slurm-ft-monarch-")
+        if allocation is None:
+            slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
+            allocation = Allocation.here() if slurm else Allocation.local(self._count + spares)
+        self._hosts = list(allocation.hosts)
+        self._address = allocation.address
+        self._launcher = allocation.launcher
+        allocation.resources.callback(self.close)
+        if allocation.job_id or allocation.runs:
+            folder = folder or Path(allocation.runs or "runs", f"monarch-{allocation.job_id or f'L{os.getpid()}'}")
+        folder = folder or tempfile.mkdtemp(prefix="slurm-ft-monarch-")
+        self._slots: Slots | None = None
         if len(self._hosts) < self._count + spares:
             raise UsageError(
                 f"the job needs {self._count} nodes and {spares} spares, but the allocation has {len(self._hosts)}",
@@ -72,7 +72,6 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
             )
         self._hosts = self._hosts[: self._count + spares]
         self._paths = RunPaths(folder)
-        self._slots: Slots | None = None
 
     # --- Monarch's interface ---------------------------------------------------------------------------------
 
@@ -120,6 +119,11 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
     # --- Extensions ------------------------------------------------------------------------------------------
 
     @property
+    def folder(self) -> Path:
+        """The directory that holds the job's logs and keys."""
+        return self._paths.root
+
+    @property
     def slots(self) -> list[Slot]:
         """All slots in mesh order. Starts the job if necessary and blocks until every slot is up.
 
@@ -140,7 +144,8 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         Raises:
             LaunchError: No replacement started within 60 s, or the restart budget is exhausted.
         """
-        assert self._slots is not None
+        if self._slots is None:
+            raise LaunchError("the job was closed")
         return self._slots.replacement(slot)
 
     def close(self) -> None:

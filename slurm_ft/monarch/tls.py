@@ -20,6 +20,7 @@ from pathlib import Path
 import trustme
 
 from slurm_ft.errors import UsageError
+from slurm_ft.node.interfaces import usable_interfaces
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 from slurm_ft.util.files import write_atomic
 
@@ -39,7 +40,8 @@ def prepare_client(environ: Mapping[str, str]) -> Path:
     authority = trustme.CA(organization_name="slurm-ft", organization_unit_name="Monarch")
     authority.cert_pem.write_to_path(folder / "authority.pem")
     write_atomic(folder / "authority.key", authority.private_key_pem.bytes().decode(), 0o600)
-    addresses = {LOOPBACK}
+    # The route to the nodes of a later `Cluster.allocate` is not known yet.
+    addresses = {LOOPBACK, *(interface.address for interface in usable_interfaces())}
     if "SLURM_JOB_ID" in environ:
         addresses.add(allocation_placement(environ).address)
     use_certificate(folder, sorted(addresses), "client")

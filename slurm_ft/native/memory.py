@@ -10,6 +10,7 @@ import ctypes
 import mmap
 import os
 import weakref
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.native.errors import InvalidUse, Status, Unsupported
@@ -166,6 +167,26 @@ class Memory:
             return mmap.mmap(fd, self.bytes)
         finally:
             os.close(fd)
+
+    def tensor(self, offset: int = 0, size: int | None = None) -> Any:
+        """Returns a range as a torch tensor of bytes on the memory's device. Convert it with `view(dtype)`.
+
+        The tensor keeps this object alive, but must not be used after `close`.
+
+        Args:
+            offset: The start of the range in bytes.
+            size: The length of the range in bytes. Default: to the end.
+        """
+        import torch
+
+        address, length, _, _ = self.region("uint8", offset, size)
+        if self.library.platform == "host":
+            raw: Any = (ctypes.c_ubyte * length).from_address(address)
+            raw.owner = self
+            return torch.frombuffer(raw, dtype=torch.uint8)
+        interface = {"shape": (length,), "typestr": "|u1", "data": (address, False), "strides": None, "version": 3}
+        span = SimpleNamespace(__cuda_array_interface__=interface, owner=self)
+        return torch.as_tensor(span, device=f"cuda:{self.device}")  # torch calls ROCm's devices "cuda" too
 
     def region(self, dtype: str, offset: int = 0, count: int | None = None) -> Region:
         """Returns part of the memory as a typed array for collectives.

@@ -55,8 +55,8 @@ def explain(
 
 def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     """Describes the next action for a replica; for a running one, what a failure would trigger. Empty in final
-    states."""
-    if r.state in FINAL:
+    states, and for a mesh, whose program may have failure handlers."""
+    if r.state in FINAL or state.is_mesh:
         return ""
     if r.jit.writing:
         return f"they are stopped when it is complete, or after {policy.jit_timeout:g} s without progress"

@@ -333,7 +333,7 @@ class IncidentTracker:
             attempt=replica.attempt,
             failed=failure.t,
             what=with_node_names(failure.what, state.nodes),
-            cause=_cause(event, failure.launch),
+            cause="host lost" if state.is_mesh and _lost_host(event) else _cause(event, failure.launch),
             rank=failure.rank if event.kind is Kind.RANK_FAILED else None,
             host=_failed_node(event, replica, state),
             injected=event.data.get("injected") is True or injected,
@@ -381,6 +381,8 @@ class IncidentTracker:
             incident.relaunched_attempt = data.get("attempt")
             incident.rung = incident.rung or (IN_PLACE if data.get("rung") == IN_PLACE else "")
             incident.record_stage("relaunched", t)
+            if data.get("recovered"):  # the processes of a mesh need not report progress
+                self._close(incident.replica, "healed", "")
         if incident.relaunched_attempt is None or data.get("attempt") != incident.relaunched_attempt:
             return
         if kind is Kind.PHASE and data.get("phase") in ("imported", "joined", *RESUMED):

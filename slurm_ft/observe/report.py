@@ -148,6 +148,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
     goodput = measure(ledger)
     incidents = tuple(ledger.incidents.all)
     failed = [r for r in ledger.state.replicas if r.state is State.FAILED]
+    advice = advise(incidents, goodput, status, ledger.transfers.all, ledger.training.warnings)
     return Report(
         snapshot=status,
         sessions=len(ledger.sessions),
@@ -158,7 +159,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         skipped=count_skipped(ledger.sessions),
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
-        advice=tuple(advise(incidents, goodput, status, ledger.transfers.all, ledger.training.warnings))[:MAX_ADVICE],
+        advice=() if ledger.state.is_mesh else tuple(advice[:MAX_ADVICE]),  # it names options of `slurm-ft run`
         out_of_sync=bool(sync_warnings(ledger.state)),
         nonfinite=tuple(ledger.state.nonfinite.values()),
         unfit=ledger.state.unhealthy_nodes,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from slurm_ft.core import divergence, nonfinite
-from slurm_ft.core.decide import decide, explain
+from slurm_ft.core.decide import decide, explain, explain_mesh
 from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
@@ -257,6 +257,8 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
     """Returns why each replica is in its state, using the controller's decision logic while the run is active."""
     if ledger.state.ended is not None:
         return {r.id: _final_reason(r, ledger.end_reason) for r in ledger.state.replicas}
+    if ledger.state.is_mesh:
+        return explain_mesh(ledger.state)
     reasons = explain(now, ledger.state, decide(now, ledger.state, policy)[1])
     return {
         n: ledger.training.reason(ledger.state, ledger.state.replicas[n], message) for n, message in reasons.items()

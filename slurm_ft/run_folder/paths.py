@@ -5,6 +5,7 @@ events.jsonl                the append-only event log, written by the controller
 state.json                  the run's current state, replaced at most once per second
 lease/                      the head's lease, one file per epoch (slurm_ft/run_folder/lease.py)
 session.json                the allocation details that a new head needs after a failover
+mesh.json                   only in a process mesh: the configuration of its nodes
 submission.json             an ID that changes when the user resubmits the run, written by the head
 seed                        the seed from which the ranks' default seeds derive, written by the first head
 job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
@@ -53,6 +54,7 @@ class RunPaths:
         self.state = self.root / "state.json"
         self.lease = self.root / "lease"
         self.session = self.root / "session.json"
+        self.mesh = self.root / "mesh.json"
         self.submission = self.root / "submission.json"
         self.seed = self.root / "seed"
         self.peers = self.root / "peers"

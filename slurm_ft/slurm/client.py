@@ -243,6 +243,12 @@ class SlurmClient:
         out = self._commands.output("sinfo", "--noheader", "--Node", "--format=%N")
         return out if isinstance(out, Unreachable) else frozenset(out.split())
 
+    def node_addresses(self, partition: str = "") -> list[str]:
+        """Returns the NodeAddr of the nodes, by default of all partitions; [] if Slurm does not say."""
+        selection = [f"--partition={partition}"] if partition else []
+        out = self._commands.output("sinfo", "--noheader", "--Node", *selection, "--format=%o")
+        return [] if isinstance(out, Unreachable) else out.split()
+
     def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
         """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
         nodes = f"--nodes={compress(sorted(hosts))}"

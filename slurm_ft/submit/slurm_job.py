@@ -12,10 +12,11 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.resources import files
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -122,6 +123,13 @@ def batch_command(folder: Path) -> str:
 
 def submit(request: JobRequest) -> SubmittedJob:
     """Submits one job and returns its ID and cluster. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
+    signal = sbatch_lines.parse_options(request.options).get("signal", "")
+    head = SuperviseRun(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose)
+    return submit_callable(request, head)[0]
+
+
+def submit_callable(request: JobRequest, main: Callable[[], object]) -> tuple[SubmittedJob, Any]:
+    """Like `submit`, for a job that calls `main` once, in its batch step. Also returns submitit's Job."""
     import submitit
     from submitit.slurm.slurm import SlurmExecutor
 
@@ -157,18 +165,15 @@ def submit(request: JobRequest) -> SubmittedJob:
         preflight_error = preflight(request)
         try:
             executor = Executor(folder=request.folder, max_num_timeout=0)
-            executor.update_parameters(nodes=request.spec.hosts, use_srun=False)
-            signal = sbatch_lines.parse_options(request.options).get("signal", "")
-            executor.submit(
-                SuperviseRun(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose)
-            )
+            executor.update_parameters(nodes=1, use_srun=False)  # to submitit, the job is one task
+            handle = executor.submit(main)
         except submitit.core.utils.FailedJobError as error:
             raise rejection_error(
                 _extract_sbatch_error(str(error)), preflight_error, _describe_request(request)
             ) from None
     if preflight_error and request.chain < 2:
         click.echo(f"warning: {nodes_unavailable_warning(preflight_error)}", err=True)
-    return jobs[-1]
+    return jobs[-1], handle
 
 
 def preflight(request: JobRequest) -> str:
@@ -282,7 +287,7 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
 
     if not shared:
         check_shared(Path(request.run_dir), request.spec.hosts)
-    request = _avoiding_bad_nodes(request)
+    request = avoiding_bad_nodes(request)
     with reserve_run_folder(request.run_dir, request.spec):
         links = submit_chain(count, link)
     paths = RunPaths(request.run_dir.replace("%j", links[0].job_id))
@@ -292,7 +297,7 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
     return Submitted(links[0].job_id, paths, links[0].cluster)
 
 
-def _avoiding_bad_nodes(request: JobRequest) -> JobRequest:
+def avoiding_bad_nodes(request: JobRequest) -> JobRequest:
     def with_options(more: tuple[str, ...]) -> JobRequest:
         return replace(request, options=request.options + more)
 

@@ -37,7 +37,8 @@ LONG = ("megatron_mi300x", "torchtitan_hsdp", "train_fsdp")
 
 
 def test_every_template_is_submitted_here() -> None:
-    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml"]) == names()  # see also test_fault_experiment.py
+    """Or in test_fault_experiment.py and test_diloco_templates.py."""
+    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml", "mesh_diloco.py", "monarch_diloco.py"]) == names()
 
 
 class Folder:

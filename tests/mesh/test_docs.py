@@ -1,22 +1,33 @@
-"""Runs the mesh example in docs/python.md."""
+"""Runs the mesh examples in docs/python.md."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+from tests.native import toolchain
+
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
+SECTION = PAGE.read_text(encoding="utf-8").partition("\n## Process meshes")[2].partition("\n## ")[0]
+FIRST, NATIVE = re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
+
+
+def output_of(example: str, folder: Path, **variables: str) -> list[str]:
+    (folder / "example.py").write_text(example)
+    argv = [sys.executable, "example.py"]
+    done = subprocess.run(argv, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()
 
 
 def test_example_runs_as_a_script(tmp_path: Path) -> None:
-    section = PAGE.read_text(encoding="utf-8").partition("\n## Process meshes")[2].partition("\n## ")[0]
-    (example,) = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-    (tmp_path / "example.py").write_text(example)
-    done = subprocess.run(
-        [sys.executable, "example.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    first, second = done.stdout.splitlines()
+    first, second = output_of(FIRST, tmp_path)
     assert first == "(3, 4.0)" and second.count("8.0") == 4
+
+
+def test_actor_keeps_its_tensor_across_a_restart(tmp_path: Path) -> None:
+    native = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
+    assert output_of(NATIVE, tmp_path, **native) == ["2.0 2.0", "4.0 4.0"]

@@ -77,8 +77,8 @@ class Faults:
 
     def _has_established_head(self) -> bool:
         """Returns whether the newest head is alive, and has had a controller."""
-        newest = self._cluster.events(Kind.HEAD_STARTED)[-1]
-        return self._kernel.processes[newest.data["pid"]].alive
+        newest = self._cluster.events(Kind.HEAD_STARTED)[-1:]
+        return any(self._kernel.processes[event.data["pid"]].alive for event in newest)
 
     def _is_survivable(self, kind: str, victims: list[Process]) -> bool:
         cluster = self._cluster

@@ -53,7 +53,9 @@ def check_end(cluster: Cluster) -> None:
     assert len(cluster.events(Kind.RUN_STARTED, relaunched=False)) == 1
     if not cluster.is_job_lost:
         (ended,) = cluster.events(Kind.RUN_ENDED)
-        assert lease.newest(cluster.paths.lease).ended == ended.data["code"]
+        claim = lease.newest(cluster.paths.lease)
+        is_too_late = claim.is_pending and claim.at > ended.t  # from an agent that was cut off, and has started no head
+        assert claim.ended == ended.data["code"] or is_too_late, f"the lease of epoch {claim.epoch} is not released"
     epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]
     assert epochs == sorted(set(epochs)), f"heads started in the epochs {epochs}"
     _check_commits(cluster)

@@ -16,7 +16,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 
@@ -70,8 +70,16 @@ class SrunLauncher(Launcher):
     can_probe_hosts = True
     allocation: Allocation
 
-    def __init__(self, allocation: Allocation, staging_dir: str = "", launch_timeout: float = math.inf) -> None:
+    def __init__(
+        self,
+        allocation: Allocation,
+        staging_dir: str = "",
+        launch_timeout: float = math.inf,
+        environ: Mapping[str, str] | None = None,
+    ) -> None:
+        """`environ` is the job's environment, for `launch` in a process outside of the job."""
         super().__init__()
+        self._environ = environ
         self.allocation = allocation
         self._staging_dir = staging_dir
         self._budget = RpcBudget(allocation.rate_limit)
@@ -97,7 +105,7 @@ class SrunLauncher(Launcher):
 
     def launch(self, request: Request) -> SrunStep:
         self._budget.spend(SRUN_RPCS)
-        environ = step_environment(os.environ, str(request.paths.root))
+        environ = step_environment(self._environ or os.environ, str(request.paths.root))
         try:
             process = start_detached(step_argv(request, self.allocation, self._staging_dir), environ, request.log)
         except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import socket
 import threading
@@ -178,6 +179,30 @@ def test_reserve_of_a_spare_leaves_the_copy_that_it_has_resumed_from(
     assert hosts["h2"].contents() == {8: 1}
     assert spare.take(10, 2) == ""
     assert hosts["h2"].contents() == {10: 2}
+
+
+def test_node_that_wakes_up_does_not_overwrite_the_copy_of_its_replacement(
+    hosts: dict[str, Host], run: RunPaths
+) -> None:
+    run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
+    assert hosts["h0"].take(3, 1, manifest={"attempt": 1}) == ""
+    run.state.write_text(json.dumps({"replicas": [{"hosts": ["spare", "h2"]}]}))
+    assert hosts["spare"].take(7, 2, manifest={"attempt": 2}) == ""
+    assert hosts["h0"].take(4, 3, manifest={"attempt": 1})
+    assert hosts["h2"].contents() == {7: 2}
+
+
+def test_spare_gets_copies_soon_although_the_list_of_neighbors_was_outdated(
+    hosts: dict[str, Host], run: RunPaths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copying.Replicator, "_await_return", lambda *_: None)  # it is busy with a connect timeout
+    monkeypatch.setattr(copying, "NEIGHBORS_LIFETIME", math.inf)
+    run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "h2"]}]}))
+    hosts["h2"].die()
+    assert "refused" in hosts["h0"].take(8, 1)
+    run.state.write_text(json.dumps({"replicas": [{"hosts": ["h0", "spare"]}]}))
+    wait_until(lambda: hosts["h0"].take(9, 2) == "")
+    assert hosts["spare"].contents() == {9: 2}
 
 
 @pytest.mark.parametrize("segments", range(8))

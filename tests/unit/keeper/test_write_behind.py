@@ -18,7 +18,7 @@ from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
-from slurm_ft.keeper import network, piece_service, pieces, server, write_behind
+from slurm_ft.keeper import network, piece_service, pieces, remote, server, write_behind
 from slurm_ft.keeper.memory_format import DIVERGED, SNAPSHOT_NUMBER
 from slurm_ft.keeper.piece_service import PieceService
 from slurm_ft.keeper.pieces import Piece, PieceStore
@@ -161,6 +161,15 @@ def test_another_survivors_state_of_the_step_stays_until_the_newest_is_stored(cl
     cluster.store(second)
     assert cluster.survey().stored == [second]
     assert cluster.stores["h0"].inventory() == ([], {})
+
+
+def test_survey_asks_again_if_the_keepers_gave_up_on_a_paused_controller(cluster, monkeypatch):
+    manifest = cluster.hand_over(5, "h0")
+    operations = cluster.hosts["h0"].copies.listener.operations
+    answer = operations["list"]
+    monkeypatch.setattr(remote, "HANDSHAKE_SECONDS", 0.0)  # so that any failure counts as slow
+    operations["list"] = lambda connection, request: operations.update(list=answer)  # hangs up, once
+    assert cluster.survey().unstored == [manifest]
 
 
 def test_all_ranks_get_the_same_admission_and_an_older_state_makes_room(cluster, monkeypatch):

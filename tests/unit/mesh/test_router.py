@@ -7,6 +7,7 @@ import itertools
 import pickle
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -224,7 +225,7 @@ def test_failure_is_updated_before_the_process_state() -> None:
 
     async def scenario() -> None:
         launcher: Any = None
-        supervisor = Supervisor(world.mesh_state, world.router, "m", launcher, None, lambda failure: None)
+        supervisor = Supervisor(world.mesh_state, world.router, Mock(), "m", launcher, None, lambda failure: None)
         world.up(1)
         world.lose(1)
         supervisor._give_up(Loss(0, 1), Action.PROPAGATE)

@@ -11,10 +11,8 @@ the GPU has finished counts. The host runs ahead, so it keeps the records of the
 
 from __future__ import annotations
 
-import ctypes
 import os
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -70,21 +68,7 @@ class DeviceMemory:
         dtype = dtype_of(entry.dtype)
         if not entry.numel:
             return torch.empty(entry.shape, dtype=dtype, device=device)
-        address = self.memory.address + PAGE + entry.offset
-        if on_host:
-            raw: Any = (ctypes.c_ubyte * entry.size).from_address(address)
-            raw.owner = self.memory
-            flat = torch.frombuffer(raw, dtype=torch.uint8)
-        else:
-            interface = {
-                "shape": (entry.size,),
-                "typestr": "|u1",
-                "data": (address, False),
-                "strides": None,
-                "version": 3,
-            }
-            span = SimpleNamespace(__cuda_array_interface__=interface, owner=self.memory)
-            flat = torch.as_tensor(span, device=device)
+        flat: torch.Tensor = self.memory.tensor(PAGE + entry.offset, entry.size)
         return flat.view(dtype).as_strided(entry.shape, entry.stride)
 
 

@@ -1,0 +1,189 @@
+"""Submits the job of an allocation. Its client is either the submitting process, or a function in its batch step.
+
+submitit pickles `Hold` and `RunClient`, so their import paths and field names must not change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
+from slurm_ft.mesh import holder
+from slurm_ft.mesh.allocation import Allocation
+from slurm_ft.mesh.tether import Tether
+from slurm_ft.observe.jobs import JobWatch
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient, SubmittedJob, Unknown
+from slurm_ft.slurm.commands import SLURM_CONF_VARS
+from slurm_ft.slurm.hostlist import expand
+from slurm_ft.submit import slurm_job
+from slurm_ft.submit.placement import head_address
+from slurm_ft.util import private
+from slurm_ft.util.files import read_log
+from slurm_ft.wire.peer_stream import address_towards
+
+POLL_INTERVAL = 0.2
+LOCAL_MINUTES = 365 * 24 * 60
+"""The time limit of a local job, which submitit requires."""
+MAX_ROUTES = 8
+"""How many nodes to try in search of a route. The names of powered-down cloud nodes do not resolve."""
+
+
+class Stopped(SystemExit):
+    """Unwinds a client whose job has received SIGTERM."""
+
+
+@dataclass(frozen=True)
+class Hold:
+    """The batch step of a job whose client is elsewhere. It leaves the job's environment in `environ_file`."""
+
+    client: holder.Client
+    environ_file: str
+
+    def __call__(self) -> None:
+        _replace_submitits_handlers(signal.SIG_DFL)
+        private.write(Path(self.environ_file), json.dumps(dict(os.environ)), sync=True)
+        try:
+            self.client.connect().close()
+        except OSError as error:
+            os.unlink(self.environ_file)
+            endpoint = f"{self.client.address}, port {self.client.port}"
+            print(f"{socket.gethostname()} cannot reach the client at {endpoint}: {error}", file=sys.stderr)
+            raise SystemExit(EXIT_LAUNCH) from None
+        holder.hold(self.client, os.environ["SLURM_JOB_ID"])
+
+
+@dataclass(frozen=True)
+class RunClient:
+    """The batch step of a job that runs its own client. `local_nodes` is 0 in a Slurm job."""
+
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    runs: str
+    local_nodes: int = 0
+    visible_gpus: str | None = None
+
+    def __call__(self) -> Any:
+        _replace_submitits_handlers(_raise_stopped)
+        try:
+            with replace(self._allocation(), runs=self.runs) as allocation:
+                return self.function(allocation, *self.args)
+        except Stopped:  # submitit records only an Exception as the job's result
+            raise RunFailed("the job was cancelled or has reached its time limit") from None
+
+    def _allocation(self) -> Allocation:
+        if self.local_nodes:
+            del os.environ["CUDA_VISIBLE_DEVICES"]  # submitit hides all GPUs from a local job
+            if self.visible_gpus is not None:
+                os.environ["CUDA_VISIBLE_DEVICES"] = self.visible_gpus
+            return Allocation.local(self.local_nodes)
+        allocation = Allocation.here()
+        if len(allocation.hosts) > 1:
+            log = Path(os.environ["SUBMITIT_FOLDER"], f"{allocation.job_id}_holder.log")
+            Tether(allocation.address).start_holder(allocation.hosts[-1], os.environ, log)
+        return allocation
+
+
+def launch_locally(client: RunClient, nodes: int) -> Any:
+    """Returns submitit's Job."""
+    import submitit
+
+    Allocation.local(nodes)  # raises now if the number is invalid
+    folder = Path(client.runs, ".submitit")
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    executor = submitit.LocalExecutor(folder)
+    executor.update_parameters(timeout_min=LOCAL_MINUTES)
+    return executor.submit(replace(client, local_nodes=nodes, visible_gpus=os.environ.get("CUDA_VISIBLE_DEVICES")))
+
+
+def _replace_submitits_handlers(on_sigterm: Any) -> None:
+    """submitit ignores SIGTERM, and ends the job at the warning that precedes the time limit."""
+    signal.signal(signal.SIGTERM, on_sigterm)
+    signal.signal(signal.SIGUSR2, lambda *_: None)
+
+
+def _raise_stopped(number: int, frame: object) -> None:
+    signal.signal(number, lambda *_: None)  # the cleanup must not be interrupted
+    raise Stopped(128 + number)
+
+
+def allocate(request: slurm_job.JobRequest, partition: str, notify: Callable[[str], None]) -> Allocation:
+    """Submits a job, and waits until it has contacted this process. Any exception cancels the job."""
+    tether = Tether(client_address(partition))
+    environ_file = request.folder / f"{secrets.token_hex(8)}_environ.json"
+    with contextlib.ExitStack() as stack:
+        stack.callback(tether.close)
+        stack.callback(environ_file.unlink, missing_ok=True)
+        job, _ = slurm_job.submit_callable(request, Hold(tether.client, str(environ_file)))
+        slurm = SlurmClient(cluster=job.cluster)
+        stack.callback(slurm.cancel, job.job_id)  # if Slurm is unreachable, the holders end the job
+        notify(f"submitted job {job.job_id} for {request.spec.hosts} nodes")
+        environ = _await_contact(request, job, tether, environ_file, notify)
+        hosts = tuple(expand(environ["SLURM_JOB_NODELIST"]))
+        runs = str(request.folder.parent)
+        allocation = Allocation(hosts, "slurm", tether.client.address, job.job_id, environ, runs, is_remote=True)
+        tether.on_disconnect = lambda: _stop_if_ended(allocation, slurm)
+        if len(hosts) > 1:
+            tether.start_holder(hosts[-1], environ, request.folder / f"{job.job_id}_holder.log")
+        notify(f"job {job.job_id} has started on {environ['SLURM_JOB_NODELIST']}")
+        allocation.resources.push(stack.pop_all())
+    return allocation
+
+
+def client_address(partition: str) -> str:
+    """Returns this machine's address on the route to the compute nodes, which a login node's name may not be."""
+    if not os.environ.get(env.ADDRESS):
+        for node in SlurmClient().node_addresses(partition)[:MAX_ROUTES]:
+            with contextlib.suppress(OSError):
+                return address_towards(f"udp://[{node}]:9" if ":" in node else f"udp://{node}:9")
+    return head_address(socket.gethostname().split(".")[0], os.environ)
+
+
+def _await_contact(
+    request: slurm_job.JobRequest, job: SubmittedJob, tether: Tether, environ_file: Path, notify: Callable[[str], None]
+) -> dict[str, str]:
+    """Returns the environment for job steps: the job's, with what its `setup` lines have changed."""
+    has_ended = JobWatch(RunPaths(request.folder), job.job_id, notify, cluster=job.cluster)
+    # NFS would remember that the file was missing, so it is not looked for before the job has connected.
+    while not (tether.was_contacted and environ_file.exists()):
+        time.sleep(POLL_INTERVAL)
+        if has_ended():
+            raise _why_no_contact(request.folder / f"{job.job_id}_0_log.err", job)
+    with private.open_checked(environ_file) as file:
+        environ: dict[str, str] = json.load(file)
+    environ_file.unlink()  # it may contain secrets
+    # Without slurm.conf files, the nodes have a path to their cached configuration that does not exist here.
+    from_job = {name: value for name, value in environ.items() if name not in SLURM_CONF_VARS}
+    return from_job | {name: os.environ[name] for name in SLURM_CONF_VARS if name in os.environ}
+
+
+def _why_no_contact(log: Path, job: SubmittedJob) -> LaunchError:
+    last_line = "".join(read_log(log, -4096).strip().splitlines()[-1:])
+    if "cannot reach the client" in last_line:
+        return LaunchError(
+            f"the nodes of job {job.job_id} cannot reach this process: {last_line}",
+            f"set {env.ADDRESS} to an address of this machine that they can reach, or use Cluster.launch",
+        )
+    view = SlurmClient(cluster=job.cluster).job(job.job_id)
+    reasons = [view.state.description, view.end_reason] if isinstance(view, JobView) else []
+    why = "; ".join(filter(None, [*reasons, last_line]))
+    return LaunchError(f"job {job.job_id} ended before it contacted this process: {why}", f"see {log}")
+
+
+def _stop_if_ended(allocation: Allocation, slurm: SlurmClient) -> None:
+    """Without this, the meshes would use up their restarts on a job that is gone."""
+    view = slurm.job(allocation.job_id)
+    if isinstance(view, Unknown) or (isinstance(view, JobView) and view.state.is_ending):
+        allocation.stop_meshes(EXIT_TRY_AGAIN, f"job {allocation.job_id} has ended")

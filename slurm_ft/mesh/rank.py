@@ -1,0 +1,189 @@
+"""Makes a worker a rank of its replica, as if `slurm-ft run` had started it.
+
+The worker's event loop stands in for the agent: it receives the rank's reports, and passes them on to the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn
+
+from slurm_ft.agent.aggregator import ReportAggregator
+from slurm_ft.agent.environ import RankContext, rank_environment
+from slurm_ft.agent.network import free_port
+from slurm_ft.agent.outbox import Outbox
+from slurm_ft.agent.rank_socket import RankSocket
+from slurm_ft.errors import EXIT_FAILED, UsageError
+from slurm_ft.mesh.framing import Header
+from slurm_ft.mesh.link import link
+from slurm_ft.mesh.worker_context import Context, context, meet
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train import hooks
+from slurm_ft.train.runtime import automatic, progress
+from slurm_ft.wire.channel import HEARTBEAT
+
+
+@contextlib.contextmanager
+def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
+    """Runs a block as one rank of this process's replica, with the environment variables of torchrun and torchft.
+
+    All processes of the replica must enter it within the same sync call. Until they have left it, they fail together:
+    an exception ends the process, and the loss of one process restarts the others. Call the function again then.
+    Training steps, commits and heals appear in `slurm-ft status` and `slurm-ft report`.
+
+    Args:
+        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model.
+        timeout: Seconds to wait for the replica's other processes.
+
+    Raises:
+        UsageError: The call does not include the whole replica.
+        TimeoutError: Another process did not join in time.
+    """
+    current = context()
+    if threading.current_thread() is not threading.main_thread():
+        raise UsageError("as_rank() is only possible in a sync function", "use `def` instead of `async def`")
+    members = _members(current)
+    rank = current.rank.index - members.start
+    reporter = _reporter()
+    reporter.send({"type": "rank_started"})
+    offer = f"{current.address} {free_port()} {current.incarnation + 1}" if rank == 0 else None
+    address, port, attempt = meet(members, offer, timeout).split()
+    config = link().config
+    identity = RankContext(
+        run=config["folder"],
+        replica=current.rank["replica"],
+        replicas=config["sizes"][0],
+        attempt=int(attempt),
+        rank=rank,
+        local_rank=link().device,
+        ranks=len(members),
+        ranks_per_host=config["per_host"],
+        first_host=address,
+        port=int(port),
+        socket=reporter.socket.name,
+        lighthouse=lighthouse,
+        error_file=str(RunPaths(config["folder"]).error(current.rank["replica"], int(attempt), rank)),
+        host=current.host,
+        tracked_as=os.path.basename(config["folder"]),
+        adapters=False,  # they need an agent and a keeper
+        **config["rank_settings"],
+    )
+    with _environment(rank_environment(os.environ, identity, {}, [address])):
+        reporter.begin(identity.attempt, rank)
+        _install_hooks()
+        try:
+            yield
+        except SystemExit as error:
+            if error.code not in (None, 0):
+                _exit(error)
+        except BaseException as error:
+            _exit(error)
+    reporter.finish(rank)
+
+
+def _members(current: Context) -> range:
+    sizes = link().config["sizes"]
+    size = sizes[1] * link().config["per_host"]
+    first = current.rank["replica"] * size
+    members = range(first, first + size)
+    if not set(members) <= set(current.mesh.region):
+        raise UsageError("as_rank() needs all processes of the replica", "call it on `mesh.slice(replica=...)`")
+    return members
+
+
+@contextlib.contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    changed = {name: os.environ.get(name) for name, value in variables.items() if os.environ.get(name) != value}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in changed.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
+
+
+@functools.cache
+def _install_hooks() -> None:
+    channel = progress.channel()
+    assert channel is not None
+    automatic.note_replica_size()
+    hooks.install(channel)
+
+
+def _exit(error: BaseException) -> NoReturn:
+    """Skips Python's cleanup, in which a broken process group may hang."""
+    code = error.code if isinstance(error, SystemExit) else None
+    with contextlib.suppress(OSError):
+        if not isinstance(code, int):
+            traceback.print_exception(error)
+        sys.stdout.flush()
+    os._exit(code if isinstance(code, int) else EXIT_FAILED)
+
+
+class _Reporter:
+    """Create it in the worker's event loop. Any thread may call its public methods."""
+
+    def __init__(self) -> None:
+        self._link = link()
+        self._link.on_loss.add(self._on_loss)
+        self._outbox = Outbox(self._deliver)
+        self._aggregator: ReportAggregator | None = None
+        self.socket = RankSocket(self._on_packet)
+        self._flush_regularly()
+
+    def send(self, report: Any) -> None:
+        self._link.send({"k": "report", "report": report})
+
+    def _deliver(self, report: Any) -> None:
+        self._outbox.acknowledge(report["n"])  # a worker does not outlive its connection, so nothing is sent again
+        self.send(report)
+
+    def begin(self, attempt: int, rank: int) -> None:
+        def send(report: Any) -> None:
+            (self.send if report["type"] == "progress" else self._outbox.send)(report)
+
+        self._aggregator = ReportAggregator(attempt, send, self._outbox.add_commits, HEARTBEAT, rank)
+
+    def _on_packet(self, _: int, packet: Any) -> None:
+        if aggregator := self._aggregator:
+            aggregator.handle_packet(aggregator.first_rank, packet)
+
+    def _flush(self, last: bool = False) -> None:
+        if aggregator := self._aggregator:
+            aggregator.flush(last)
+        self._outbox.flush()
+
+    def _flush_regularly(self) -> None:
+        self._flush()
+        self._link.loop.call_later(HEARTBEAT, self._flush_regularly)
+
+    def finish(self, rank: int) -> None:
+        async def finish() -> None:
+            for connected in self.socket.ranks():
+                self.socket.drain(connected)
+            self._flush(last=True)
+            self._aggregator = None
+            self.send({"type": "rank_done", "rank": rank})
+
+        asyncio.run_coroutine_threadsafe(finish(), self._link.loop).result()
+
+    def _on_loss(self, message: Header) -> None:
+        if member := message["member"]:  # a collective with that replica would otherwise wait for its timeout
+            self.socket.broadcast({"type": "abort", "member": member})
+
+
+@functools.cache
+def _reporter() -> _Reporter:
+    async def create() -> _Reporter:
+        return _Reporter()
+
+    return asyncio.run_coroutine_threadsafe(create(), link().loop).result()

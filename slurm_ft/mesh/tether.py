@@ -1,0 +1,92 @@
+"""The client's end of the connections by which a job notices that the client is gone (holder.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import selectors
+import socket
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from slurm_ft.errors import LaunchError
+from slurm_ft.launch.detached import start_detached
+from slurm_ft.launch.slurm.srun_command import (
+    INDEPENDENT_TASKS,
+    NO_FABRIC,
+    helper_argv,
+    site_allocation,
+    step_environment,
+)
+from slurm_ft.mesh import holder
+
+_open: weakref.WeakSet[Tether] = weakref.WeakSet()
+
+
+class Tether:
+    """Listens on `address`. A thread calls `on_disconnect` when a holder has gone, as at the end of the job."""
+
+    def __init__(self, address: str) -> None:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        try:
+            self._listener = socket.create_server((address, 0), family=family)
+        except OSError as error:
+            raise LaunchError(f"cannot listen on {address}: {error.strerror}", "check SLURM_FT_ADDRESS") from None
+        self.client = holder.Client(address, self._listener.getsockname()[1], secrets.token_hex(8))
+        self.was_contacted = False
+        self.on_disconnect: Callable[[], None] = lambda: None
+        self._sockets = {self._listener}
+        _open.add(self)
+        threading.Thread(target=self._serve, name="slurm-ft-tether", daemon=True).start()
+
+    def _serve(self) -> None:
+        with selectors.DefaultSelector() as selector, contextlib.suppress(OSError):  # `close` fails the accept
+            selector.register(self._listener, selectors.EVENT_READ)
+            while True:
+                for key, _ in selector.select():
+                    if key.fileobj is self._listener:
+                        connection = self._accept()
+                        selector.register(connection, selectors.EVENT_READ, connection)
+                    else:  # holders send nothing
+                        selector.unregister(key.fileobj)
+                        self._sockets.remove(key.data)
+                        key.data.close()
+                        self.on_disconnect()
+        self._close_sockets()
+
+    def _accept(self) -> socket.socket:
+        connection, _ = self._listener.accept()
+        self._sockets.add(connection)
+        with contextlib.suppress(OSError):
+            connection.sendall(self.client.greeting.encode())
+        self.was_contacted = True
+        return connection
+
+    def start_holder(self, host: str, environ: Mapping[str, str], log: Path) -> None:
+        """Starts a holder in a job step of the job that `environ` describes."""
+        program = [sys.executable, "-m", holder.__name__, *map(str, self.client)]
+        options = ("--gres=none", NO_FABRIC, "--exact", *INDEPENDENT_TASKS)
+        argv = helper_argv(site_allocation(environ), "sft-holder", [host], program, *options)
+        srun = start_detached(argv, step_environment(environ, ""), log)
+        threading.Thread(target=srun.wait, name="slurm-ft-holder", daemon=True).start()
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+
+    def _close_sockets(self) -> None:
+        for each in list(self._sockets):
+            each.close()
+
+
+def _close_after_fork() -> None:
+    """A forked child that outlives the client must not keep the job."""
+    for tether in _open:
+        tether._close_sockets()
+
+
+os.register_at_fork(after_in_child=_close_after_fork)

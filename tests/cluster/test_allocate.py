@@ -1,0 +1,144 @@
+"""`Cluster.allocate` and `Cluster.launch` from outside of any job: the nodes never outlast their client."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from slurm_ft import Cluster, LaunchError, Run
+from slurm_ft.errors import UsageError
+from slurm_ft.mesh import holder, jobs
+from tests.waiting import wait_until
+
+CLIENT = """
+import os, sys, time
+from slurm_ft import Cluster
+hold = {"hold": True} if sys.argv[1] == "pending" else {}
+with Cluster("slurm", shared=True, time="5", **hold).allocate(2, "client") as allocation:
+    allocation.processes().initialized.get(60)
+    if os.fork() == 0:  # a data loader's worker that is left behind
+        sys.stdin.read()
+        os._exit(0)
+    print("ready", file=sys.stderr)
+    time.sleep(600)
+"""
+
+
+@pytest.fixture
+def slurm(devcluster, tmp_path, monkeypatch):
+    """Makes this process a login shell. Returns a function that lists a field of the jobs that have not ended."""
+    for name, value in devcluster.environ.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+
+    def queue(field="State"):
+        argv = ["squeue", "--noheader", "--name=client", "--states=pending,running", f"--Format={field}"]
+        return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True).stdout.split()
+
+    yield queue
+    subprocess.run(["scancel", "--name=client"], timeout=60)
+
+
+def cluster(**options):
+    return Cluster("slurm", shared=True, time="5", **options)
+
+
+def where():
+    return os.environ["SLURMD_NODENAME"], os.environ.get("FROM_SETUP"), os.environ.get("CUDA_VISIBLE_DEVICES")
+
+
+def test_meshes_get_the_jobs_nodes_gpus_and_setup_until_the_block_ends(slurm):
+    with cluster(setup=("export FROM_SETUP=yes",), gpus_per_node=2).allocate(2, "client") as allocation:
+        mesh = allocation.processes()
+        assert list(mesh.call(where).get(60).values()) == [(host, "yes", "0,1") for host in allocation.hosts]
+        assert slurm("JobID") == [allocation.job_id]
+    assert not slurm()
+    assert Run.attach(allocation.job_id).exit_code == 0
+
+
+@pytest.mark.parametrize(("how", "code"), [("cancel", 143), ("scancel", 75)])
+def test_meshes_stop_when_the_job_is_cancelled(slurm, how, code):
+    with cluster().allocate(1, "client") as allocation:
+        mesh = allocation.processes()
+        mesh.initialized.get(60)
+        run = Run(mesh.folder)
+        if how == "cancel":
+            run.cancel()
+        else:
+            subprocess.run(["scancel", allocation.job_id], timeout=60, check=True)
+        assert (run.wait(60), slurm()) == (code, [])
+        with pytest.raises(UsageError, match="was stopped, because"):
+            mesh.call(where)
+
+
+@contextlib.contextmanager
+def client(mode, until):
+    options = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", CLIENT, mode], **options) as process:
+        try:
+            assert any(until in line for line in process.stderr)
+            yield process
+        finally:
+            process.kill()
+
+
+def test_ctrl_c_takes_a_waiting_job_out_of_the_queue(slurm):
+    with client("pending", until="is pending: ") as process:
+        assert slurm() == ["PENDING"]
+        process.send_signal(signal.SIGINT)
+        process.wait(60)
+    assert not slurm()
+
+
+@pytest.mark.parametrize("loses_batch_node", [False, True])
+def test_death_of_the_client_ends_the_job(slurm, devcluster, loses_batch_node):
+    with client("running", until="ready") as process, contextlib.ExitStack() as stack:
+        if loses_batch_node:
+            wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()))
+            (host,) = slurm("BatchHost")
+            devcluster.kill_host(host)
+            stack.callback(devcluster.revive_host, host)
+        process.kill()
+        wait_until(lambda: not slurm(), 60, "the job ends")
+
+
+def holder_steps():
+    argv = ["squeue", "--noheader", "--steps", "--format=%i %j"]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=True).stdout.splitlines()
+
+
+def test_errors_say_why_the_job_has_made_no_contact(slurm, monkeypatch):
+    with pytest.raises(LaunchError, match=r"ended before it contacted this process: .*no such module"):
+        cluster(setup=("echo no such module >&2; exit 1",)).allocate(1, "client")
+
+    real = jobs.Hold
+    monkeypatch.setattr(jobs, "Hold", lambda client, file: real(holder.Client(client.address, 1, ""), file))
+    with pytest.raises(LaunchError, match=r"cannot reach this process: .*port 1: .*refused") as raised:
+        cluster().allocate(1, "client")
+    assert "SLURM_FT_ADDRESS" in raised.value.hint
+
+
+def launched(allocation, seconds):
+    with allocation.processes() as mesh:
+        hosts = [host for host, _, _ in mesh.call(where).get(60).values()]
+        print("started on", *hosts, flush=True)
+        time.sleep(seconds)
+        return hosts
+
+
+def test_launched_client_runs_once_and_can_be_cancelled(slurm, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))  # for this module
+    job = cluster().launch(launched, 0, nodes=2, name="client")
+    wait_until(lambda: not slurm())
+    assert len(set(job.result())) == 2
+    assert job.stdout().count("started on") == 1
+    assert Run.attach(job.job_id).exit_code == 0
+
+    job = cluster().launch(launched, 600, nodes=2, name="client")
+    wait_until(lambda: "started on" in (job.stdout() or ""))
+    job.cancel()
+    assert Run.attach(job.job_id).wait(60) == 143

@@ -1,0 +1,119 @@
+"""The DiLoCo templates, started outside of any job, lose a process and then the node of the job's batch step."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from slurm_ft import Run
+from slurm_ft.cli.templates import text
+from tests.waiting import wait_until
+
+SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
+SYNC_STEPS = 4
+
+
+class Training:
+    def __init__(self, cluster, folder, replicas, processes):
+        self.cluster = cluster
+        self.folder = folder
+        self.replicas = replicas
+        self.processes = processes
+        programs = str(Path(__file__).with_name("programs"))
+        self.environ = {**cluster.environ, "PYTHONPATH": programs, "GATE_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
+
+    @contextlib.contextmanager
+    def started(self, template):
+        (self.folder / template).write_text(text(template))
+        shape = f"--replicas={self.replicas}", f"--processes={self.processes}", "--time=10", "--shared"
+        titan = "--config=gated_titan:config", f"--sync-steps={SYNC_STEPS}", "--steps=100000"
+        with open(self.folder / "output", "w") as output:
+            options = {"env": self.environ, "cwd": self.folder, "stdout": output, "stderr": output}
+            self.client = subprocess.Popen([sys.executable, template, *shape, *titan], **options)
+        self.dead = ""
+        try:
+            yield
+        finally:
+            self.client.kill()
+            self.client.wait()
+            if self.dead:
+                self.cluster.revive_host(self.dead)
+            print(self.read("output"))
+
+    def call(self, *argv):
+        options = {"env": self.environ, "cwd": self.folder, "capture_output": True, "text": True}
+        result = subprocess.run(argv, timeout=60, **options)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    def read(self, name):
+        return (self.folder / name).read_text() if (self.folder / name).exists() else ""
+
+    def step(self, replica):
+        assert self.client.poll() is None
+        return int(self.read(f"step-{replica}") or 0)
+
+    def await_sync_of_all(self):
+        """Waits until every replica has committed a later step than any has now."""
+        steps = lambda: [self.step(replica) for replica in range(self.replicas)]  # noqa: E731
+        furthest = max(steps()) + SYNC_STEPS
+        wait_until(lambda: min(steps()) > furthest, 240, "all replicas commit")
+
+    def kill_first_node(self):
+        self.dead = self.call("squeue", "--noheader", "--name=diloco", "--Format=BatchHost").strip()
+        self.cluster.kill_host(self.dead)
+
+    def finish(self):
+        self.await_sync_of_all()
+        last = self.step(0) + 4 * SYNC_STEPS
+        (self.folder / "next").write_text(str(last))
+        (self.folder / "next").rename(self.folder / "last-step")
+        assert self.client.wait(180) == 0
+        for rank in range(self.processes):
+            (weights,) = {self.read(f"weights-{replica}-{rank}") for replica in range(self.replicas)}
+            assert weights.startswith(f"{last} ")
+        assert not self.call("squeue", "--noheader", "--name=diloco", "--states=running")
+
+
+@pytest.mark.parametrize(("replicas", "processes"), [(2, 1), pytest.param(3, 2, marks=pytest.mark.tier("long"))])
+def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, processes):
+    training = Training(devcluster, tmp_path, replicas, processes)
+    with training.started("mesh_diloco.py"):
+        training.await_sync_of_all()
+        assert re.search(r"diloco +\d+ +RUNNING", training.call(SLURM_FT, "list"))
+        training.call(SLURM_FT, "inject", "--replica=1", f"--rank={processes - 1}", "--kind=kill")
+        training.await_sync_of_all()
+        training.kill_first_node()
+        training.finish()
+
+    report = Run.attach("diloco", tmp_path / "runs").report()
+    incidents = [(each.replica, each.cause, each.restart_level, each.source, each.outcome) for each in report.incidents]
+    assert incidents == [(1, "SIGKILL", "in place", "peer", "healed"), (0, "host lost", "spare", "peer", "healed")]
+    assert report.incidents[1].host == training.dead
+    assert report.incidents[1].survivor_commits > 0
+    assert [row.attempt for row in report.status.replicas] == [2, 2, 1][:replicas]
+    printed = training.call(SLURM_FT, "report")
+    print(printed)
+    assert f"1-{processes - 1} SIGKILL" in printed and "0 node lost" in printed
+    assert "healed from a peer" in training.call(SLURM_FT, "logs", "1/0")
+    assert json.loads(training.call(SLURM_FT, "status", "--json"))["run"]["weights_equal_at"] > 0
+
+
+@pytest.mark.tier("long")
+def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path):
+    training = Training(devcluster, tmp_path, replicas=2, processes=1)
+    with training.started("monarch_diloco.py"):
+        training.await_sync_of_all()
+        os.kill(int(training.read("pid-1-0")), signal.SIGKILL)
+        training.await_sync_of_all()
+        training.kill_first_node()
+        training.finish()
+    starts = re.findall(r"replica (\d) starts on (\w+)", training.read("output"))
+    assert starts[2] in starts[:2] and starts[2][0] == "1"
+    assert starts[3][0] == "0" and starts[3] not in starts[:2] and len(starts) == 4

@@ -1,0 +1,133 @@
+"""A mesh is a run: the commands show it and control it."""
+
+import json
+import os
+import signal
+import time
+
+import pytest
+from click.testing import CliRunner
+
+from slurm_ft import Budget, Cluster, Policy, Run
+from slurm_ft.cli import cli
+from slurm_ft.errors import UsageError
+from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, as_rank, context
+from slurm_ft.train import report
+from tests.waiting import wait_until
+
+
+@pytest.fixture
+def allocation(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with Cluster("local").allocate(3) as nodes:
+        yield nodes
+
+
+def command(*argv, code=0):
+    result = CliRunner().invoke(cli, argv)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def incidents(mesh):
+    return [(each.label, each.cause, each.restart_level, each.outcome) for each in Run(mesh.folder).report().incidents]
+
+
+def test_commands_show_the_processes_failures_and_recoveries(allocation):
+    policy = Policy(agent_timeout=3.0)
+    mesh = allocation.processes({"gpu": 2}, replicas=2, spares=1, name="my mesh", policy=policy)
+    mesh.call(print, "first words").get(60).check()
+    wait_until(lambda: command("status").count("2 of 2 processes are up") == 2)
+    assert command("list").splitlines()[1].split()[:5] == ["my", "mesh", f"L{os.getpid()}", "RUNNING", "2"]
+
+    command("inject", "--replica=1", "--rank=1", "--kind=kill")
+    wait_until(lambda: incidents(mesh) == [("1-1", "SIGKILL", "in place", "healed")])
+    mesh.slice(replica=1, gpu=1).call(print, "after the restart").get(60).check()
+    wait_until(lambda: command("logs", "1") == "1/0 | first words\n1/1 | after the restart\n")
+    assert command("logs", "1/1", "--attempt=1") == "first words\n"
+
+    command("inject", "--replica=0", "--kind=host")
+    wait_until(lambda: incidents(mesh)[1:] == [("0", "host lost", "spare", "healed")])
+    assert "0 node lost" in command("report")
+    assert "does not support the fault `hang`" in command("inject", "--replica=0", "--kind=hang", code=1)
+    assert "rank 2 of replica 0 is not running" in command("inject", "--replica=0", "--rank=2", "--kind=kill", code=1)
+    assert "only its own program" in command("save", code=1)
+
+    busy = mesh.call(time.sleep, 600)
+    command("cancel")
+    assert len(busy.get(60).failed()) == 4
+    with pytest.raises(UsageError, match="because the user requested a stop"):
+        mesh.call(print)
+    assert Run(mesh.folder).wait(60) == 143
+    status = json.loads(command("status", "--json"))
+    assert status["run"]["state"] == "STOPPED"
+    assert [(row["hosts"], row["restarts"]) for row in status["replicas"]] == [(["local2"], 1), (["local1"], 1)]
+
+
+def crash():
+    print("out of luck")
+    os._exit(3)
+
+
+def test_a_process_that_is_given_up_and_the_programs_error_are_in_the_report(allocation):
+    policy = Policy(in_place=Budget(1, 600.0), step=Budget(0, 600.0), backoff=0.0)
+    with pytest.raises(MeshFailure), allocation.processes(replicas=3, policy=policy) as mesh:
+        for _ in range(3):
+            mesh.slice(replica=2).call(crash).get(60)
+            wait_until(lambda: mesh.states().item(replica=2, host=0, gpu=0) != "repairing")
+    assert incidents(mesh) == [("2-0", "exit 3", "in place", "healed"), ("2-0", "exit 3", "", "given up")]
+    printed = command("report")
+    assert "FAILED:1" in printed and "MeshFailure" in printed and "out of luck" in printed
+
+
+def train(fault=""):
+    with as_rank("http://lighthouse:1"):
+        report(step=7, loss=0.5)
+        if fault and os.environ["RANK"] == "3":
+            if fault == "raise":
+                raise ValueError("a bad batch")
+            os.kill(os.getpid(), signal.SIGKILL)
+        if fault:
+            time.sleep(600)  # as in a collective with the lost rank
+        names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "REPLICA_GROUP_ID", "TORCHFT_LIGHTHOUSE", "MASTER_PORT")
+        variables = [os.environ[name] for name in names]
+    return variables, os.environ["RANK"], context().incarnation
+
+
+@pytest.mark.parametrize(("fault", "cause"), [("kill", "SIGKILL"), ("raise", "exit 1")])
+def test_the_ranks_of_a_replica_fail_and_restart_together(tmp_path, fault, cause):
+    with Cluster("local", runs=tmp_path).allocate(4) as allocation:
+        mesh = allocation.processes({"gpu": 2}, replicas=2)
+        failed = mesh.slice(replica=1).call(train, fault).get(60).failed()
+        assert [type(error) for _, error in failed] == [SupervisionError] * 4
+        assert {error.failure.point.index for _, error in failed} == {7}
+
+        results = [value for _, value in mesh.call(train).get(60).check().ok()]
+        for index, (variables, rank_afterwards, incarnation) in enumerate(results):
+            replica, rank = divmod(index, 4)
+            port = results[4 * replica][0][-1]
+            assert variables == [str(rank), str(rank % 2), "4", str(replica), "http://lighthouse:1", port]
+            assert (rank_afterwards, incarnation > 0) == (str(index), replica == 1)
+
+        # After the training, the processes are independent again.
+        mesh.slice(replica=0, host=0, gpu=0).restart().get(60)
+        assert mesh.slice(replica=0, host=0, gpu=1).call_one(lambda: context().incarnation).get(60) == 0
+        with pytest.raises(ActorError, match="needs all processes of the replica"):
+            mesh.slice(replica=0, host=0).call(train).get(60).check()
+    assert incidents(mesh) == [("1-3", cause, "in place", "healed")]
+    result = Run(mesh.folder).report()
+    assert ("ValueError: a bad batch" in result.incidents[0].traceback) == (fault == "raise")
+    assert [(row.state, row.step, row.loss) for row in result.status.replicas] == [("DONE", 7, 0.5)] * 2
+
+
+def hosts_of(allocation, greeting):
+    with allocation.processes() as mesh:
+        return greeting, mesh.call(lambda: context().host).get(60).values(), os.environ.get("CUDA_VISIBLE_DEVICES")
+
+
+def test_launch_runs_the_client_once_on_this_machine(tmp_path, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    job = Cluster("local", runs=tmp_path).launch(hosts_of, "hello", nodes=2)
+    greeting, hosts, gpus = job.result()
+    assert (greeting, list(hosts), gpus) == ("hello", ["local0", "local1"], None)
+    assert Run.attach("last", tmp_path).exit_code == 0

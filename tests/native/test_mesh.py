@@ -1,0 +1,108 @@
+"""The communicators and the lasting memory of a mesh, with the host library and with a fake RCCL."""
+
+import array
+import os
+import signal
+import time
+
+import pytest
+
+from slurm_ft import Actor, Allocation, Policy, endpoint
+from slurm_ft.mesh import ActorError, context, current_mesh, lasting_memory
+from slurm_ft.native import Memory
+from tests.native import toolchain
+from tests.processes import parent
+
+
+def start(platform, hosts=2):
+    environment = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent)}
+    if platform != "host":
+        environment = toolchain.fake_environ(platform)
+    return Allocation.local(hosts).processes({"gpu": 2}, environment=environment | {"GPU_PLATFORM": platform})
+
+
+class Member(Actor):
+    @endpoint
+    def join(self, dimension):
+        self.communicator = current_mesh().communicator(dimension)
+        return self.communicator.library.platform
+
+    @endpoint
+    def add(self):
+        with Memory.create(self.communicator.library, 8) as memory:
+            memory.write(array.array("q", [10 ** context().rank.index]))
+            self.communicator.all_reduce(memory.region("int64"))
+            self.communicator.wait(600)
+            return array.array("q", memory.read())[0]
+
+    @endpoint
+    async def pid(self):
+        return os.getpid()
+
+
+@pytest.mark.parametrize("platform", ["host", "rocm"])
+def test_collectives_fail_when_a_member_is_lost_and_work_after_its_restart(platform):
+    with start(platform) as mesh:
+        members = mesh.spawn("members", Member)
+        assert list(members.join.call("gpu").get(60).values()) == [platform] * 4
+        assert list(members.add.call().get(60).values()) == [11, 11, 1100, 1100]
+
+        waiting = members.slice(host=0, gpu=0).add.call_one()
+        os.kill(members.slice(host=0, gpu=1).pid.call_one().get(60), signal.SIGKILL)
+        with pytest.raises(ActorError) as raised:
+            waiting.get(60)
+        assert "PeerLost" in raised.value.traceback or "Aborted" in raised.value.traceback
+        assert list(members.slice(host=1).add.call().get(60).values()) == [1100, 1100]
+
+        members.slice(host=0).join.call("gpu").get(60).check()
+        assert list(members.add.call().get(60).values()) == [11, 11, 1100, 1100]
+
+
+def test_collective_across_nodes_is_aborted_when_a_node_falls_silent():
+    """RCCL alone would wait for a frozen process."""
+
+    environment = toolchain.fake_environ("rocm") | {"GPU_PLATFORM": "rocm"}
+    with Allocation.local(3).processes(spares=1, environment=environment, policy=Policy(agent_timeout=3.0)) as mesh:
+        members = mesh.spawn("members", Member)
+        members.join.call("host").get(60).check()
+        mesh.on_failure(lambda failure: time.sleep(30))  # so that the frozen process is not killed
+        for pid in mesh.slice(host=1).call_one(lambda: (host_process(), os.getpid())).get(60):
+            os.kill(pid, signal.SIGSTOP)
+        with pytest.raises(ActorError, match="Aborted"):
+            members.slice(host=0).add.call_one().get(25)
+
+
+def host_process():
+
+    return parent(os.getppid())
+
+
+def test_host_library_refuses_to_span_nodes():
+    with start("host") as mesh:
+        for dimension, message in (("host", "across 2 nodes needs RCCL"), ("gpus", "no dimension gpus")):
+            with pytest.raises(ActorError, match=message):
+                mesh.call(lambda name: current_mesh().communicator(name), dimension).get(60).check()
+
+
+class Counter(Actor):
+    def __init__(self):
+        self.memory = lasting_memory("count", 8)
+        if not self.memory.imported:
+            self.memory.write(bytes(8))
+
+    @endpoint
+    def add(self, amount):
+        count = array.array("q", self.memory.read())[0] + amount * (1 + context().rank.index)
+        self.memory.write(array.array("q", [count]))
+        return count, self.memory.imported
+
+
+@pytest.mark.parametrize("platform", ["host", "rocm"])
+def test_memory_outlasts_the_restart_of_its_process(platform):
+    with start(platform, hosts=1) as mesh:
+        counters = mesh.spawn("counters", Counter)
+        assert list(counters.add.call(5).get(60).values()) == [(5, False), (10, False)]
+        mesh.slice(gpu=1).restart().get(60)
+        assert list(counters.add.call(1).get(60).values()) == [(6, False), (12, True)]
+        with pytest.raises(ActorError, match="has 8 bytes, not 16"):
+            mesh.call(lasting_memory, "count", 16).get(60).check()

@@ -122,12 +122,13 @@ def test_the_ranks_of_a_replica_fail_and_restart_together(tmp_path, fault, cause
 
 def hosts_of(allocation, greeting):
     with allocation.processes() as mesh:
-        return greeting, mesh.call(lambda: context().host).get(60).values(), os.environ.get("CUDA_VISIBLE_DEVICES")
+        hosts = list(mesh.call(lambda: context().host).get(60).values())
+    return greeting, hosts, os.environ.get("CUDA_VISIBLE_DEVICES")
 
 
 def test_launch_runs_the_client_once_on_this_machine(tmp_path, monkeypatch):
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     job = Cluster("local", runs=tmp_path).launch(hosts_of, "hello", nodes=2)
     greeting, hosts, gpus = job.result()
-    assert (greeting, list(hosts), gpus) == ("hello", ["local0", "local1"], None)
+    assert (greeting, hosts, gpus) == ("hello", ["local0", "local1"], None)
     assert Run.attach("last", tmp_path).exit_code == 0

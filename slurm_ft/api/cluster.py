@@ -166,13 +166,14 @@ class Cluster:
         client = jobs.RunClient(function, args, str(self._runs.absolute()))
         if self.kind == "local":
             return jobs.launch_locally(client, nodes)
-        return slurm_job.submit_callable(self._mesh_request(nodes, name), client)[1]
+        return jobs.launch(self._mesh_request(nodes, name), client)
 
     def _mesh_request(self, nodes: int, name: str) -> slurm_job.JobRequest:
         if nodes < 1:
             raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
         if not self._shared:
-            slurm_job.check_shared(self._runs, None)
+            hint = "pass Cluster(runs=...) a directory on a shared file system, or shared=True if this one is shared"
+            slurm_job.check_shared(self._runs, None, hint)
         request = self._job_request(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), None)
         request = replace(request, options=(*request.options, "--no-requeue"))  # a mesh cannot continue in another job
         return slurm_job.avoiding_bad_nodes(request)

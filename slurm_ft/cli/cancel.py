@@ -7,6 +7,7 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
+from slurm_ft.observe.jobs import running_job
 
 
 @common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))
@@ -21,6 +22,8 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     status = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
     if status.ended is not None and not control.pending_job(paths, status):
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
+        if paths.mesh.exists() and (job := running_job(paths, status)):  # it may have other meshes
+            common.print_message(f"its job still holds the nodes; `scancel {job}` ends it")
         return
     plan = control.plan_cancel(paths, status)
     if dry_run:

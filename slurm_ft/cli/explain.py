@@ -45,5 +45,8 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     shown = explain.lines(explained, reading.status, alive, queue) + unhealthy_node_lines(
         ledger.state.unhealthy_nodes, reading.status.cluster
     )
-    for line in (*shown, *explain.lost_host_lines(ledger.state.lost), "", *policy_view.lines(policy, ledger, used)):
+    shown += explain.lost_host_lines(ledger.state.lost)
+    if not ledger.state.is_mesh:  # it has no use for most of the options
+        shown += ["", *policy_view.lines(policy, ledger, used)]
+    for line in shown:
         click.echo(line)

@@ -420,9 +420,11 @@ _MESH_RESTART: dict[Kind, Handler] = {
     Kind.RANKS_STARTED: _ranks_started,
 }
 MESH_TRANSITIONS = {state: handlers | _MESH_RESTART for state, handlers in TRANSITIONS.items()} | {
-    State.FINISHED: _RANKS_RUN | _MESH_RESTART
+    State.LAUNCHING: TRANSITIONS[State.LAUNCHING] | {Kind.RANK_FAILED: _rank_failed} | _MESH_RESTART,
+    State.FINISHED: _RANKS_RUN | _MESH_RESTART,
+    State.FAILED: _RANKS_RUN | _MESH_RESTART,
 }
-"""A mesh may restart a part of a replica at any time, and its processes outlive a training."""
+"""A mesh may restart a part of a replica at any time. Its processes outlive a training, and each other."""
 
 _ATTEMPT_EVENTS = frozenset(
     {

@@ -8,6 +8,7 @@ import os
 import secrets
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -16,14 +17,14 @@ from typing import Any, Self
 from slurm_ft import env
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy
-from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.launch.base import Launcher
+from slurm_ft.errors import EXIT_TRY_AGAIN, SpecError, UsageError
+from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
-from slurm_ft.launch.slurm.srun_command import site_allocation
+from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
@@ -34,9 +35,11 @@ from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
 from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
 
+QUERY_TIMEOUT = 5.0
 SEVERAL_CLIENTS = (
     "this program runs in several tasks of a job step, and each starts its own mesh on all nodes; "
     "to run it once, use Cluster.launch, or call it in the sbatch script without srun"
@@ -73,6 +76,8 @@ class Allocation:
     runs: str = ""
     is_remote: bool = False
     resources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, init=False, repr=False, compare=False)
+    _owner: int = field(default_factory=os.getpid, init=False, repr=False, compare=False)
+    _is_closed: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
     _meshes: list[Runtime] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @property
@@ -137,13 +142,22 @@ class Allocation:
         """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it."""
         self.__exit__()
 
-    def stop_meshes(self, code: int, why: str) -> None:
-        """Stops the meshes on these nodes, and keeps the nodes.
+    def check_job(self) -> None:
+        """Asks Slurm whether the job has ended, and if so, stops the meshes."""
+        if why := self._why_job_ends():
+            self._close(EXIT_TRY_AGAIN, why)
 
-        Args:
-            code: The exit code of their runs.
-            why: The reason, for the runs and for the errors of later calls.
-        """
+    def _why_job_ends(self) -> str:
+        if self._is_local:
+            return ""
+        environ = self.environ or os.environ
+        job = SlurmClient(timeout=QUERY_TIMEOUT, cluster=cluster_of(environ)).job(array_task(environ) or self.job_id)
+        if isinstance(job, JobView) and job.state.is_ending:
+            return f"job {self.job_id} has ended" + (f": {job.end_reason}" if job.end_reason else "")
+        return f"job {self.job_id} has ended" if isinstance(job, Unknown) else ""
+
+    def _close(self, code: int, why: str) -> None:
+        self._is_closed.set()
         for runtime in list(self._meshes):
             runtime.stop(STOP_GRACE, code, why)
 
@@ -151,8 +165,10 @@ class Allocation:
         return self
 
     def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
+        if os.getpid() != self._owner:  # a forked child that exits must not end its parent's job
+            return
         with self.resources:
-            self.stop_meshes(*outcome_of(error))
+            self._close(*outcome_of(error))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Allocation, tuple(getattr(self, each.name) for each in fields(self) if each.init)
@@ -193,8 +209,11 @@ class Allocation:
 
         Raises:
             SpecError: The shape is invalid or needs more nodes. The error lists every problem.
+            UsageError: The allocation was released, or its job has ended.
             LaunchError: The mesh cannot be started.
         """
+        if self._is_closed.is_set():
+            raise UsageError("the allocation was released, or its job has ended", "get a new one")
         per_host = dict(per_host or {"gpu": 1})
         processes_per_host = math.prod(per_host.values())
         _validate_shape(per_host, replicas, spares)
@@ -224,8 +243,9 @@ class Allocation:
             0o600,
         )
         mesh_state = MeshState(name, paths, layout, extent, policy)
-        files = RunFiles(mesh_state, self.kind, self.job_id)
-        runtime = Runtime(mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, temporary)
+        session = Session(mesh_id, self.job_id or f"L{os.getpid()}", self.hosts, task=array_task(self.environ or {}))
+        files = RunFiles(mesh_state, self.kind, session)
+        runtime = Runtime(mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, temporary, self._why_job_ends)
         started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
         self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]

@@ -7,6 +7,7 @@ action instead.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
@@ -93,8 +94,10 @@ class Decision:
 RESTART_LEVELS = {Action.RESTART: IN_PLACE, Action.RESTART_HOST: BY_STEP, Action.REPLACE: SPARE}
 
 
-def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int) -> Decision:
-    """Applies the restart policy to a failed process or node."""
+def decide(
+    now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int, progressed: float = math.inf
+) -> Decision:
+    """Applies the restart policy to a failed process or node. Restarts since `progressed` never expire."""
     past = [restart for restart in restarts if restart.slot == loss.slot]
     relevant = [restart for restart in past if restart.action is not Action.RESTART or restart.index == loss.index]
     replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
@@ -108,6 +111,7 @@ def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Po
         one_node=True,
         trial_since=replacement.t if replacement and replacement.trial else None,
         outage=None if since is None else now - since,
+        progressed=progressed,
     )
     remedy = restart_levels.choose(now, situation, policy)
     delay = _backoff(now, loss, past, policy)

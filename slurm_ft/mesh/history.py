@@ -21,7 +21,7 @@ from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.state import IN_PLACE, Replica, State
+from slurm_ft.core.state import IN_PLACE, RANKS_RUN, Replica, State
 from slurm_ft.core.state_json import state_json
 from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN
 from slurm_ft.mesh.errors import MeshFailure
@@ -35,6 +35,8 @@ from slurm_ft.wire import protocol
 from slurm_ft.wire.channel import HEARTBEAT
 
 LOG_TAIL_BYTES = 4000
+LOG_READ_TIMEOUT = 0.2
+IS_UP = RANKS_RUN | {State.FINISHED}
 
 
 class History:
@@ -79,8 +81,8 @@ class History:
     def end(self, code: int, why: str) -> None:
         if code == EXIT_TRY_AGAIN or code > 128:  # it was stopped, and has not failed
             self.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code)
-        then = State.DONE if code == EXIT_DONE else State.STOPPED
         for replica in self._events.state.replicas:
+            then = State.DONE if code == EXIT_DONE and replica.state in IS_UP else State.STOPPED
             self._training.sample(replica.id, last=True)
             if replica.state is not State.FAILED:
                 self._end_replica(replica.id, then, why)
@@ -138,9 +140,11 @@ class History:
             log = worker_log(paths.root, process.index, process.incarnation)
             self._files.thread.post(partial(_link, paths.rank_log(number, attempt, rank), log))
 
-    def process_failed(self, process: MeshProcess, failure: MeshFailure) -> None:
+    def process_failed(self, process: MeshProcess, failure: MeshFailure, output: str) -> None:
         number, rank = self._mesh.rank_of(process)
         self._training.sample(number, last=True)
+        if not self._replica(number).attempt:  # the replica may never start
+            self._files.thread.post(partial(_link, self._mesh.paths.rank_log(number, 1, rank), Path(failure.log)))
         self.record(
             Kind.RANK_FAILED,
             number,
@@ -151,8 +155,16 @@ class History:
             code=-failure.signal if failure.signal else failure.code,
             signal=signal_name(failure.signal) if failure.signal else None,
             log=failure.log,
-            traceback="" if failure.signal else read_log(Path(failure.log), -LOG_TAIL_BYTES),
+            traceback=output,
         )
+
+    def tail(self, log: Path) -> str:
+        """Returns the end of a log, or '' rather than hold up the recovery while the file system is stalled."""
+        tail: list[str] = []
+        if self._files.thread.busy_for < LOG_READ_TIMEOUT:
+            self._files.thread.post(lambda: tail.append(read_log(log, -LOG_TAIL_BYTES)))
+            self._files.thread.drain(LOG_READ_TIMEOUT)
+        return "".join(tail)
 
     def host_failed(self, slot: MeshSlot, cause: str, silence: float | None) -> None:
         """`silence` is the time since its last heartbeat, or None if its job step has exited."""
@@ -168,6 +180,10 @@ class History:
         self._end_replica(number, State.FAILED, failure.report())
 
     # Processes that train (rank.py)
+
+    def seconds_since_progress(self, number: int) -> float:
+        """Counts from the first progress of the last attempt that has made any."""
+        return self._clock() - self._replica(number).progressed
 
     def has_finished(self, number: int) -> bool:
         return self._replica(number).state is State.FINISHED
@@ -209,4 +225,5 @@ class History:
 
 def _link(link: Path, log: Path) -> None:
     link.parent.mkdir(parents=True, exist_ok=True)
+    link.unlink(missing_ok=True)
     link.symlink_to(os.path.relpath(log, link.parent))

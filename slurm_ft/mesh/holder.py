@@ -1,10 +1,11 @@
-"""Ends a job when its client is gone: `python -m slurm_ft.mesh.holder ADDRESS PORT GREETING`.
+"""Ends a job when its client is gone: `python -m slurm_ft.mesh.holder ADDRESS PORT GREETING PULSE_FILE`.
 
 A *holder* keeps a TCP connection to the client. One is the job's batch step, unless the client itself is. Another runs
 on the last node, because a job with --no-kill outlives the node of its batch step.
 
 A broken connection proves nothing, because the holder's own node may have been cut off while the client went on with a
-spare. The client is gone when its port refuses a new connection, or has not answered for UNREACHABLE_TIMEOUT.
+spare. The client is gone when its port refuses a new connection, or when it has neither answered nor changed its
+*pulse* file for UNREACHABLE_TIMEOUT.
 """
 
 from __future__ import annotations
@@ -14,13 +15,15 @@ import os
 import socket
 import sys
 import time
+from pathlib import Path
 from typing import NamedTuple
 
 from slurm_ft.slurm.client import SlurmClient, Unreachable
+from slurm_ft.util.files import read_log
 
 CONNECT_TIMEOUT = 20.0
 UNREACHABLE_TIMEOUT = 300.0
-RETRY_INTERVAL = 2.0
+RETRY_INTERVAL = 10.0
 EXIT_GRACE = 5.0
 """Seconds for the batch step to end the job by itself, and so with its own exit code."""
 KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}
@@ -32,6 +35,7 @@ class Client(NamedTuple):
     address: str
     port: int
     greeting: str
+    pulse: str
 
     def connect(self) -> socket.socket:
         """Raises ConnectionRefusedError if the client is gone, and another OSError if it is unreachable."""
@@ -50,6 +54,7 @@ class Client(NamedTuple):
 def hold(client: Client, job_id: str) -> None:
     """Returns once the client is gone."""
     reached_at = time.monotonic()
+    last_pulse = ""
     while True:
         try:
             with client.connect() as connection, contextlib.suppress(OSError):
@@ -58,7 +63,10 @@ def hold(client: Client, job_id: str) -> None:
         except ConnectionRefusedError:
             return
         except OSError:
-            if isinstance(SlurmClient().job(job_id), Unreachable):  # this node is the one that is cut off
+            pulse = read_log(Path(client.pulse), 0)
+            is_cut_off = pulse != last_pulse or isinstance(SlurmClient().job(job_id), Unreachable)
+            last_pulse = pulse
+            if is_cut_off:
                 reached_at = time.monotonic()
             if time.monotonic() - reached_at > UNREACHABLE_TIMEOUT:
                 return
@@ -66,8 +74,8 @@ def hold(client: Client, job_id: str) -> None:
 
 
 def main() -> None:
-    address, port, greeting = sys.argv[1:]
-    client = Client(address, int(port), greeting)
+    address, port, greeting, pulse = sys.argv[1:]
+    client = Client(address, int(port), greeting, pulse)
     job_id = os.environ["SLURM_JOB_ID"]
     client.connect().close()  # if only this node cannot reach the client, that is no reason to end the job
     hold(client, job_id)

@@ -11,30 +11,35 @@ import os
 import secrets
 import signal
 import socket
+import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
+from slurm_ft.errors import EXIT_LAUNCH, LaunchError, RunFailed
+from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.mesh import holder
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.tether import Tether
 from slurm_ft.observe.jobs import JobWatch
+from slurm_ft.observe.text import plural
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm.client import JobView, SlurmClient, SubmittedJob, Unknown
+from slurm_ft.slurm.client import JobView, SlurmClient, SubmittedJob
 from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.placement import head_address
 from slurm_ft.util import private
-from slurm_ft.util.files import read_log
+from slurm_ft.util.files import read_log, write_json
 from slurm_ft.wire.peer_stream import address_towards
 
 POLL_INTERVAL = 0.2
+SRUN_TIMEOUT = 120.0
+"""The first job step on a node may have to wait for its prolog."""
 LOCAL_MINUTES = 365 * 24 * 60
 """The time limit of a local job, which submitit requires."""
 MAX_ROUTES = 8
@@ -72,6 +77,7 @@ class RunClient:
     function: Callable[..., Any]
     args: tuple[Any, ...]
     runs: str
+    placeholder: str = ""
     local_nodes: int = 0
     visible_gpus: str | None = None
 
@@ -90,9 +96,14 @@ class RunClient:
                 os.environ["CUDA_VISIBLE_DEVICES"] = self.visible_gpus
             return Allocation.local(self.local_nodes)
         allocation = Allocation.here()
+        placeholder = RunPaths(self.placeholder.replace("%j", allocation.job_id))
+        with contextlib.suppress(OSError):
+            placeholder.submitted.unlink()
+            placeholder.root.rmdir()
         if len(allocation.hosts) > 1:
-            log = Path(os.environ["SUBMITIT_FOLDER"], f"{allocation.job_id}_holder.log")
-            Tether(allocation.address).start_holder(allocation.hosts[-1], os.environ, log)
+            folder = Path(os.environ["SUBMITIT_FOLDER"])
+            log = folder / f"{allocation.job_id}_holder.log"
+            Tether(allocation.address, folder).start_holder(allocation.hosts[-1], os.environ, log)
         return allocation
 
 
@@ -121,7 +132,7 @@ def _raise_stopped(number: int, frame: object) -> None:
 
 def allocate(request: slurm_job.JobRequest, partition: str, notify: Callable[[str], None]) -> Allocation:
     """Submits a job, and waits until it has contacted this process. Any exception cancels the job."""
-    tether = Tether(client_address(partition))
+    tether = Tether(client_address(partition), request.folder)
     environ_file = request.folder / f"{secrets.token_hex(8)}_environ.json"
     with contextlib.ExitStack() as stack:
         stack.callback(tether.close)
@@ -129,17 +140,57 @@ def allocate(request: slurm_job.JobRequest, partition: str, notify: Callable[[st
         job, _ = slurm_job.submit_callable(request, Hold(tether.client, str(environ_file)))
         slurm = SlurmClient(cluster=job.cluster)
         stack.callback(slurm.cancel, job.job_id)  # if Slurm is unreachable, the holders end the job
-        notify(f"submitted job {job.job_id} for {request.spec.hosts} nodes")
-        environ = _await_contact(request, job, tether, environ_file, notify)
+        with _cancelling_at_death(job):
+            notify(f"submitted job {job.job_id} for {plural(request.spec.hosts, 'node')}")
+            environ = _await_contact(request, job, tether, environ_file, notify)
         hosts = tuple(expand(environ["SLURM_JOB_NODELIST"]))
+        _check_srun(hosts[-1], environ)
         runs = str(request.folder.parent)
         allocation = Allocation(hosts, "slurm", tether.client.address, job.job_id, environ, runs, is_remote=True)
-        tether.on_disconnect = lambda: _stop_if_ended(allocation, slurm)
+        tether.on_disconnect = allocation.check_job
         if len(hosts) > 1:
             tether.start_holder(hosts[-1], environ, request.folder / f"{job.job_id}_holder.log")
         notify(f"job {job.job_id} has started on {environ['SLURM_JOB_NODELIST']}")
         allocation.resources.push(stack.pop_all())
     return allocation
+
+
+@contextlib.contextmanager
+def _cancelling_at_death(job: SubmittedJob) -> Iterator[None]:
+    """A job that waits in the queue has no holder yet. So a shell cancels it if its input ends without a line."""
+    scancel = ["scancel", *([f"--clusters={job.cluster}"] if job.cluster else []), job.job_id]
+    argv = ["/bin/sh", "-c", 'read -r line || exec "$@"', "sh", *scancel]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True) as shell:
+        try:
+            yield
+        finally:
+            shell.communicate(b"\n")
+
+
+def _check_srun(host: str, environ: Mapping[str, str]) -> None:
+    """The nodes connect to each srun of this machine, on other ports than the holder's. Raises LaunchError."""
+    options = ("--gres=none", NO_FABRIC, "--exact", *PROBE_OPTIONS)
+    argv = helper_argv(site_allocation(environ), "sft-probe", [host], ["true"], *options)
+    try:
+        result = subprocess.run(argv, env=step_environment(environ, ""), capture_output=True, timeout=SRUN_TIMEOUT)
+        problem = result.stderr.decode(errors="replace").strip() if result.returncode else ""
+    except subprocess.TimeoutExpired:
+        problem = f"srun has not finished within {SRUN_TIMEOUT:g} s"
+    if problem:
+        raise LaunchError(
+            f"this machine cannot start a job step on {host}: {problem.splitlines()[-1]}",
+            "the nodes must be able to connect to srun here (SrunPortRange); if they cannot, use Cluster.launch",
+        )
+
+
+def launch(request: slurm_job.JobRequest, client: RunClient) -> Any:
+    """Returns submitit's Job. Until that starts, a folder stands in for its runs, so that the commands find it."""
+    job, handle = slurm_job.submit_callable(request, replace(client, placeholder=request.run_dir))
+    paths = RunPaths(request.run_dir.replace("%j", job.job_id))
+    with slurm_job.after_submission([job]):
+        paths.root.mkdir(exist_ok=True)
+        write_json(paths.submitted, {"name": request.spec.name, "job_id": job.job_id})
+    return handle
 
 
 def client_address(partition: str) -> str:
@@ -180,10 +231,3 @@ def _why_no_contact(log: Path, job: SubmittedJob) -> LaunchError:
     reasons = [view.state.description, view.end_reason] if isinstance(view, JobView) else []
     why = "; ".join(filter(None, [*reasons, last_line]))
     return LaunchError(f"job {job.job_id} ended before it contacted this process: {why}", f"see {log}")
-
-
-def _stop_if_ended(allocation: Allocation, slurm: SlurmClient) -> None:
-    """Without this, the meshes would use up their restarts on a job that is gone."""
-    view = slurm.job(allocation.job_id)
-    if isinstance(view, Unknown) or (isinstance(view, JobView) and view.state.is_ending):
-        allocation.stop_meshes(EXIT_TRY_AGAIN, f"job {allocation.job_id} has ended")

@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Iterator, Mapping
 from typing import Any, NoReturn
 
+from slurm_ft import env
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.network import free_port
@@ -24,10 +25,12 @@ from slurm_ft.errors import EXIT_FAILED, UsageError
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.link import link
 from slurm_ft.mesh.worker_context import Context, context, meet
+from slurm_ft.node.interfaces import GLOO
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import hooks
 from slurm_ft.train.runtime import automatic, progress
 from slurm_ft.wire.channel import HEARTBEAT
+from slurm_ft.wire.state_network import StateNetwork, select_network
 
 
 @contextlib.contextmanager
@@ -39,7 +42,7 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     Training steps, commits and heals appear in `slurm-ft status` and `slurm-ft report`.
 
     Args:
-        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model.
+        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model. It must serve only them.
         timeout: Seconds to wait for the replica's other processes.
 
     Raises:
@@ -75,7 +78,7 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
         adapters=False,  # they need an agent and a keeper
         **config["rank_settings"],
     )
-    with _environment(rank_environment(os.environ, identity, {}, [address])):
+    with _environment(_variables(identity)):
         reporter.begin(identity.attempt, rank)
         _install_hooks()
         try:
@@ -86,6 +89,27 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
         except BaseException as error:
             _exit(error)
     reporter.finish(rank)
+
+
+def _variables(identity: RankContext) -> dict[str, str]:
+    variables = rank_environment(os.environ, identity, {}, [identity.first_host])
+    if (network := _fast_network()).address:
+        variables = {GLOO: network.interface, **variables, env.STATE_ADDRESS: network.address}
+    # Lineage is on (train/replicas/fencing.py). No quorum needs confirmation, because the client has no successor.
+    return variables | {env.MAJORITY: "1"}
+
+
+@functools.cache
+def _fast_network() -> StateNetwork:
+    config = link().config
+    nodes = config["sizes"][0] * config["sizes"][1]
+    if nodes == 1:
+        return StateNetwork()
+    role = f"worker{config['local']}"
+    network = select_network(RunPaths(config["folder"]), os.environ, config["host"], role, config["address"], nodes)
+    if network.warning:
+        print(f"slurm-ft: warning: {network.warning}", file=sys.stderr)
+    return network
 
 
 def _members(current: Context) -> range:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import socket
 import sys
@@ -15,6 +14,7 @@ from slurm_ft.controller.event_writer import CLOSE_TIMEOUT, EventWriter
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import InjectRequest, consume_flag, consume_injections
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.launch.base import Session
 from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
 from slurm_ft.run_folder import lease
@@ -26,14 +26,15 @@ from slurm_ft.util.io_thread import IOThread
 class RunFiles:
     """`cluster` is the kind of the allocation. After the constructor, only threads touch the file system."""
 
-    def __init__(self, mesh_state: MeshState, cluster: str, job_id: str) -> None:
+    def __init__(self, mesh_state: MeshState, cluster: str, session: Session) -> None:
         self._paths = mesh_state.paths
         hosts = len(mesh_state.slots) // mesh_state.replicas
         replica = ReplicaSpec((sys.executable, *sys.argv[:1]), hosts, mesh_state.per_host)
         name = re.sub(r"[^\w.=+-]", "_", mesh_state.name)[:100]
         self.spec = RunSpec(name, replica, mesh_state.replicas, len(mesh_state.spares), cluster, mesh_state.policy)
         write_json(self._paths.spec, self.spec.to_json(), 0o600)
-        self._lease = lease.acquire(self._paths.lease, socket.gethostname(), job_id or f"L{os.getpid()}")
+        session.write(self._paths)
+        self._lease = lease.acquire(self._paths.lease, socket.gethostname(), session.job_id)
         self.claim = self._lease.claim
         self.recorder = Recorder(EventWriter(EventLog(self._paths.events)), lease.LeaseHolder())
         self.thread = IOThread("slurm-ft-mesh-files")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import os
 import shutil
 import signal
@@ -18,7 +19,7 @@ import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, LaunchError, UsageError
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, LaunchError, UsageError
 from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh import requests
 from slurm_ft.mesh.call import Call
@@ -32,6 +33,7 @@ from slurm_ft.mesh.supervisor import Supervisor
 from slurm_ft.mesh.values import log
 from slurm_ft.mesh.wire import ClientSocket
 from slurm_ft.util.aio import Tasks
+from slurm_ft.util.io_thread import IOThread
 
 R = TypeVar("R")
 
@@ -75,6 +77,7 @@ class Runtime:
     """The state, call router and supervisor that a mesh shares with all its slices.
 
     Other threads may read `mesh_state`. If `temporary` is set, stopping the mesh removes its directory.
+    `why_job_ends` blocks, and returns '' unless the mesh's job is ending.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Runtime:
         owner: object,
         fault_hook: Handler,
         temporary: bool,
+        why_job_ends: Callable[[], str],
     ) -> None:
         self.mesh_state = mesh_state
         self._temporary = temporary
@@ -93,10 +97,12 @@ class Runtime:
         self._files = files
         self._history = History(mesh_state, files, mesh_id)
         self.supervisor = Supervisor(mesh_state, self.router, self._history, mesh_id, launcher, owner, fault_hook)
+        self.supervisor.stops_if_job_ends = self._stop_if_job_ends
+        self._why_job_ends = why_job_ends
         self.loop = _get_loop()
         self._stop_lock = threading.Lock()
         self.stopped = False
-        self._why_stopped = ""
+        self._outcome = EXIT_DONE, ""
         self._tasks = Tasks(
             lambda error: log.error("mesh %s: internal slurm-ft error", mesh_state.name, exc_info=error)
         )
@@ -120,11 +126,15 @@ class Runtime:
     def check(self) -> None:
         """Raises UsageError if the mesh was stopped or the caller is a forked child."""
         self._check_process()
-        if self.stopped:
-            raise UsageError(
-                f"the mesh {self.mesh_state.name} was stopped{self._why_stopped}",
-                "create a new one with `Allocation.processes`",
-            )
+        if not self.stopped:
+            return
+        code, why = self._outcome
+        stopped = f"the mesh {self.mesh_state.name} was stopped"
+        if not why:
+            raise UsageError(stopped, "create a new one with `Allocation.processes`")
+        error = UsageError(f"{stopped}, because {why}")
+        error.exit_code = code  # type: ignore[misc]  # so that a program can exit as its run has
+        raise error
 
     def _check_process(self) -> None:
         if os.getpid() != self.loop.pid:
@@ -133,16 +143,25 @@ class Runtime:
                 "use it in the parent, or start the child with the `spawn` method and a mesh of its own",
             )
 
+    def _stop_in_background(self, code: int, why: str) -> None:
+        threading.Thread(target=self.stop, args=(STOP_GRACE, code, why), name="slurm-ft-mesh-stop", daemon=True).start()
+
     def _on_stop_request(self) -> None:
-        arguments = STOP_GRACE, 128 + signal.SIGTERM, "the user requested a stop"
-        threading.Thread(target=self.stop, args=arguments, name="slurm-ft-mesh-stop", daemon=True).start()
+        self._stop_in_background(128 + signal.SIGTERM, "the user requested a stop")
+
+    async def _stop_if_job_ends(self) -> bool:
+        with contextlib.closing(IOThread("slurm-ft-mesh-job")) as thread:
+            why = await thread.do(self._why_job_ends)
+        if why:
+            self._stop_in_background(EXIT_TRY_AGAIN, why)
+        return bool(why)
 
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
         """Stops all workers: idle ones immediately, busy ones after `grace` seconds. `code` is the run's exit code."""
         self._check_process()
         with self._stop_lock:
             if not self.stopped:
-                self._why_stopped = why and f", because {why}"
+                self._outcome = code, why
                 self.stopped = True
                 try:
                     self.loop.run(self._stop(grace))

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import signal
 import sys
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +37,7 @@ from slurm_ft.util.processes import signal_name
 CHECK_INTERVAL = 0.5
 """Seconds between heartbeat checks."""
 PAUSE_THRESHOLD = 2.0
+LOGGED_LINES = 3
 HANDLER_TIMEOUT = 60.0
 """Seconds after which recovery continues without a failure handler's result."""
 STATE_AFTER = {
@@ -66,6 +69,8 @@ class Supervisor:
         self._owner = owner
         self._fault_hook = fault_hook
         self.handlers: list[Handler] = []
+        self.stops_if_job_ends: Callable[[], Awaitable[bool]]
+        """Asks Slurm. If the job is ending, it starts to stop the mesh and returns True."""
 
     def start(self) -> None:
         """Launches a host process on every node and starts monitoring heartbeats."""
@@ -120,6 +125,7 @@ class Supervisor:
             process.state = ProcessState.UP
             process.pid = header["pid"]
             process.failure = None
+            process.restart_requested = False  # its whole node may have been restarted instead
             self._history.started(self._state.rank_of(process)[0])
             self._router.on_up(process)
 
@@ -148,8 +154,9 @@ class Supervisor:
         cause = f"killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
         exit_status = {"signal": -code} if code < 0 else {"code": code}
         failure = self._mark_lost([process], cause, "process", **exit_status)
-        self._history.process_failed(process, failure)
-        self._start_recovery(loss, self._supervise(loss, failure))
+        output = "" if failure.signal else self._history.tail(Path(failure.log))
+        self._history.process_failed(process, failure, output)
+        self._start_recovery(loss, self._supervise(loss, failure, output))
 
     # Failures and recovery.
 
@@ -164,8 +171,7 @@ class Supervisor:
             mesh_state.name, points, host, cause, kind=kind, incarnation=first.incarnation, log=log_file, **exit_status
         )
         replica, _ = mesh_state.rank_of(first)
-        is_coupled = replica in mesh_state.coupled
-        ranks = mesh_state.processes_of_replica(replica) if is_coupled else []
+        ranks = mesh_state.processes_of_replica(replica) if replica in mesh_state.coupled else []
         siblings = [process for process in ranks if process.state is ProcessState.UP and process not in lost]
         for process in (*lost, *siblings):
             process.state = ProcessState.RECOVERING
@@ -175,16 +181,29 @@ class Supervisor:
             self._router.on_lost(process, failure)
         for process in siblings:
             self._kill_and_restart(process)
-        # Collectives with the lost processes would otherwise wait for their timeout.
-        indices = [process.index for process in (*lost, *siblings)]
-        member = self._history.torchft_id(replica) if is_coupled else None
-        mesh_state.send(range(mesh_state.extent.size), {"k": "lost", "indices": indices, "member": member})
+        self._announce_loss([*lost, *siblings])
         return failure
+
+    def _announce_loss(self, lost: list[MeshProcess]) -> None:
+        """Takes processes of one replica. Collectives with them would otherwise wait for their timeout."""
+        replica, _ = self._state.rank_of(lost[0])
+        member = self._history.torchft_id(replica) if replica in self._state.coupled else None
+        message = {"k": "lost", "indices": [process.index for process in lost], "member": member}
+        self._state.send(range(self._state.extent.size), message)
 
     def _kill_and_restart(self, process: MeshProcess) -> None:
         """Takes a process that is marked as lost. Its restart costs no budget."""
         process.restart_requested = True
         self._state.send_command(process, "kill")
+        self._steps.spawn(self._enforce_exit_timeout(process, process.incarnation))
+
+    async def _enforce_exit_timeout(self, process: MeshProcess, incarnation: int) -> None:
+        """A process that is stuck in the GPU driver survives SIGKILL."""
+        timeout = self._state.policy.launch_timeout
+        await asyncio.sleep(timeout)
+        is_awaited = process.restart_requested and process.state is ProcessState.RECOVERING
+        if is_awaited and process.incarnation == incarnation:
+            self._on_host_lost(self._state.slot_of(process), f"a killed process has not exited within {timeout:g} s")
 
     def _on_host_lost(self, slot: MeshSlot, cause: str, silent: bool = False) -> None:
         if self._state.stopping or slot.state in (*TERMINAL_STATES, ProcessState.RECOVERING):
@@ -210,7 +229,8 @@ class Supervisor:
 
         self._steps.spawn(guarded())
 
-    async def _supervise(self, loss: Loss, failure: MeshFailure) -> None:
+    async def _supervise(self, loss: Loss, failure: MeshFailure, output: str = "") -> None:
+        """`output` is the end of the failed process's log."""
         slot = self._state.slots[loss.slot]
         affected = self._affected(loss)
 
@@ -224,6 +244,8 @@ class Supervisor:
             return self._state.stopping or incarnations() != before or not recovering
 
         log.warning("%s", failure.report())
+        if last_lines := output.strip().splitlines()[-LOGGED_LINES:]:
+            log.warning("%s ends with:\n  %s", failure.log, "\n  ".join(last_lines))
         decision = await self._decide(loss, failure)
         if superseded():
             return
@@ -254,7 +276,22 @@ class Supervisor:
             )
             if decision is not None:
                 return decision
-        return decide(time.monotonic(), loss, mesh_state.restarts, mesh_state.policy, len(mesh_state.spares))
+        return self._decide_by_policy(loss)
+
+    def _decide_by_policy(self, loss: Loss) -> Decision:
+        mesh_state = self._state
+        now = time.monotonic()
+        replica = mesh_state.replica_of_slot(mesh_state.slots[loss.slot])
+        if replica not in mesh_state.coupled:
+            return decide(now, loss, mesh_state.restarts, mesh_state.policy, len(mesh_state.spares))
+        # Chance decides which rank of a failing training exits first, so they share one budget.
+        shared = [
+            replace(past, slot=loss.slot, index=None if past.index is None else loss.index)
+            for past in mesh_state.restarts
+            if mesh_state.replica_of_slot(mesh_state.slots[past.slot]) == replica
+        ]
+        progressed = now - self._history.seconds_since_progress(replica)
+        return decide(now, loss, shared, mesh_state.policy, len(mesh_state.spares), progressed)
 
     def _execute(self, loss: Loss, action: Action) -> None:
         """Restarts a process or node. It does not charge the restart budget, so manual restarts use it too."""
@@ -288,6 +325,8 @@ class Supervisor:
             self._router.abandon(process)
         if affected and affected[0].failure is not None:
             self._history.given_up(affected[0].failure, affected[0])
+        if affected and action is Action.SHRINK:  # it may have killed healthy processes
+            self._announce_loss(affected)
         if action is Action.SHRINK:
             self._state.generation += 1
             for other in self._state.slots:
@@ -372,11 +411,20 @@ class Supervisor:
         self._history.launched(slot)
 
         def on_exit(ended: Ended) -> None:
-            self._on_host_lost(slot, f"{ended.what}{_last_line(log_file)}")
+            cause = f"{ended.what}{_last_line(log_file)}"
+            if ended.code == 128 + signal.SIGTERM and not self._state.stopping:
+                self._steps.spawn(self._on_step_terminated(slot, incarnation, cause))
+            else:
+                self._on_host_lost(slot, cause)
 
         request = HostStep(paths, name, (slot.host,), log_file, argv)
         if self._steps.launch(number, request, on_exit, on_error=partial(self._on_host_lost, slot)):
             self._steps.spawn(self._enforce_host_start_timeout(slot, incarnation))
+
+    async def _on_step_terminated(self, slot: MeshSlot, incarnation: int, cause: str) -> None:
+        """Slurm terminates all job steps when the job is cancelled or reaches its time limit. That is no failure."""
+        if not await self.stops_if_job_ends() and slot.incarnation == incarnation:
+            self._on_host_lost(slot, cause)
 
     async def _enforce_host_start_timeout(self, slot: MeshSlot, incarnation: int) -> None:
         timeout = self._state.policy.launch_timeout

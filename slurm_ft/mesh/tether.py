@@ -9,6 +9,7 @@ import selectors
 import socket
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -23,34 +24,44 @@ from slurm_ft.launch.slurm.srun_command import (
     step_environment,
 )
 from slurm_ft.mesh import holder
+from slurm_ft.util.files import write_atomic
+
+PULSE_INTERVAL = 30.0
+ACCEPT_PAUSE = 1.0
 
 _open: weakref.WeakSet[Tether] = weakref.WeakSet()
 
 
 class Tether:
-    """Listens on `address`. A thread calls `on_disconnect` when a holder has gone, as at the end of the job."""
+    """Listens on `address`, and keeps a pulse file in the shared `folder`.
 
-    def __init__(self, address: str) -> None:
+    A thread calls `on_disconnect` when a holder has gone, as at the end of the job.
+    """
+
+    def __init__(self, address: str, folder: Path) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
             self._listener = socket.create_server((address, 0), family=family)
         except OSError as error:
             raise LaunchError(f"cannot listen on {address}: {error.strerror}", "check SLURM_FT_ADDRESS") from None
-        self.client = holder.Client(address, self._listener.getsockname()[1], secrets.token_hex(8))
+        greeting = secrets.token_hex(8)
+        port = self._listener.getsockname()[1]
+        self.client = holder.Client(address, port, greeting, str(folder / f"{greeting}.pulse"))
+        self._closed = threading.Event()
         self.was_contacted = False
         self.on_disconnect: Callable[[], None] = lambda: None
         self._sockets = {self._listener}
         _open.add(self)
         threading.Thread(target=self._serve, name="slurm-ft-tether", daemon=True).start()
+        threading.Thread(target=self._beat, name="slurm-ft-pulse", daemon=True).start()
 
     def _serve(self) -> None:
-        with selectors.DefaultSelector() as selector, contextlib.suppress(OSError):  # `close` fails the accept
+        with selectors.DefaultSelector() as selector:
             selector.register(self._listener, selectors.EVENT_READ)
-            while True:
+            while not self._closed.is_set():
                 for key, _ in selector.select():
                     if key.fileobj is self._listener:
-                        connection = self._accept()
-                        selector.register(connection, selectors.EVENT_READ, connection)
+                        self._accept(selector)
                     else:  # holders send nothing
                         selector.unregister(key.fileobj)
                         self._sockets.remove(key.data)
@@ -58,13 +69,26 @@ class Tether:
                         self.on_disconnect()
         self._close_sockets()
 
-    def _accept(self) -> socket.socket:
-        connection, _ = self._listener.accept()
+    def _accept(self, selector: selectors.BaseSelector) -> None:
+        try:
+            connection, _ = self._listener.accept()
+        except OSError:  # such as too many open files, which must not end the job
+            self._closed.wait(ACCEPT_PAUSE)
+            return
         self._sockets.add(connection)
+        selector.register(connection, selectors.EVENT_READ, connection)
         with contextlib.suppress(OSError):
             connection.sendall(self.client.greeting.encode())
         self.was_contacted = True
-        return connection
+
+    def _beat(self) -> None:
+        """Has its own thread, because the file system may stall."""
+        pulse = Path(self.client.pulse)
+        while not self._closed.wait(PULSE_INTERVAL):
+            with contextlib.suppress(OSError):
+                write_atomic(pulse, str(time.time()))
+        with contextlib.suppress(OSError):
+            pulse.unlink()
 
     def start_holder(self, host: str, environ: Mapping[str, str], log: Path) -> None:
         """Starts a holder in a job step of the job that `environ` describes."""
@@ -75,8 +99,9 @@ class Tether:
         threading.Thread(target=srun.wait, name="slurm-ft-holder", daemon=True).start()
 
     def close(self) -> None:
+        self._closed.set()
         with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _close_sockets(self) -> None:
         for each in list(self._sockets):

@@ -40,6 +40,13 @@ def describe_job(paths: RunPaths, status: RunStatus) -> str:
     return f"Slurm did not respond to a query for job {job}: {response.reason}"
 
 
+def running_job(paths: RunPaths, status: RunStatus) -> str:
+    """Returns the ID to pass to scancel if Slurm reports that the run's job has not begun to end, or ""."""
+    job = job_of(paths, status)
+    response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
+    return response.array_id or job if isinstance(response, JobView) and not response.state.is_ending else ""
+
+
 def was_cancelled(paths: RunPaths, status: RunStatus) -> bool:
     """Returns whether Slurm reports the run's job as cancelled."""
     job = job_of(paths, status)

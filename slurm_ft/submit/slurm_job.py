@@ -202,7 +202,7 @@ def _extract_sbatch_error(text: str) -> str:
     return strip_error_prefixes(" ".join(lines) or text)
 
 
-def check_shared(run_dir: Path, hosts: int | None) -> None:
+def check_shared(run_dir: Path, hosts: int | None, hint: str = "") -> None:
     """Raises UsageError if the run folder of a multi-node run appears to be on a node-local disk.
 
     `hosts` is None if the number of nodes is unknown.
@@ -213,7 +213,8 @@ def check_shared(run_dir: Path, hosts: int | None) -> None:
     if may_span_nodes and any(resolved == prefix or resolved.startswith(f"{prefix}/") for prefix in local):
         raise UsageError(
             f"the run folder `{run_dir}` is on a node-local disk, which the job's other nodes cannot access",
-            "choose one on a shared file system with --run-dir or --runs (or pass --local-run-dir if it is shared)",
+            hint
+            or "choose one on a shared file system with --run-dir or --runs (or pass --local-run-dir if it is shared)",
         )
 
 

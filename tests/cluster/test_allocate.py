@@ -6,12 +6,13 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
 from slurm_ft import Cluster, LaunchError, Run
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh import holder, jobs
+from slurm_ft.mesh import jobs
 from tests.waiting import wait_until
 
 CLIENT = """
@@ -23,6 +24,9 @@ with Cluster("slurm", shared=True, time="5", **hold).allocate(2, "client") as al
     if os.fork() == 0:  # a data loader's worker that is left behind
         sys.stdin.read()
         os._exit(0)
+    if (child := os.fork()) == 0:
+        sys.exit()  # it leaves the block
+    os.waitpid(child, 0)
     print("ready", file=sys.stderr)
     time.sleep(600)
 """
@@ -73,6 +77,16 @@ def test_meshes_stop_when_the_job_is_cancelled(slurm, how, code):
         assert (run.wait(60), slurm()) == (code, [])
         with pytest.raises(UsageError, match="was stopped, because"):
             mesh.call(where)
+        assert not run.report().incidents
+    with pytest.raises(UsageError, match="was released"):
+        allocation.processes()
+
+
+def test_launched_job_can_be_cancelled_while_it_waits(slurm):
+    job = cluster(hold=True).launch(print, nodes=1, name="client")
+    assert Run.attach(job.job_id).status().state() == "WAITING"
+    Run.attach("last").cancel()
+    assert not slurm()
 
 
 @contextlib.contextmanager
@@ -86,17 +100,19 @@ def client(mode, until):
             process.kill()
 
 
-def test_ctrl_c_takes_a_waiting_job_out_of_the_queue(slurm):
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
+def test_waiting_job_leaves_the_queue_with_its_client(slurm, number):
     with client("pending", until="is pending: ") as process:
         assert slurm() == ["PENDING"]
-        process.send_signal(signal.SIGINT)
+        process.send_signal(number)
         process.wait(60)
-    assert not slurm()
+    wait_until(lambda: not slurm())
 
 
 @pytest.mark.parametrize("loses_batch_node", [False, True])
 def test_death_of_the_client_ends_the_job(slurm, devcluster, loses_batch_node):
     with client("running", until="ready") as process, contextlib.ExitStack() as stack:
+        assert slurm() == ["RUNNING"]
         if loses_batch_node:
             wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()))
             (host,) = slurm("BatchHost")
@@ -116,10 +132,16 @@ def test_errors_say_why_the_job_has_made_no_contact(slurm, monkeypatch):
         cluster(setup=("echo no such module >&2; exit 1",)).allocate(1, "client")
 
     real = jobs.Hold
-    monkeypatch.setattr(jobs, "Hold", lambda client, file: real(holder.Client(client.address, 1, ""), file))
+    monkeypatch.setattr(jobs, "Hold", lambda client, file: real(client._replace(port=1), file))
     with pytest.raises(LaunchError, match=r"cannot reach this process: .*port 1: .*refused") as raised:
         cluster().allocate(1, "client")
     assert "SLURM_FT_ADDRESS" in raised.value.hint
+
+    monkeypatch.setattr(jobs, "Hold", real)
+    monkeypatch.setattr(jobs, "SRUN_TIMEOUT", 0.0)
+    with pytest.raises(LaunchError, match="cannot start a job step on node"):
+        cluster().allocate(1, "client")
+    assert not slurm()
 
 
 def launched(allocation, seconds):
@@ -137,8 +159,9 @@ def test_launched_client_runs_once_and_can_be_cancelled(slurm, monkeypatch):
     assert len(set(job.result())) == 2
     assert job.stdout().count("started on") == 1
     assert Run.attach(job.job_id).exit_code == 0
+    assert len(list(Path("runs").glob("[!.]*"))) == 1
 
     job = cluster().launch(launched, 600, nodes=2, name="client")
     wait_until(lambda: "started on" in (job.stdout() or ""))
     job.cancel()
-    assert Run.attach(job.job_id).wait(60) == 143
+    assert Run.attach(job.job_id).wait(60) in (75, 143)  # Slurm signals the job steps and the client

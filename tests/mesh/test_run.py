@@ -69,7 +69,7 @@ def crash():
     os._exit(3)
 
 
-def test_a_process_that_is_given_up_and_the_programs_error_are_in_the_report(allocation):
+def test_a_process_that_is_given_up_and_the_programs_error_are_in_the_report(allocation, caplog):
     policy = Policy(in_place=Budget(1, 600.0), step=Budget(0, 600.0), backoff=0.0)
     with pytest.raises(MeshFailure), allocation.processes(replicas=3, policy=policy) as mesh:
         for _ in range(3):
@@ -78,6 +78,7 @@ def test_a_process_that_is_given_up_and_the_programs_error_are_in_the_report(all
     assert incidents(mesh) == [("2-0", "exit 3", "in place", "healed"), ("2-0", "exit 3", "", "given up")]
     printed = command("report")
     assert "FAILED:1" in printed and "MeshFailure" in printed and "out of luck" in printed
+    assert "ends with:\n  out of luck" in caplog.text
 
 
 def train(fault=""):
@@ -118,6 +119,30 @@ def test_the_ranks_of_a_replica_fail_and_restart_together(tmp_path, fault, cause
     result = Run(mesh.folder).report()
     assert ("ValueError: a bad batch" in result.incidents[0].traceback) == (fault == "raise")
     assert [(row.state, row.step, row.loss) for row in result.status.replicas] == [("DONE", 7, 0.5)] * 2
+
+
+def fail_in(rank):
+    with as_rank():
+        if os.environ["RANK"] == str(rank):
+            raise ValueError("a bad batch")
+        time.sleep(600)
+
+
+def test_the_ranks_of_a_replica_share_one_budget_and_outlast_the_restart_of_their_node(make_mesh):
+    policy = Policy(in_place=Budget(2, 600.0), step=Budget(1, 600.0), backoff=0.0)
+    mesh = make_mesh(1, 4, policy=policy)
+    for rank in range(4):  # the last one was only a sibling when its node was restarted
+        assert len(mesh.call(fail_in, rank).get(60).failed()) == 4
+    wait_until(lambda: mesh.states().item(replica=0, host=0, gpu=3) == "failed")
+
+
+def test_a_process_that_cannot_start_is_in_the_report_and_the_logs(allocation, tmp_path):
+    (tmp_path / "dies.py").write_text("import os\nos.register_at_fork(after_in_child=lambda: os._exit(4))")
+    policy = Policy(in_place=Budget(0, 600.0), step=Budget(0, 600.0))
+    environment = {"PYTHONPATH": str(tmp_path)}
+    with allocation.processes(replicas=3, preload=["dies"], environment=environment, policy=policy) as mesh:
+        assert len(mesh.initialized.get(60).failed()) == 3
+    assert sorted(incidents(mesh)) == [(f"{replica}-0", "exit 4", "", "given up") for replica in range(3)]
 
 
 def hosts_of(allocation, greeting):

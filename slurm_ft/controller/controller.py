@@ -169,6 +169,7 @@ class Controller:
         job_id = launcher.allocation.slurm_id if launcher.allocation else ""
         self.preemption = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
         self.stopper.check_preemption = self.preemption.on_signal
+        self.stopper.is_job_step = bool(job_id) and self.lease.claim.silence > 0
         save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers)
         self.write_behind.list_stored = partial(stored_checkpoints, paths, spec)

@@ -70,8 +70,10 @@ class PreemptionCheck:
             self._answering = self._asking
             self._asking = set()
             preemption = await self._find_preemption()
-            if preemption is not None and self.stopper.supervisor.state.ended is None:
-                self.stopper.preempted(preemption)
+            if self.stopper.supervisor.state.ended is None:
+                self.stopper.signal_explained(preemption)
+                if preemption is not None:
+                    self.stopper.preempted(preemption)
             if preemption is not None:  # two slow queries in a row would outlast the agents' wait
                 self._answering |= self._asking
                 self._asking = set()

@@ -37,6 +37,9 @@ class Stopper:
     """The preemption of the job, once it is known."""
     check_preemption: Callable[[], None] = lambda: None
     """Called after a signal that may have come from Slurm."""
+    is_job_step: bool = False
+    """Whether the head has replaced the batch script's. It then gets the SIGTERM that begins a grace time."""
+    _unexplained_signal: str = ""
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -98,6 +101,20 @@ class Stopper:
 
     def _on_signal(self, why: str, code: int) -> None:
         """Runs in the asyncio loop like any other callback, and not in a signal handler."""
+        if self.is_job_step and self.supervisor.state.stop and code == 128 + signal.SIGTERM:
+            self._unexplained_signal = why  # it must not cut the checkpoint short if there is time for that
+        else:
+            self._obey_signal(why, code)
+        self.check_preemption()
+
+    def signal_explained(self, preemption: Preemption | None) -> None:
+        """Takes the result of `check_preemption`."""
+        why = self._unexplained_signal
+        self._unexplained_signal = ""
+        if why and (preemption is None or preemption.is_killing):
+            self._obey_signal(why, 128 + signal.SIGTERM)
+
+    def _obey_signal(self, why: str, code: int) -> None:
         state = self.supervisor.state
         is_warning = code == EXIT_TRY_AGAIN  # of a time limit or a preemption
         is_local_cancel = self.local and code == 128 + signal.SIGTERM
@@ -107,4 +124,3 @@ class Stopper:
         if state.stop_reason is Reason.USER_STOP and not is_warning:
             self.cancel(f"{why} while it was stopping")
         self.stop(why, code)
-        self.check_preemption()

@@ -76,6 +76,13 @@ def test_keeper_that_crashes_before_the_first_snapshot_is_replaced(anchor):
     assert resumes(FSDP_EVERY_STEP, Strike("kill keeper", anchor), Strike("kill rank", "begins update 6")) == [5]
 
 
+def test_grace_time_lets_a_stop_finish_after_a_failover():
+    """The new head is a job step, so it gets Slurm's SIGTERM."""
+    strikes = Strike("kill node", "has made update 2", host="node0"), Strike("stop", "has made update 5")
+    preemption = Strike("preempt", "deletes a file")  # the request to stop
+    assert resumes(replace(FSDP, spares=1, steps=14, step_seconds=2.0), *strikes, preemption)[-1] >= 6
+
+
 def test_stop_names_no_state_that_died_with_its_keeper():
     full = Strike("full-quota", "begins update 3", seconds=30.0)
     strikes = full, Strike("stop"), Strike("kill keeper", "", skips=400)

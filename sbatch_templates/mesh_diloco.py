@@ -77,9 +77,7 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=1, help="per node, without GPUs")
     parser.add_argument("--partition")
     parser.add_argument("--time", default="8:00:00")
-    parser.add_argument(
-        "--shared", action="store_true", help="pass shared=True to Cluster, as for a devcluster in /tmp"
-    )
+    parser.add_argument("--shared", action="store_true", help="Cluster(shared=True), for a devcluster in /tmp")
     parser.add_argument("--detach", action="store_true", help="run this program in the job, and return at once")
     options, more = parser.parse_known_args()
     arguments = ["--mode", "diloco", "--sync-steps", "20", "--steps", "1000", *more]

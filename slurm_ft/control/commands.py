@@ -291,9 +291,8 @@ def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
         if not job:
             raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
         # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
-        return Cancellation(
-            jobs=(*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job)), stop_file=stop_file
-        )
+        jobs = (*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job))
+        return Cancellation(jobs=jobs, stop_file=stop_file)
     if stop_file:
         return Cancellation(stop_file=stop_file)
     if not liveness.is_held(paths, time.time()):

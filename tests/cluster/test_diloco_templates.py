@@ -107,7 +107,7 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, proc
 
 @pytest.mark.tier("long")
 def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path):
-    training = Training(devcluster, tmp_path, replicas=2, processes=1)
+    training = Training(devcluster, tmp_path, replicas=2, processes=2)
     with training.started("monarch_diloco.py"):
         training.await_sync_of_all()
         os.kill(int(training.read("pid-1-0")), signal.SIGKILL)

@@ -12,6 +12,7 @@ from slurm_ft.mesh import ActorError, context, current_mesh, lasting_memory
 from slurm_ft.native import Memory
 from tests.native import toolchain
 from tests.processes import parent
+from tests.waiting import wait_until
 
 
 def start(platform, hosts=2):
@@ -54,6 +55,7 @@ def test_collectives_fail_when_a_member_is_lost_and_work_after_its_restart(platf
         assert "PeerLost" in raised.value.traceback or "Aborted" in raised.value.traceback
         assert list(members.slice(host=1).add.call().get(60).values()) == [1100, 1100]
 
+        wait_until(lambda: mesh.generation > 0)  # the library can notice the loss before the mesh does
         members.slice(host=0).join.call("gpu").get(60).check()
         assert list(members.add.call().get(60).values()) == [11, 11, 1100, 1100]
 

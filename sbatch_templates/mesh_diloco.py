@@ -26,8 +26,8 @@ class Replica(Actor):
 
     @endpoint
     def train(self) -> None:
-        with as_rank(self.lighthouse):  # your own torchft loop can take the place of `titan`
-            sys.exit(titan.main(self.arguments))
+        with as_rank(self.lighthouse):
+            sys.exit(titan.main(self.arguments))  # it returns at once if a peer has finished
 
 
 async def train_replica(replica: ActorMesh) -> None:

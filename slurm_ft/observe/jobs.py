@@ -44,7 +44,9 @@ def running_job(paths: RunPaths, status: RunStatus) -> str:
     """Returns the ID to pass to scancel if Slurm reports that the run's job has not begun to end, or ""."""
     job = job_of(paths, status)
     response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
-    return response.array_id or job if isinstance(response, JobView) and not response.state.is_ending else ""
+    if not isinstance(response, JobView) or response.state.is_ending:
+        return ""
+    return response.array_id or job
 
 
 def was_cancelled(paths: RunPaths, status: RunStatus) -> bool:

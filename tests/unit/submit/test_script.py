@@ -45,7 +45,7 @@ def golden(name: str, got: str) -> None:
     assert got == path.read_text(), f"see {path}; UPDATE_GOLDEN=1 writes it"
 
 
-SCRIPTS = [name for name in templates.names() if not name.endswith(".yaml")]
+SCRIPTS = [name for name in templates.names() if templates.file_of(name).endswith(".sbatch")]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)

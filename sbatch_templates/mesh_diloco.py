@@ -27,7 +27,7 @@ class Replica(Actor):
     @endpoint
     def train(self) -> None:
         with as_rank(self.lighthouse):
-            sys.exit(titan.main(self.arguments))  # it returns at once if a peer has finished
+            sys.exit(titan.main(self.arguments))
 
 
 async def train_replica(replica: ActorMesh) -> None:

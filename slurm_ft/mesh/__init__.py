@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         PayloadTooLarge,
         ResultError,
         SupervisionError,
+        TrainingFinished,
     )
     from slurm_ft.mesh.extent import Extent, Point, Region
     from slurm_ft.mesh.future import Future
@@ -65,6 +66,7 @@ __all__ = [
     "ResultError",
     "Stream",
     "SupervisionError",
+    "TrainingFinished",
     "ValueMesh",
     "as_rank",
     "context",
@@ -90,6 +92,7 @@ _MODULES = {
         "PayloadTooLarge",
         "ResultError",
         "SupervisionError",
+        "TrainingFinished",
     ),
     "extent": ("Extent", "Point", "Region"),
     "future": ("Future",),

@@ -4,6 +4,7 @@
     ├── ActorError         the user's function raised an exception
     │   └── ResultError    the function returned, but its result cannot be transferred
     ├── SupervisionError   the process failed before it responded
+    ├── TrainingFinished   the replica was stopped, because its torchft peers have finished
     ├── MeshFailure        describes a failed process or node
     └── CallTimeout        a process did not respond in time
     UsageError
@@ -115,6 +116,17 @@ class SupervisionError(MeshError):
         super().__init__(f"no response from {point}: {failure.report()}", "slices without this process keep working")
         self.point = point
         self.failure = failure
+
+
+class TrainingFinished(MeshError):
+    """A replica was stopped in `as_rank`, because its torchft peers have finished without it. Do not call it again."""
+
+    def __init__(self, point: Point, failure: MeshFailure) -> None:
+        super().__init__(
+            f"the process at {point} was stopped: {failure.cause}",
+            "use the result of a replica that has finished; give another training a new Lighthouse",
+        )
+        self.point = point
 
 
 class CallTimeout(MeshError, TimeoutError):

@@ -21,6 +21,7 @@ from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.run_end import why_left_behind
 from slurm_ft.core.state import IN_PLACE, RANKS_RUN, Replica, State
 from slurm_ft.core.state_json import state_json
 from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN
@@ -54,6 +55,8 @@ class History:
         spec = replace(files.spec, policy=replace(mesh_state.policy, on_divergence="warn"))
         state = self._events.get_state
         self._weights = DivergenceDetector(mesh_state.paths.rank_log, spec, HEARTBEAT, state, self.record)
+        self._earlier_attempts: dict[int, int] = {}  # those of a replica's finished trainings
+        self._left_behind: dict[int, str] = {}  # with the reason
         self._start(session)
 
     def _replica(self, number: int) -> Replica:
@@ -84,7 +87,9 @@ class History:
         for replica in self._events.state.replicas:
             then = State.DONE if code == EXIT_DONE and replica.state in IS_UP else State.STOPPED
             self._training.sample(replica.id, last=True)
-            if replica.state is not State.FAILED:
+            if replica.id in self._left_behind:
+                self._end_replica(replica.id, State.STOPPED, self._left_behind[replica.id])
+            elif replica.state is not State.FAILED:
                 self._end_replica(replica.id, then, why)
         self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=Reason.OTHER)
 
@@ -188,12 +193,29 @@ class History:
     def has_finished(self, number: int) -> bool:
         return self._replica(number).state is State.FINISHED
 
+    def has_committed(self, number: int) -> bool:
+        return self._replica(number).committed is not None
+
+    def why_left_behind(self, number: int, seconds: float) -> str:
+        """Returns why `slurm-ft run` would stop a replica whose peer has finished `seconds` ago, or ''."""
+        self._events.flush_commits()
+        replica = self._replica(number)
+        replica = replace(replica, attempt=replica.attempt - self._earlier_attempts.get(number, 0))
+        state = replace(self._events.state, first_done=0.0, uses_torchft=True)
+        return why_left_behind(seconds, replica, state, self._mesh.policy)
+
+    def left_behind(self, number: int, why: str) -> None:
+        self._left_behind[number] = why
+
     def torchft_id(self, number: int) -> str | None:
         return self._training.progress.of(number).member
 
     def on_report(self, process: MeshProcess, report: Any) -> None:
         number, rank = self._mesh.rank_of(process)
+        if report["type"] == "rank_started":
+            self._left_behind.pop(number, None)
         if report["type"] == "rank_started" and self.has_finished(number):
+            self._earlier_attempts[number] = self._replica(number).attempt
             self._begin_attempt(number, "")
         report["attempt"] = self._replica(number).attempt
         training = self._training

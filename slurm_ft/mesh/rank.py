@@ -39,10 +39,11 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
 
     All processes of the replica must enter it within the same sync call. Until they have left it, they fail together:
     an exception ends the process, and the loss of one process restarts the others. Call the function again then.
+    If its torchft peers finish without it, the replica is stopped, and the call returns `TrainingFinished`.
     Training steps, commits and heals appear in `slurm-ft status` and `slurm-ft report`.
 
     Args:
-        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model. It must serve only them.
+        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model. It must serve only that training.
         timeout: Seconds to wait for the replica's other processes.
 
     Raises:
@@ -55,7 +56,7 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     members = _members(current)
     rank = current.rank.index - members.start
     reporter = _reporter()
-    reporter.send({"type": "rank_started"})
+    reporter.send({"type": "rank_started", "lighthouse": lighthouse})
     offer = f"{current.address} {free_port()} {current.incarnation + 1}" if rank == 0 else None
     address, port, attempt = meet(members, offer, timeout).split()
     config = link().config

@@ -13,13 +13,15 @@ from dataclasses import dataclass, field
 
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.call import Call, Response
-from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
+from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError, TrainingFinished
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
 
 PICKLED_NONE = b"\x80\x05N."
+
+LossError = type[SupervisionError | TrainingFinished]
 
 
 def _actor_stopped_response(header: Header) -> Response:
@@ -150,12 +152,12 @@ class CallRouter:
             call.add_response(process.index, Response(PICKLED_NONE))
         self._startup_waiters = [call for call in self._startup_waiters if not call.done]
 
-    def on_lost(self, process: MeshProcess, failure: MeshFailure) -> None:
+    def on_lost(self, process: MeshProcess, failure: MeshFailure, error: LossError = SupervisionError) -> None:
         """Fails the calls in flight to a failed process. Queued calls wait for its replacement."""
         sent = process.sent
         process.sent = {}
         for call in sent.values():
-            call.fail(process.index, SupervisionError(call.point(process.index), failure))
+            call.fail(process.index, error(call.point(process.index), failure))
             self._fail_rendezvous(call, process.index, failure)
 
     def abandon(self, process: MeshProcess) -> None:

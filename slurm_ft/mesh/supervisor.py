@@ -19,16 +19,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core.run_end import PEERS_FINISHED
 from slurm_ft.launch.base import Ended, Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
-from slurm_ft.mesh.errors import MeshFailure
+from slurm_ft.mesh.errors import MeshFailure, SupervisionError, TrainingFinished
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.history import History
 from slurm_ft.mesh.host_steps import HostStep, HostSteps, kill_step, monitor_heartbeats
 from slurm_ft.mesh.paths import worker_log
-from slurm_ft.mesh.router import CallRouter
+from slurm_ft.mesh.router import CallRouter, LossError
 from slurm_ft.mesh.state import TERMINAL_STATES, Handler, MeshProcess, MeshSlot, MeshState, ProcessState
+from slurm_ft.mesh.trainings import Trainings
 from slurm_ft.mesh.values import log
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_log
@@ -66,6 +68,7 @@ class Supervisor:
         self._history = history
         self._id = mesh_id
         self._steps = HostSteps(launcher, f"mesh {mesh_state.name}")
+        self._trainings = Trainings(mesh_state.replicas)
         self._owner = owner
         self._fault_hook = fault_hook
         self.handlers: list[Handler] = []
@@ -135,11 +138,35 @@ class Supervisor:
         if process.state is not ProcessState.UP:  # it belongs to an attempt that has failed
             return
         replica, _ = self._state.rank_of(process)
-        if header["report"]["type"] == "rank_started":
+        report = header["report"]
+        self._history.on_report(process, report)
+        if report["type"] == "rank_started":
             self._state.coupled.add(replica)
-        self._history.on_report(process, header["report"])
-        if self._history.has_finished(replica):
+            self._trainings.entered(replica, report["lighthouse"])
+            if replica in self._trainings.unfinished():
+                self._stop_training(replica, PEERS_FINISHED)
+        elif report["type"] == "rank_done" and self._history.has_finished(replica):
             self._state.coupled.discard(replica)
+            self._trainings.finished(replica, self._history.has_committed(replica), time.monotonic())
+            self._steps.spawn(self._stop_replicas_left_behind())
+
+    async def _stop_replicas_left_behind(self) -> None:
+        while not self._state.stopping and (unfinished := self._trainings.unfinished()):
+            for replica, finished_at in unfinished.items():
+                if why := self._history.why_left_behind(replica, time.monotonic() - finished_at):
+                    self._stop_training(replica, why)
+            await asyncio.sleep(CHECK_INTERVAL)
+
+    def _stop_training(self, replica: int, why: str) -> None:
+        """Restarts the ranks of a replica, because one in a collective cannot be interrupted."""
+        ranks = self._state.processes_of_replica(replica)
+        if any(rank.state is not ProcessState.UP for rank in ranks):  # the others wait for it in `as_rank`
+            return
+        log.warning("mesh %s: replica %d is stopped: %s", self._state.name, replica, why)
+        self._mark_lost(ranks[:1], why, "process", error=TrainingFinished)
+        self._kill_and_restart(ranks[0])
+        self._state.coupled.discard(replica)
+        self._history.left_behind(replica, why)
 
     def on_died(self, slot: MeshSlot, header: Header) -> None:
         process = self._state.process_at(slot, header["local"])
@@ -152,25 +179,33 @@ class Supervisor:
             return
         code = header["code"]
         cause = f"killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
-        exit_status = {"signal": -code} if code < 0 else {"code": code}
-        failure = self._mark_lost([process], cause, "process", **exit_status)
+        failure = self._mark_lost([process], cause, "process", code)
         output = "" if failure.signal else self._history.tail(Path(failure.log))
         self._history.process_failed(process, failure, output)
         self._start_recovery(loss, self._supervise(loss, failure, output))
 
     # Failures and recovery.
 
-    def _mark_lost(self, lost: list[MeshProcess], cause: str, kind: str, **exit_status: int) -> MeshFailure:
+    def _mark_lost(
+        self,
+        lost: list[MeshProcess],
+        cause: str,
+        kind: str,
+        code: int | None = None,
+        error: LossError = SupervisionError,
+    ) -> MeshFailure:
         """Fails the calls in flight to these processes of one node. Later calls wait for the recovery."""
         mesh_state = self._state
         first = lost[0]
         points = tuple(mesh_state.extent.point(process.index) for process in lost)
         host = mesh_state.slot_of(first).host
         log_file = str(worker_log(mesh_state.paths.root, first.index, first.incarnation))
+        exit_status = {"signal": -code} if code and code < 0 else {"code": code}
         failure = MeshFailure(
             mesh_state.name, points, host, cause, kind=kind, incarnation=first.incarnation, log=log_file, **exit_status
         )
         replica, _ = mesh_state.rank_of(first)
+        self._trainings.interrupted(replica)
         ranks = mesh_state.processes_of_replica(replica) if replica in mesh_state.coupled else []
         siblings = [process for process in ranks if process.state is ProcessState.UP and process not in lost]
         for process in (*lost, *siblings):
@@ -178,7 +213,7 @@ class Supervisor:
             process.failure = failure
             process.pid = 0
             process.restart_requested = False
-            self._router.on_lost(process, failure)
+            self._router.on_lost(process, failure, error)
         for process in siblings:
             self._kill_and_restart(process)
         self._announce_loss([*lost, *siblings])

@@ -11,8 +11,9 @@ from click.testing import CliRunner
 from slurm_ft import Budget, Cluster, Policy, Run
 from slurm_ft.cli import cli
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, as_rank, context
+from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, TrainingFinished, as_rank, context
 from slurm_ft.train import report
+from slurm_ft.train.runtime import progress
 from tests.waiting import wait_until
 
 
@@ -119,6 +120,45 @@ def test_the_ranks_of_a_replica_fail_and_restart_together(tmp_path, fault, cause
     result = Run(mesh.folder).report()
     assert ("ValueError: a bad batch" in result.incidents[0].traceback) == (fault == "raise")
     assert [(row.state, row.step, row.loss) for row in result.status.replicas] == [("DONE", 7, 0.5)] * 2
+
+
+def synchronize(folder, steps, lighthouse="http://lighthouse:1", until=""):
+    """Commits as torchft would, waits for the file `until`, and writes the result."""
+    replica = context().rank["replica"]
+    with as_rank(lighthouse):
+        for step in range(steps):
+            progress.send("commit", step=step, committed=True, quorum_id=1)
+        (folder / f"entered-{context().rank.index}").touch()
+        while until and not (folder / until).exists():
+            time.sleep(0.05)
+        (folder / f"result-{replica}").touch()
+
+
+def errors_of(call):
+    return [type(error) for _, error in call.get(60).failed()]
+
+
+def test_a_replica_whose_peers_have_finished_does_not_train_alone(tmp_path):
+    with Cluster("local", runs=tmp_path).allocate(4) as allocation:
+        mesh = allocation.processes({"gpu": 2}, replicas=4)
+        first, saving, healing, restarting = (mesh.slice(replica=number) for number in range(4))
+        mesh.initialized.get(60)
+        healing.restart().get(60)
+        is_saving = saving.call(synchronize, tmp_path, 5, until="saved")
+        is_healing = healing.call(synchronize, tmp_path, 0, until="never")
+        wait_until(lambda: len(list(tmp_path.glob("entered-*"))) == 4)
+
+        assert errors_of(first.call(synchronize, tmp_path, 5)) == []
+        assert errors_of(is_healing) == [TrainingFinished] * 2
+        for _ in range(2):
+            assert errors_of(restarting.call(synchronize, tmp_path, 5)) == [TrainingFinished] * 2
+        (tmp_path / "saved").touch()
+        assert errors_of(is_saving) == []
+        assert sorted(file.name for file in tmp_path.glob("result-*")) == ["result-0", "result-1"]
+
+        assert errors_of(healing.call(synchronize, tmp_path, 1, "http://lighthouse:2")) == []
+    states = [row.state for row in Run(mesh.folder).report().status.replicas]
+    assert states == ["DONE", "DONE", "DONE", "STOPPED"]
 
 
 def fail_in(rank):

@@ -250,6 +250,7 @@ class Controller:
             self.checkpoints.observe,
             self.write_behind.observe,
             self.training.observe,
+            self.preemption.observe,
             self.failures.votes.observe,
             lambda event: self.notifier.observe(event, self.supervisor.state, self.recorder.job_id),
         ]

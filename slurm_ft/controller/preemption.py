@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 from dataclasses import dataclass, field
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.tasks import Spawn
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.views import Preemption, Unreachable
@@ -53,6 +55,11 @@ class PreemptionCheck:
             self._is_busy = True
             self._answered.clear()
             self.spawn(self._run())
+
+    def observe(self, event: Event) -> None:
+        """SIGTERM kills an agent that is still starting, before it can ask."""
+        if event.kind is Kind.STEP_EXITED and event.data.get("code") == 128 + signal.SIGTERM:
+            self.on_signal()
 
     def on_agent_sigterm(self, name: bytes) -> None:
         if name not in self._answering:

@@ -10,7 +10,7 @@ from slurm_ft.agent.sigterm import ANSWER_TIMEOUT
 from slurm_ft.controller.preemption import QUERY_TIMEOUT
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from tests.virtual.cluster import training
+from tests.virtual.cluster import running, training
 
 
 def assert_preempted(cluster):
@@ -27,6 +27,16 @@ def test_grace_time_is_no_failure(seed):
     with training(seed, 2, hosts=2, spares=1) as cluster:
         cluster.slurm.preempt(cluster.now + 120)
         assert_preempted(cluster)
+
+
+def test_preemption_that_kills_starting_agents_is_not_missed():
+    with running(1, 1, hosts=2) as cluster:
+        while not cluster.kernel.living("agent"):
+            cluster.wait(0.01)
+        cluster.slurm.preempt(cluster.now + 120)
+        assert cluster.ended(within=30) == EXIT_TRY_AGAIN
+        assert "preempted" in cluster.events(Kind.RUN_ENDED)[0].data["why"]
+        assert cluster.attempts() == [0]
 
 
 def test_head_in_a_job_step_tells_a_preemption_from_a_stop():

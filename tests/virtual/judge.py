@@ -24,7 +24,7 @@ from slurm_ft.observe import results
 from slurm_ft.observe.event_text import describe_jit
 from slurm_ft.observe.ledger import ledger_of
 from tests.virtual.copies import Copies
-from tests.virtual.kernel import Process, this_process
+from tests.virtual.kernel import MAX_LATENCY, Process, this_process
 
 if TYPE_CHECKING:
     from tests.virtual.keep_loop import KeepLoop
@@ -58,6 +58,7 @@ class Fault:
     host: str = ""
     rank: str = ""
     isolates_head: bool = False
+    at: float = 0.0  # on the clock of the event log
     statement: Event | None = None
     is_active: bool = False
     updates: int = 0  # since its end
@@ -137,12 +138,19 @@ class Judge:
     def _statement(self) -> Event | None:
         return next(reversed(self._cluster.events(Kind.PROTECTION)), None)
 
+    def _statement_for(self, fault: Fault) -> Event | None:
+        """Ranks do not wait for the controller when they report what an earlier fault has cost."""
+        if fault.statement is None or fault is self.faults[0]:
+            return fault.statement
+        in_flight = [each for each in self._cluster.events(Kind.PROTECTION) if 0 <= each.t - fault.at <= MAX_LATENCY]
+        return in_flight[-1] if in_flight else fault.statement
+
     def _check_loss(self, step: int) -> None:
         harmful = [fault for fault in self.faults if fault.host]
         is_two_nodes = len(harmful) > 1 and any(fault.isolates_head for fault in harmful)
         if not self.faults or is_two_nodes or len({fault.host for fault in harmful}) > 1:
             return
-        statement = (harmful or self.faults)[-1].statement
+        statement = self._statement_for((harmful or self.faults)[-1])
         is_withdrawn = any("the final state cannot be saved" in line for line in self._kernel.history)
         if statement is None or is_withdrawn:
             return
@@ -180,6 +188,7 @@ class Judge:
     def injecting(self, fault: Fault) -> Iterator[None]:
         """Wraps the start of a fault. If it `is_active`, the caller resets that at its end."""
         self.check()
+        fault.at = self._cluster.now
         fault.statement = self._statement()
         self.faults.append(fault)
         yield

@@ -141,7 +141,7 @@ VARIABLES = (
     Variable(HURRY, "check", "set if training is waiting for the health check, which should skip tests over 5 s"),
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
-    Variable(PRESET, "agent", "the run's `--preset`, `--checkpoints` and `--resume-args` (JSON), or empty"),
+    Variable(PRESET, "agent", "the run's preset, with the options that apply to it (JSON), or empty"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
     Variable(JIT_DIR, "agent", "the run's directory for just-in-time checkpoints; see `--jit-dir`"),
     Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),

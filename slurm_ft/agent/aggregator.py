@@ -193,6 +193,8 @@ class ReportAggregator:
         elif kind == "warning" and packet["key"] not in self._warned:
             self._warned.add(packet["key"])
             self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
+        elif kind == "note":
+            self.send({"type": "note", **origin, "text": str(packet.get("text"))})
         elif kind == "unfinished":
             self.send({"type": "unfinished", **origin, "why": str(packet.get("why"))})
         elif kind == "stepped":

@@ -107,6 +107,11 @@ class Attempt:
         elif kind == "refused":
             self.aggregator.flush(last=True)
             self._link.report(self.exits.refusal(rank, self.first_rank, str(packet.get("what"))))
+        elif kind == "rehearsal":
+            self.aggregator.flush(last=True)
+            self._link.report(self.exits.rehearsal(rank, self.first_rank, str(packet.get("why"))))
+        elif kind == "resume_arguments":
+            self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":
             self._ranks().crashed(rank, packet["code"], packet["m"])
         elif kind == "confirm":

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from slurm_ft.agent.ranks import Exit
+from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.run_folder.paths import RunPaths
@@ -37,6 +38,8 @@ class ExitReports:
     files: IOThread
     injected: set[int] = field(default_factory=set)
     """The ranks that have received an injected fault."""
+    resume_arguments: dict[int, str] = field(default_factory=dict)
+    """What slurm-ft has added to the command of each rank that has yet to make a step."""
 
     async def describe(self, rank_exit: Exit, first_rank: int) -> RankDone | RankFailed:
         """Includes the traceback if that can be read in time. `first_rank` is the lowest rank on this node."""
@@ -56,12 +59,21 @@ class ExitReports:
         report["refused"] = True
         return report
 
+    def rehearsal(self, rank: int, first_rank: int, what: str) -> RankFailed:
+        """Describes a rank that waits to be restarted. If it exited, its wrapper could run the next command."""
+        self.injected.add(rank)
+        report = self.failure(Exit(rank, -signal.SIGTERM, time.monotonic()), first_rank)
+        report["what"] = what
+        return report
+
     def failure(self, rank_exit: Exit, first_rank: int, message: str = "", traceback: str = "") -> RankFailed:
         rank = rank_exit.rank
         is_injected = rank in self.injected
         may_be_oom = rank_exit.code in SIGKILL_CODES and not is_injected
         oom_reason = self.oom.describe_kill() if may_be_oom else ""
         description = f"rank {rank} was killed {oom_reason}" if oom_reason else rank_exit.description
+        if rank_exit.code > 0 and not oom_reason and (added := self.resume_arguments.get(rank)):
+            description += f" {ADDED_ARGUMENTS} `{added}`"
         report: RankFailed = {
             "type": "rank_failed",
             "attempt": self.attempt,

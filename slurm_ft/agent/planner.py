@@ -251,14 +251,15 @@ class Planner:
         replica = self.spec.replica
         host = self.hosts[self.index]
         rank = self.index * replica.ranks_per_host + local_rank
-        preset = replace(replica.preset, save_signal=replica.save_signal)
+        preset = asdict(replace(replica.preset, save_signal=replica.save_signal))
+        preset |= {"rehearse": replica.rehearse, "require_protection": self.spec.policy.require_protection}
         context = RankContext(
             run=str(self.paths.root),
             replica=self.replica,
             replicas=self.spec.replicas,
             min_replicas=self.spec.policy.min_replicas,
             saves=json.dumps({"every": self.spec.policy.save_every, "keep": self.spec.policy.keep_saves}),
-            preset=json.dumps(asdict(preset)) if replica.preset.is_set else "",
+            preset=json.dumps(preset) if replica.preset.is_set else "",
             attempt=attempt,
             rank=rank,
             local_rank=local_rank,

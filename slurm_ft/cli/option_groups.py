@@ -39,6 +39,7 @@ GROUPS = {
         "--preset",
         "--checkpoints",
         "--resume-args",
+        "--rehearse",
         "--hooks",
         "--adapters",
         "--pin-files",

@@ -87,7 +87,7 @@ spec_options = common.options(
                  help="Set a timeout, such as collective=5m: see `slurm-ft docs settings timeouts`. Repeatable."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
     click.option("--require-protection", is_flag=True,
-                 help="End the run after its first steps unless a restart is known to resume the training."),
+                 help="End the run as soon as it shows that a restart would not resume the training."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What to do when the replicas' weights diverge."),
     click.option("--save-every", default="", metavar="INTERVAL",
@@ -110,8 +110,11 @@ spec_options = common.options(
                  help="The end of the path of the program's own checkpoints, such as `step_{step}`. Repeatable.  "
                       "[default: the preset's]"),
     click.option("--resume-args", metavar="ARGS",
-                 help="Arguments to add once a complete checkpoint exists, such as `--resume {checkpoint}`.  "
+                 help="Arguments to add once a complete checkpoint exists, such as `--resume {checkpoint}`. "
+                      "They go last, unless `{args}` says where your own arguments go.  "
                       "[default: the preset's]"),
+    click.option("--rehearse", is_flag=True,
+                 help="Restart once after the program's first checkpoint, and report whether it has resumed."),
     click.option("--hooks/--no-hooks", default=True, show_default=True,
                  help="Observe and protect the program from inside its ranks. Without hooks, slurm-ft only restarts "
                       "and requeues it, and serves its own calls of slurm_ft.train."),
@@ -239,6 +242,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
             pin_files=options["pin_files"],
             preset=preset,
             hooks=options["hooks"],
+            rehearse=options["rehearse"],
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
         replicas=options["replicas"],

@@ -83,11 +83,12 @@ class ProtectionTracker:
         if statement != self._stated:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
+        has_mismatch = any(description.mismatch for description in self._descriptions)
         if self._has_preset and any(not description.world for description in self._descriptions):
             self._supervisor.record(
                 Kind.STOP_REQUESTED, why=UNATTACHED, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT
             )
-        elif self._must_verify:
+        elif self._must_verify or (self._spec.policy.require_protection and has_mismatch):
             self._verify(replace(setup, absent=0))  # a node that is down says nothing about the program
 
     def _verify(self, setup: Setup) -> None:
@@ -97,7 +98,7 @@ class ProtectionTracker:
             self._must_verify = False
             note = notes.protection_verified("--require-protection: the training state is protected")
             self._supervisor.record(Kind.NOTE, **note)
-        elif not statement.protected and all(settled):
+        elif not statement.protected and not statement.is_unverified and all(settled):
             why = f"--require-protection: a failure would cost {statement.rank.text}: {'; '.join(statement.causes)}"
             self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)
 

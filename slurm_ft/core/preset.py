@@ -17,6 +17,10 @@ NUMBERS = ("step", "epoch")
 """The placeholders of a pattern that stand for digits. Any other stands for a part of one path component."""
 PATH_PLACEHOLDERS = ("checkpoint", "directory")
 RANK = "rank"
+OWN_ARGS = "{args}"
+"""The word of `resume_args` that stands for the user's arguments."""
+ADDED_ARGUMENTS = "before its first step, with the added arguments"
+"""Marks the description of a failure that the resume arguments may have caused."""
 TOTAL_STEPS = re.compile(r"[\w.-]+( / [\w.-]+)?")
 PATTERN_HINT = "give the end of a checkpoint's path, such as `ckpt.pt` or `checkpoints/step_{step}`"
 
@@ -30,13 +34,16 @@ class Preset:
         checkpoints: Patterns for the end of a checkpoint's path, which is a file or a directory. `{step}` and `{epoch}`
             match digits, and `*` and other placeholders match within one path component.
         resume_args: The arguments that make the program resume. They may contain `{checkpoint}`, `{directory}` (its
-            parent) and the placeholders of the patterns. Empty if the program resumes by itself.
+            parent), `{shards}` (its `model*.safetensors`, relative to that parent and joined by commas) and the
+            placeholders of the patterns. They follow the user's arguments, unless the word `{args}` says where those
+            go. Empty if the program resumes by itself.
         remove_args: The user's arguments to remove when resuming, such as `--finetune --ckpt-step N`.
         tracker: A file beside the checkpoints, to which the program writes the step or name of the newest complete one.
         files: The files that the program writes last, in the checkpoint's directory or beside its file. `{rank}` stands
             for each rank.
         save_signal: The default for `--save-signal`.
         total_steps: The options that may give the last training step, each as `OPTION` or `OPTION / OPTION`.
+        caveat: A warning for the job log, such as that the preset has not run with its program.
     """
 
     name: str = ""
@@ -47,6 +54,7 @@ class Preset:
     files: tuple[str, ...] = ()
     save_signal: str = ""
     total_steps: tuple[str, ...] = ()
+    caveat: str = ""
 
     @property
     def is_set(self) -> bool:
@@ -68,7 +76,12 @@ class Preset:
             if why := _pattern_problem(pattern):
                 yield f"the pattern `{pattern}` {why}", PATTERN_HINT
         captured = set.intersection(*(set(PLACEHOLDER.findall(pattern)) for pattern in self.checkpoints))
-        yield from _argument_problems("resume_args", self.resume_args, {*captured, *PATH_PLACEHOLDERS})
+        yield from _argument_problems(
+            "resume_args", self.resume_args, {*captured, *PATH_PLACEHOLDERS, "shards", "args"}
+        )
+        is_one_word = self.resume_args.count(OWN_ARGS) == shlex.split(self.resume_args).count(OWN_ARGS) <= 1
+        if not is_one_word and "args" not in captured:
+            yield f"resume_args may have {OWN_ARGS} once, as a word of its own", "write `--resume {checkpoint} {args}`"
         yield from _argument_problems("remove_args", self.remove_args, set())
         for file in self.files:
             if not file or file.startswith("/") or "*" in file:

@@ -9,6 +9,7 @@ Wherever the two leave a doubt, the statement names the higher cost.
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -38,6 +39,9 @@ class Description:
     resumes: bool = False
     own_checkpoints: bool = False
     own_interval: str = ""
+    unverified: bool = False
+    mismatch: str = ""
+    pattern: str = ""
     reason: str = ""
     remedy: str = ""
     world: int = 1
@@ -101,6 +105,9 @@ class Cost(NamedTuple):
     store: str = ""
 
 
+UNVERIFIED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified: none has matched the pattern yet)")
+
+
 @dataclass(frozen=True)
 class Statement:
     """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy."""
@@ -121,6 +128,11 @@ class Statement:
     def protected(self) -> bool:
         """Whether the restart after a failed rank is known to resume the training."""
         return self.rank.loss <= Loss.SINCE_CHECKPOINT
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether the program's first checkpoint is yet to show that."""
+        return self.rank == UNVERIFIED
 
     @property
     def stores(self) -> list[str]:
@@ -169,7 +181,12 @@ def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
     # A script may leave its checkpoints to one rank.
     resumes = any(each.resumes for each in descriptions)
     own_checkpoints = any(each.own_checkpoints for each in descriptions)
-    completed = sorted(replace(each, resumes=resumes, own_checkpoints=own_checkpoints) for each in descriptions)
+    mismatch = max(each.mismatch for each in descriptions)
+    pattern = max(each.pattern for each in descriptions)
+    completed = sorted(
+        replace(each, resumes=resumes, own_checkpoints=own_checkpoints, mismatch=mismatch, pattern=pattern)
+        for each in descriptions
+    )
     statements = [_assess(each, setup) for each in completed]
     return max(statements, key=lambda each: (each.rank.loss, each.node.loss, each.job.loss, len(each.advice)))
 
@@ -204,7 +221,7 @@ def _assess(state: Description, setup: Setup) -> Statement:
     rank = min(after_rank)
     node = min(after_node)
     models = 1 if state.peers or state.world > setup.ranks else setup.replicas
-    causes = _state_advice(state, setup, node), _checkpoint_advice(job)
+    causes = [state.mismatch] if state.mismatch else [_state_advice(state, setup, node), _checkpoint_advice(state, job)]
     return Statement(
         ranks=setup.replicas * setup.ranks,
         models=models if state.world else None,
@@ -237,8 +254,10 @@ def _has_peers(state: Description, setup: Setup) -> bool:
 
 
 def _checkpoint_cost(state: Description, setup: Setup) -> Cost:
-    if not state.resumes:
+    if state.mismatch or not state.resumes:
         return Cost(Loss.UNKNOWN, "everything that the script does not save and load itself")
+    if state.unverified:
+        return UNVERIFIED
     requested = (parse_interval(setup.save_every) if setup.takes_requests else None) or Interval()
     intervals = [f"{requested.steps} steps" if requested.steps else setup.save_every] if any(requested) else []
     # A script that looks for its last checkpoint and takes no requests has a schedule of its own.
@@ -279,7 +298,12 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     return "slurm-ft does not have the training state (call slurm_ft.train.keep)"
 
 
-def _checkpoint_advice(job: Cost) -> str:
+def _checkpoint_advice(state: Description, job: Cost) -> str:
+    if job == UNVERIFIED:
+        return ""
+    if job.loss is Loss.UNKNOWN and state.pattern:
+        options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"
+        return f"the script saves checkpoints (pass {options}: see `slurm-ft docs presets`)"
     if job.loss is Loss.UNKNOWN:
         remedy = "use slurm_ft.train.on_save and last_save, with --save-every, or see `slurm-ft docs presets`"
         return f"slurm-ft knows of no checkpoints ({remedy})"

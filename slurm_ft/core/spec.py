@@ -235,7 +235,8 @@ class Policy:
         on_event_timeout: How long one call of the `on_event` command may take.
         jit_timeout: How long a just-in-time checkpoint may stall before its ranks are stopped.
         drain_interval: The time between two checks for nodes that Slurm drains. 0 ignores drains.
-        require_protection: End the run after its first steps unless a restart is known to resume the training.
+        require_protection: End the run unless a restart is known to resume the training. It decides after the first
+            steps or, with a preset, at the first checkpoint and at each resume.
     """
 
     min_replicas: int = 1
@@ -378,6 +379,7 @@ class ReplicaSpec:
             them. Otherwise each restart picks up edits, like a resubmission.
         preset: The conventions of a program that keeps its own checkpoints. It turns the adapters off.
         hooks: False runs the program unmodified, without adapters, pinned files, repeated seeds or a zygote.
+        rehearse: Restart once after the first checkpoint of the preset, and report whether the resume was verified.
     """
 
     command: tuple[str, ...]
@@ -399,6 +401,7 @@ class ReplicaSpec:
     pin_files: bool = True
     preset: Preset = field(default_factory=Preset)
     hooks: bool = True
+    rehearse: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_signal", self.save_signal or self.preset.save_signal)
@@ -417,6 +420,8 @@ class ReplicaSpec:
             (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
             (not self.hooks and self.preset.is_set, "--no-hooks rules out --preset, --checkpoints and --resume-args",
              "only the hooks see the program's checkpoints: drop one of the options"),
+            (self.rehearse and not self.preset.is_set, "--rehearse needs --preset or --checkpoints",
+             "to try the recovery of another program, use `slurm-ft inject`"),
             (not self.hooks and self.command[:1] == ("titan",), "`titan` needs the hooks", "drop --no-hooks"),
             (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
             (self.ranks_per_host < 1, f"--ranks-per-node is {self.ranks_per_host}", "at least 1"),

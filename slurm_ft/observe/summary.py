@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.observe import results
@@ -9,6 +10,7 @@ from slurm_ft.observe.explain import failure_lines
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.run_folder.paths import RunPaths
 
+ARGUMENTS_HINT = "correct --resume-args, and submit again with --run-dir. To put them first, end them with `{args}`"
 MAX_REPLICAS = 3
 LOG_LINES = 12
 
@@ -38,6 +40,9 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
         lines += ["", *failure_lines(replica, failure)]
     if len(failed) > MAX_REPLICAS:
         lines.append(f"... and {len(failed) - MAX_REPLICAS} more replicas; see `slurm-ft report`")
+    last_failures = [r.failure.what for r in ledger.state.replicas if r.state in states and r.failure]
+    if on_resume := [what for what in last_failures if ADDED_ARGUMENTS in what]:
+        lines += ["", f"last failure: {on_resume[0]}", f"hint: {ARGUMENTS_HINT}"]
     if code == EXIT_PERMANENT and any(r.refusal for r in ledger.state.replicas):
         lines += ["", ledger.end_reason]  # the failures above only led to the restart that was refused
     return lines

@@ -15,7 +15,6 @@ Checkpoints on another file system are linked into the user's topmost folder the
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import os
 import shutil
@@ -24,7 +23,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.util import private
+from slurm_ft.util import kept_files, private
 from slurm_ft.util.json_lines import append_line, encode_lines, read_lines
 
 FOLDER = "preserved"
@@ -106,7 +105,7 @@ class Series:
                 if folder not in roots:
                     roots[folder] = self._choose_root(Path(path), name)
                 root, can_link = roots[folder]
-                is_linked = can_link and _link(Path(path), root / name)
+                is_linked = can_link and kept_files.link(Path(path), root / name)
                 identity = status.st_ino, status.st_mtime_ns
                 kept = str(root / name)
                 links.append(Link(path, kept, str(root), identity, status.st_size, steps.get(path), is_linked))
@@ -135,7 +134,7 @@ class Series:
             if status.st_dev == device and status.st_uid == os.geteuid() and not is_shared:
                 roots.append(folder / OUTSIDE_FOLDER / key)
         for root in roots:
-            if _link(file, root / name):
+            if kept_files.link(file, root / name):
                 return root, True
             _remove_empty((root / name).parent, root)
         return (roots[0] if roots else self.folder / "files"), False
@@ -207,19 +206,6 @@ def _regular_files(paths: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]
             status = os.lstat(path)
             if stat.S_ISREG(status.st_mode):
                 yield path, status
-
-
-def _link(file: Path, target: Path) -> bool:
-    """Returns whether `target` is a hard link to `file` now. Raises FileNotFoundError if the file is gone."""
-    try:
-        private.make_folder(target.parent)
-        with contextlib.suppress(FileExistsError):  # by another node, or by an agent that was killed
-            os.link(file, target)
-        return os.path.samefile(file, target)
-    except OSError as error:
-        if error.errno == errno.ENOENT:
-            raise
-        return False
 
 
 def _remove_empty(folder: Path, root: Path) -> None:

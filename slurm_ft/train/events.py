@@ -20,9 +20,9 @@ class Event(Generic[Subscriber]):
         self._install = install
         self.subscribers: tuple[Subscriber, ...] = ()
 
-    def subscribe(self, subscriber: Subscriber) -> None:
+    def subscribe(self, subscriber: Subscriber, first: bool = False) -> None:
         if subscriber not in self.subscribers:
-            self.subscribers += (subscriber,)
+            self.subscribers = (subscriber, *self.subscribers) if first else (*self.subscribers, subscriber)
         self._install()
 
     def unsubscribe(self, subscriber: Subscriber) -> None:

@@ -149,6 +149,11 @@ class PatchWarning(_RankReport):
     text: str
 
 
+class Note(_RankReport):
+    type: Literal["note"]
+    text: str
+
+
 class Unfinished(_RankReport):
     """The program has saved and left its training early. Its ranks wait to be stopped."""
 
@@ -305,7 +310,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | Unfinished | NonFiniteGradient | DataMode | JitReport
+    | PatchWarning | Note | Unfinished | NonFiniteGradient | DataMode | JitReport
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

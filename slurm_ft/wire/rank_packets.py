@@ -60,6 +60,27 @@ class Unfinished(_Packet):
     why: str
 
 
+class Rehearsal(_Packet):
+    """The rank has its first checkpoint, and waits to be restarted."""
+
+    type: Literal["rehearsal"]
+    why: str
+
+
+class ResumeArguments(_Packet):
+    """What slurm-ft has added to the program's arguments, or '' once the program has made a step with them."""
+
+    type: Literal["resume_arguments"]
+    text: str
+
+
+class Note(_Packet):
+    """A line for the job log."""
+
+    type: Literal["note"]
+    text: str
+
+
 class PatchWarning(_Packet):
     type: Literal["warning"]
     key: str

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import signal
 from pathlib import Path
 
@@ -30,13 +31,16 @@ def saved_steps(run: Run) -> list[int]:
 
 def test_file_that_is_overwritten_in_place_survives_a_kill_in_mid_write(run: Run) -> None:
     order_kills(run.folder, "write-10-0", "step-13-1")
-    run.start(*TWO_RANKS, "--checkpoints=ckpt.pt", LOAD, "--require-protection", command=program(run, "file"))
-    assert run.ended()[0] == 0
-    assert starts(run.folder) == [0, 5, 10]
+    options = ("--checkpoints=ckpt.pt", LOAD, "--require-protection", "--rehearse")
+    run.start(*TWO_RANKS, *options, command=program(run, "file"))
+    code, output = run.ended()
+    assert code == 0
+    assert starts(run.folder) == [0, 5, 5, 10]
+    assert output.count("is verified") == 3 and output.count("rehearsal: the resume from step 5 is verified") == 1
     assert_right_model(run.folder)
     assert saved_steps(run) == [5, 10, 15, 20]
     report = run.call("report", str(run.paths.root)).stdout
-    assert "updates lost: 8" in report
+    assert "updates lost: 9" in report
     status = json.loads(run.call("status", str(run.paths.root), "--json").stdout)
     assert status["training"]["protection"]["failed_node"] == "since_checkpoint"
     assert not any("started over" in text for text in ledger_of(run.paths).training.warnings.values())
@@ -92,7 +96,7 @@ def test_signal_saves_once_and_is_confirmed_behind_torchrun(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("flaw", "message"),
-    [("--ignore-load", "trains without loading"), pytest.param("--finetune", "has started over", marks=LONG)],
+    [("--ignore-load", "trains without the state"), pytest.param("--finetune", "has started over", marks=LONG)],
 )
 def test_program_that_starts_over_is_stopped_before_it_writes(run: Run, flaw: str, message: str) -> None:
     order_kills(run.folder, "step-12-0")
@@ -102,6 +106,29 @@ def test_program_that_starts_over_is_stopped_before_it_writes(run: Run, flaw: st
     assert code == 93 and message in output
     assert (run.folder / "out" / "latest_checkpointed_iteration.txt").read_text() == "10"
     assert saved_steps(run) == [5, 10]
+
+
+@LONG
+def test_manual_leads_from_no_options_to_a_verified_resume(run: Run) -> None:
+    """A wrapper's next command runs neither at the rehearsal nor after a failed resume."""
+    exported = run.folder / "exported"
+    script = f"{shlex.join(program(run, 'file'))} && touch {shlex.quote(str(exported))}"
+    run.start("--replicas=1", command=("bash", "-c", script))
+    assert "pass --checkpoints ckpt.pt, and --resume-args" in run.ended()[1]
+    shutil.rmtree(run.paths.root)
+    exported.unlink()
+
+    options = ("--replicas=1", *RESTARTS, "--checkpoints=ckpt.pt", "--rehearse")
+    run.start(*options, "--resume-args=--resume {checkpoint}", command=("bash", "-c", script))
+    code, output = run.ended()
+    last_failure = output.partition("last failure: ")[2]
+    assert code == 93 and f"added arguments `--resume {run.folder}/out/ckpt.pt`" in last_failure
+    assert not exported.exists()
+
+    run.start(*options, LOAD, command=("bash", "-c", script))
+    code, output = run.ended()
+    assert code == 0 and "the resume from step 5 is verified" in output
+    assert_right_model(run.folder, ranks=1)
 
 
 @LONG

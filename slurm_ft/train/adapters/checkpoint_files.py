@@ -10,8 +10,8 @@ import zipfile
 from pathlib import Path
 
 from slurm_ft.train.notices import warn
-from slurm_ft.train.recovery.catalog import set_aside
 from slurm_ft.train.recovery.file_formats import is_truncated
+from slurm_ft.util.kept_files import set_aside
 
 TRAINER_STATE = "trainer_state.json"
 """Trainer writes this file last."""

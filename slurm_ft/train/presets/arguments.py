@@ -6,8 +6,9 @@ import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from slurm_ft.core.preset import NUMBERS, Preset, fill
+from slurm_ft.core.preset import NUMBERS, OWN_ARGS, Preset, fill
 
 OPTION = re.compile(r"--?[A-Za-z]")
 RANK_OPTION = re.compile(r"(^-*|(local|node|global|machine)[-_])rank$|^-*(device|gpu)([-_]id)?$")
@@ -42,17 +43,29 @@ def _names(arguments: Sequence[str]) -> dict[str, bool]:
 def resume_args(preset: Preset, path: str, values: Mapping[str, str]) -> list[str]:
     """Returns the preset's arguments for the checkpoint at `path`, whose name has these placeholder values."""
     numbers = {name: int(values[name]) for name in NUMBERS if name in values}  # YAML would read 0100 as octal
-    known = {**values, **numbers, "checkpoint": path, "directory": os.path.dirname(path)}
-    return [fill(word, known) for word in shlex.split(preset.resume_args)]
+    directory = os.path.dirname(path)
+    shards = ",".join(sorted(str(file.relative_to(directory)) for file in Path(path).glob("model*.safetensors")))
+    known = {"shards": shards, **values, **numbers, "checkpoint": path, "directory": directory}
+    return [word if word == OWN_ARGS else fill(word, known) for word in shlex.split(preset.resume_args)]
 
 
 def merge(preset: Preset, arguments: Sequence[str], added: Sequence[str]) -> list[str]:
-    """Removes the user's arguments that conflict with resuming, and adds the others last, where they also override a
-    config file. All that follows `--` is left alone."""
-    removed = {**_names(shlex.split(preset.resume_args)), **_names(shlex.split(preset.remove_args))}
+    """Removes the user's arguments that conflict with resuming, and adds the others. All after `--` is left alone.
+
+    Without `{args}` they go last, where they also override a config file. With it, they may begin with the user's first
+    arguments: `fit --resume X {args}` turns `fit A 1` into `fit --resume X A 1`.
+    """
+    resuming = [word for word in shlex.split(preset.resume_args) if word != OWN_ARGS]
+    removed = {**_names(resuming), **_names(shlex.split(preset.remove_args))}
     end = arguments.index("--") if "--" in arguments else len(arguments)
     kept = [word for group in _group(arguments[:end], removed) if _name(group[0]) not in removed for word in group]
-    return [*kept, *added, *arguments[end:]]
+    if OWN_ARGS not in added:
+        return [*kept, *added, *arguments[end:]]
+    place = added.index(OWN_ARGS)
+    repeated = 0
+    while repeated < min(place, len(kept)) and added[repeated] == kept[repeated]:
+        repeated += 1
+    return [*added[:place], *kept[repeated:], *added[place + 1 :], *arguments[end:]]
 
 
 def without_rank(arguments: Sequence[str]) -> list[str]:

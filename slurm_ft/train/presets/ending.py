@@ -26,7 +26,7 @@ BACKGROUND_TIMEOUT = 30.0
 
 
 def end_in_first_rank(journal: Journal, start: Start, watcher: Watcher) -> None:
-    watcher.require_resume("has exited")
+    watcher.check.conclude()
     _settle_last_write(journal, start, watcher)
     watcher.close()
     watcher.answer_with_newest()
@@ -34,7 +34,7 @@ def end_in_first_rank(journal: Journal, start: Start, watcher: Watcher) -> None:
     start.outcome = UNFINISHED if why else FINISHED
     journal.write(start)
     if why:
-        _hold(why)
+        hold("unfinished", why)
     elif watcher.newest is not None and journal.of_training(start.training)[-1].id == watcher.newest.id:
         release(watcher.newest, journal)
 
@@ -52,7 +52,7 @@ def end_in_other_rank(journal: Journal, start: Start, rank: int) -> None:
     journal.note_exit(start, rank)
     wait_until(is_decided, timeout=float("inf"))
     if journal.starts[start.id].outcome == UNFINISHED:
-        _hold(is_terminated=lambda: bool(signals))
+        hold(is_terminated=lambda: bool(signals))
 
 
 def wait_until(condition: Callable[[], object], timeout: float) -> bool:
@@ -107,8 +107,8 @@ def _handle_sigterm(handler: Any) -> None:
         signal.signal(signal.SIGTERM, handler)
 
 
-def _hold(why: str = "", is_terminated: Callable[[], bool] = lambda: False) -> None:
-    """Waits for the agent's SIGTERM. Rank 0 tells it `why`."""
+def hold(packet: str = "", why: str = "", is_terminated: Callable[[], bool] = lambda: False) -> None:
+    """Waits for the agent's SIGTERM. Rank 0 sends it a `packet` that says `why`."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):
             stream.flush()
@@ -118,7 +118,7 @@ def _hold(why: str = "", is_terminated: Callable[[], bool] = lambda: False) -> N
     _handle_sigterm(signal.SIG_DFL)
     if is_terminated():
         signal.raise_signal(signal.SIGTERM)
-    if why:
-        channel.send("unfinished", why=why)
+    if packet:
+        channel.send(packet, why=why)
         channel.flush()
     wait_until(lambda: not channel.has_sent_all, timeout=float("inf"))

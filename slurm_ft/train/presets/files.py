@@ -10,18 +10,19 @@ import contextlib
 import json
 import os
 import shutil
-import stat
-import zipfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
 from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Checkpoint, Journal
-from slurm_ft.train.recovery.file_formats import is_truncated
-from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name
-from slurm_ft.util import private
+from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncated, is_zip
+from slurm_ft.train.runtime.own_saves import is_checkpoint_name
+from slurm_ft.util import kept_files, private
 
-SET_ASIDE = ".incomplete"
+SET_ASIDE = ".set-aside"
+"""Hidden, because a program may take whatever is newest in its folder for a checkpoint."""
+TEMPORARY = ".incomplete"
+"""Earlier releases also gave this suffix to what they set aside."""
 KEPT_BESIDE = ".slurm-ft-kept"
 DCP_METADATA = ".metadata"
 DCP_SHARD = ".distcp"
@@ -37,24 +38,8 @@ def stamp(path: str) -> list[int] | None:
     return [status.st_size, status.st_mtime_ns]
 
 
-def unshare(path: str) -> None:
-    """Gives `path` a new file if it has other links, so that writing it in place leaves those alone."""
-    with contextlib.suppress(FileNotFoundError):
-        status = os.stat(path)
-        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
-            target = Path(os.path.realpath(path))
-            target.unlink()
-            target.touch(stat.S_IMODE(status.st_mode))
-
-
 def set_aside(path: str) -> str:
-    """Renames a file or directory so that no program takes it for a checkpoint. Returns the new path."""
-    target = os.path.join(os.path.dirname(path), f".{os.path.basename(path)}{SET_ASIDE}")
-    shutil.rmtree(target, ignore_errors=True)
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(target)
-    os.rename(path, target)
-    return target
+    return str(kept_files.set_aside(Path(path), SET_ASIDE))
 
 
 class CheckpointFiles:
@@ -74,12 +59,13 @@ class CheckpointFiles:
         folder = self._path if os.path.isdir(self._path) else os.path.dirname(self._path)
         numbers = range(self.checkpoint.ranks) if ranks is None else ranks
         names = {fill(name, {**self.checkpoint.values, RANK: rank}) for rank in numbers for name in self._preset.files}
-        return [os.path.join(folder, name) for name in sorted(names)]
+        return [os.path.normpath(os.path.join(folder, name)) for name in sorted(names)]
 
     def on_disk(self) -> list[str]:
         found = {self._path, *self.required()}
-        for folder, _, names in os.walk(self._path):
-            found.update(os.path.join(folder, name) for name in names if not name.endswith(SET_ASIDE))
+        for folder, inner, names in os.walk(self._path):
+            inner[:] = [name for name in inner if name != SET_ASIDE]
+            found.update(os.path.join(folder, name) for name in names if not name.endswith(TEMPORARY))
         return sorted(filter(os.path.isfile, found))
 
     def state_files(self, paths: Iterable[str]) -> list[str]:
@@ -114,7 +100,7 @@ class CheckpointFiles:
             return True
         if self._preset.files:
             return self.checkpoint.stale.keys().isdisjoint(self.required([0]))
-        return self._path.endswith(".safetensors") or _is_zip(self._path)
+        return self._path.endswith(".safetensors") or is_zip(self._path)
 
     @property
     def has_end_marker(self) -> bool:
@@ -177,7 +163,7 @@ class CheckpointFiles:
         if text is None:
             os.unlink(self._tracker)
         elif os.path.exists(self._tracker) or self.checkpoint.is_complete:
-            temporary = Path(f"{self._tracker}{SET_ASIDE}")
+            temporary = Path(f"{self._tracker}{TEMPORARY}")
             temporary.write_text(text)
             temporary.replace(self._tracker)
 
@@ -244,7 +230,8 @@ class CheckpointFiles:
         if not all(map(os.path.exists, places.values())) or any(stamp(places[path]) != stamps[path] for path in state):
             return False
         # After a crash of the node, a file may have its size but not its data.
-        return self.checkpoint.state == SYNCED or all(_has_valid_checksums(places[path], path) for path in state)
+        archives = [places[path] for path in state if not path.endswith(DCP_SHARD)]
+        return self.checkpoint.state == SYNCED or all(map(has_valid_checksums, archives))
 
     def restore(self) -> Iterator[str]:
         """Puts the kept files back, and yields the new paths of those that it has moved out of the way."""
@@ -262,10 +249,11 @@ class CheckpointFiles:
                 except OSError:
                     shutil.copy2(kept[path], path)
 
-    def discard(self) -> Iterator[str]:
-        """Moves the checkpoint out of the program's sight, and yields the new paths."""
+    def discard(self, needed: Collection[str]) -> Iterator[str]:
+        """Moves the checkpoint out of the program's sight, except for `needed` files, and yields the new paths."""
         for path in [self._path] if os.path.isdir(self._path) else self.on_disk():
-            yield set_aside(path)
+            if path not in needed:
+                yield set_aside(path)
 
 
 def release(checkpoint: Checkpoint, journal: Journal) -> None:
@@ -283,13 +271,8 @@ def _delete_kept(folder: str) -> None:
 
 
 def _link(source: str, target: str) -> None:
-    os.link(os.path.realpath(source), target)
-
-
-def _is_zip(path: str) -> bool:
-    with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
-        return file.read(4) == b"PK\x03\x04"
-    return False
+    if not kept_files.link(Path(source), Path(target)):
+        raise OSError(f"cannot link {source}")
 
 
 def _is_torn(path: str, is_required: bool) -> bool:
@@ -300,15 +283,3 @@ def _is_torn(path: str, is_required: bool) -> bool:
             return True
         return False
     return is_checkpoint_name(path) and is_truncated(Path(path))
-
-
-def _has_valid_checksums(file: str, name: str) -> bool:
-    """Reads all of a file of torch.save(), whose original path is `name`. Other formats have no checksums."""
-    if name.endswith(DCP_SHARD) or not _is_zip(file):
-        return True
-    try:
-        with zipfile.ZipFile(file) as archive:
-            has_checksums = any(entry.CRC for entry in archive.infolist())  # a program can turn them off
-            return not has_checksums or archive.testzip() is None
-    except zipfile.BadZipFile:
-        return False

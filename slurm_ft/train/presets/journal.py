@@ -3,6 +3,7 @@
     preset/<replica>/
         journal            one line for each new or changed record; the last line of an ID counts
         files/<id>.json    the files of a complete checkpoint
+        states/<id>.json   the fingerprints of rank 0's state when it began a checkpoint (verification.py)
         kept/<id>/         hard links to the files of the newest one
         exits/<id>.<rank>  exists once that rank's program has succeeded
 
@@ -41,6 +42,7 @@ class Start:
         training: The same for all processes that continue each other's checkpoints.
         resumes: The ID of the checkpoint that it is to load, or ''.
         outcome: FINISHED or UNFINISHED, once its program has exited with code 0.
+        rehearsed: Whether it has been ended for `--rehearse`.
     """
 
     attempt: str
@@ -52,6 +54,7 @@ class Start:
     resumes: str = ""
     outcome: str = ""
     id: str = field(default_factory=_new_id)
+    rehearsed: bool = False
 
 
 FINISHED = "finished"
@@ -96,6 +99,9 @@ SYNCED = "synced"
 DISCARDED = "discarded"
 MAX_OPEN_WRITES = 2
 """A write in the background may outlast the beginning of the next one, but not of two."""
+LOAD_STEPS = 3
+"""The optimizer steps by which a program must have loaded its checkpoint. Some take one to create the state to load."""
+REMEMBERED_STATES = 20
 
 
 class Journal:
@@ -153,6 +159,22 @@ class Journal:
         """Returns the stamp of each file of a complete checkpoint."""
         stamps: dict[str, Any] = json.loads(retry((self.folder / "files" / f"{checkpoint.id}.json").read_bytes))
         return stamps
+
+    def write_state(self, checkpoint: Checkpoint, parts: list[dict[str, Any]]) -> None:
+        retry(private.make_folder, self.folder / "states")
+        retry(private.write, self._state_file(checkpoint), json.dumps(parts), True)
+        complete = [each for each in self.of_training(checkpoint.training) if each.is_complete]
+        if len(complete) > REMEMBERED_STATES:
+            self._state_file(complete[-REMEMBERED_STATES - 1]).unlink(missing_ok=True)
+
+    def state(self, checkpoint: Checkpoint) -> list[dict[str, Any]]:
+        """Returns [] if the checkpoint has no fingerprints, such as one of an earlier release."""
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            return list(json.loads(retry(self._state_file(checkpoint).read_bytes)))
+        return []
+
+    def _state_file(self, checkpoint: Checkpoint) -> Path:
+        return self.folder / "states" / f"{checkpoint.id}.json"
 
     def note_exit(self, start: Start, rank: int) -> None:
         retry(private.make_folder, self.folder / "exits")

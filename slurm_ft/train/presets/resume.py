@@ -11,7 +11,7 @@ from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
-from slurm_ft.train.runtime.checkpoint_guard import is_checkpoint_name
+from slurm_ft.train.runtime.own_saves import is_checkpoint_name
 from slurm_ft.train.world.identity import Identity, Known, recognize
 
 ALIKE = "the command runs several trainings with the same arguments, and a restart cannot tell which one it has reached"
@@ -66,7 +66,7 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
         cause = f"its checkpoint {lost[0].path} has been changed or deleted, and no earlier one is left"
         raise CannotResume(cause, "restore it with its modification times, or use a new --run-dir")
     if chosen is None:
-        _require_few_incomplete(rejected)
+        _require_few_incomplete(preset, rejected)
     if lost:
         warn(f"preset_lost:{lost[0].id}", f"the checkpoint {lost[0].path} has been changed or deleted")
     for files in rejected:
@@ -77,10 +77,11 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
     return chosen.checkpoint
 
 
-def _require_few_incomplete(rejected: list[CheckpointFiles]) -> None:
+def _require_few_incomplete(preset: Preset, rejected: list[CheckpointFiles]) -> None:
     """A kill tears only the open writes. If there are more, the preset is wrong, and they may hold days of training."""
     written = [files for files in rejected if any(map(is_checkpoint_name, files.on_disk()))]
-    if len(written) > MAX_OPEN_WRITES:
+    may_be_open = MAX_OPEN_WRITES if preset.tracker else 1  # such a program may write in another process
+    if len(written) > may_be_open:
         why = written[-1].what_is_missing() or "nothing shows that a write has ended"
         cause = f"none of its {len(written)} checkpoints has become complete: {why}"
         raise CannotResume(cause, "they are intact. Correct the preset, and submit again with --run-dir")
@@ -108,7 +109,7 @@ def _make_usable(files: CheckpointFiles, was_overwritten: bool) -> bool:
 def _discard(files: CheckpointFiles, journal: Journal, chosen: CheckpointFiles | None) -> None:
     checkpoint = files.checkpoint
     is_chosen_path = chosen is not None and chosen.checkpoint.path == checkpoint.path
-    moved = [] if is_chosen_path else list(files.discard())
+    moved = [] if is_chosen_path else list(files.discard(needed=chosen.on_disk() if chosen else ()))
     if moved:
         warn(f"preset_torn:{checkpoint.id}", f"{checkpoint.path} is not known to be complete; it is now {moved[0]}")
     if not checkpoint.is_complete and os.path.isdir(os.path.dirname(checkpoint.path)):

@@ -16,15 +16,18 @@ from collections.abc import Sequence
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.core.preset import Preset, find_checkpoint
+from slurm_ft.core.preset import OWN_ARGS, Preset, find_checkpoint
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.presets import arguments, ending, files, resume
 from slurm_ft.train.presets.activity import Activity
 from slurm_ft.train.presets.journal import Journal, Start
+from slurm_ft.train.presets.resume_check import Options
 from slurm_ft.train.presets.watcher import Watcher, describe_protection
-from slurm_ft.train.runtime import checkpoint_guard, progress, protection, refusal, volatile
+from slurm_ft.train.runtime import own_saves, progress, protection, refusal, volatile
 from slurm_ft.train.runtime.ending import succeeded
 from slurm_ft.train.world.identity import digest
+from slurm_ft.util.kept_files import unshare
 
 OWN_FOLDERS = ("preset", "preserved", "holdings", "secret")
 """What slurm-ft writes to these parts of the run folder is no checkpoint, whatever the pattern."""
@@ -37,7 +40,7 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
 
     `command` is the Python command line from the script, `-m` or `-c` on. `identity` is that of world/processes.py.
     """
-    preset = _preset()
+    preset, options = _settings()
     length = 2 if command[0] in ("-m", "-c") else 1
     program = list(command[:length])
     given = list(command[length:])
@@ -57,18 +60,26 @@ def prepare(command: Sequence[str], identity: str) -> list[str]:
         added = arguments.resume_args(preset, checkpoint.path, checkpoint.values)
         edited = arguments.merge(preset, given, added)
         protection.note_resume()  # the watcher verifies it
-        how = f", with {shlex.join(added)}" if added else ""
-        print(f"slurm-ft: resuming from step {checkpoint.step} in {checkpoint.path}{how}", file=sys.stderr)
-    watcher = Watcher(preset, journal, this, arguments.total_steps(preset, given)) if rank == 0 else None
+        shown = shlex.join(word for word in added if word != OWN_ARGS)
+        progress.send("resume_arguments", text=shown)
+        how = f", with {shown}" if shown else ""
+        print(f"slurm-ft: the program is to load step {checkpoint.step} from {checkpoint.path}{how}", file=sys.stderr)
+    watcher = Watcher(preset, journal, this, arguments.total_steps(preset, given), options) if rank == 0 else None
     _Hooks(preset, journal, this, start, watcher).install()
     describe_protection()
+    if preset.caveat and rank == 0:
+        warn("preset_caveat", f"preset `{preset.name}`: {preset.caveat}")
     return [*program, *edited]
 
 
-def _preset() -> Preset:
+def _settings() -> tuple[Preset, Options]:
     fields: dict[str, Any] = json.loads(os.environ[env.PRESET])
+    options = Options(
+        require_protection=fields.pop("require_protection", False),
+        rehearse=fields.pop("rehearse", False),
+    )
     fields.update({name: tuple(value) for name, value in fields.items() if isinstance(value, list)})
-    return Preset(**fields)
+    return Preset(**fields), options
 
 
 def _lead(preset: Preset, journal: Journal, this: Start, identity: str) -> Start:
@@ -126,6 +137,8 @@ class _Hooks:
         self._rank = int(os.environ["RANK"])
         self._surroundings = os.path.join(os.getcwd(), ""), os.path.join(os.environ[env.RUN], "")
         self._own_folders = tuple(os.path.join(os.environ[env.RUN], name, "") for name in OWN_FOLDERS)
+        # The preset's `files` may lie beside a checkpoint, and be overwritten for the next.
+        self._side_files = tuple(name.replace("../", "") for name in preset.files)
         self._reported_steps = 0
         self._updates = 0
         self._activity = Activity(self._on_pause)
@@ -139,9 +152,9 @@ class _Hooks:
         observer.before_save.subscribe(self._before_save)
         observer.before_write.subscribe(self._before_open)
         if self._watcher:
-            observer.before_read.subscribe(self._on_read)
-            observer.after_load.subscribe(self._on_read)
-            observer.after_map.subscribe(self._on_read)
+            observer.before_update.subscribe(self._before_update, first=True)  # the verdict precedes "stepped"
+            observer.after_update.subscribe(self._after_update)
+            own_saves.SaveWatcher(self._on_save).watch()
             observer.before_rename.subscribe(self._before_rename)
             observer.audit_event("os.mkdir").subscribe(self._before_mkdir)
         observer.after_update.subscribe(self._on_step)
@@ -150,6 +163,14 @@ class _Hooks:
         exits.before_direct_exit(self._end)
 
     # Steps
+
+    def _before_update(self, optimizer: Any, step: int) -> None:
+        if self._watcher:
+            self._watcher.check.before_update(optimizer, step)
+
+    def _after_update(self, steps: int) -> None:
+        if self._watcher:
+            self._watcher.check.after_update()
 
     def _on_reported_step(self, step: int) -> None:
         if step:
@@ -163,10 +184,19 @@ class _Hooks:
         if not self._updates:
             self._activity.start()
             self._confirm_leader()
+            progress.send("resume_arguments", text="")
         self._updates += 1
         self._activity.on_step(time.monotonic())
         if self._watcher:
             self._watcher.on_step(self._updates)
+            self._rehearse(self._watcher)
+
+    def _rehearse(self, watcher: Watcher) -> None:
+        if watcher.check.wants_rehearsal and watcher.newest and not watcher.is_writing and not watcher.was_asked:
+            watcher.close()
+            self._this.rehearsed = True
+            self._journal.write(self._this)
+            ending.hold("rehearsal", f"rehearsal: restarting from the checkpoint of step {watcher.newest.step}")
 
     def _confirm_leader(self) -> None:
         """Rank 0 has taken part in the first step, so its latest process is the one that this rank trains with."""
@@ -197,40 +227,38 @@ class _Hooks:
 
     def _find(self, path: str) -> tuple[str, dict[str, str]] | None:
         """Ignores a match in the path of the working directory, which may be called `step_1` for other reasons."""
-        if path.startswith(self._own_folders) or files.KEPT_BESIDE in path:
+        if path.startswith(self._own_folders) or files.KEPT_BESIDE in path or files.SET_ASIDE in path:
             return None
         found = find_checkpoint(self._preset.checkpoints, path)
         is_around = found and any(folder.startswith(f"{found[0]}/") for folder in self._surroundings)
         return None if is_around else found
 
-    def _before_write(self, file: Any, is_state: bool, in_place: bool = False, is_mkdir: bool = False) -> bool:
-        """Returns whether the file belongs to a checkpoint. Only a file with state shows that a write begins."""
+    def _before_write(self, file: Any, is_state: bool, in_place: bool = False, is_mkdir: bool = False) -> None:
+        """Only a file with state shows that a write begins."""
         path = os.path.abspath(os.fsdecode(file))
         found = self._find(path)
-        if found is None:
-            return False
-        if self._watcher and (is_state or path == found[0]):
+        if found and self._watcher and (is_state or path == found[0]):
             self._watcher.before_write(*found, target=path, is_mkdir=is_mkdir)
-        if in_place:
-            files.unshare(path)
-        return True
+        if in_place and (found or find_checkpoint(self._side_files, path)):
+            unshare(path)
 
     def _before_save(self, file: Any, saved: Any) -> None:
         path = observer.path_of(file)
         with contextlib.suppress(OSError):
-            if path and not self._before_write(path, is_state=True, in_place=observer.is_path(file)) and self._watcher:
-                self._watcher.on_stray_save(path)
+            if path:
+                self._before_write(path, is_state=True, in_place=observer.is_path(file))
+
+    def _on_save(self, save: own_saves.Save) -> None:
+        is_stray = not self._find(save.path) and not find_checkpoint(self._side_files, save.path)
+        if is_stray and self._watcher:
+            self._watcher.on_stray_save(save)
 
     def _before_open(self, path: str, flags: int) -> None:
         if flags & (os.O_TRUNC | os.O_EXCL):
-            self._before_write(path, checkpoint_guard.is_checkpoint_name(path), in_place=bool(flags & os.O_TRUNC))
-
-    def _on_read(self, file: Any, *_: object) -> None:
-        if self._watcher and (path := observer.path_of(file)):
-            self._watcher.on_read(path)
+            self._before_write(path, own_saves.is_checkpoint_name(path), in_place=bool(flags & os.O_TRUNC))
 
     def _before_mkdir(self, folder: Any, mode: int, dir_fd: int) -> None:
         self._before_write(folder, is_state=False, is_mkdir=True)
 
     def _before_rename(self, source: str, target: str) -> None:
-        self._before_write(target, is_state=checkpoint_guard.is_checkpoint_name(target))
+        self._before_write(target, is_state=own_saves.is_checkpoint_name(target))

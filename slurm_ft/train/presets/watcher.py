@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import shlex
 import signal
 import sys
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any
 
 from slurm_ft.core.preset import NUMBERS, Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import CheckpointFiles
-from slurm_ft.train.presets.journal import DISCARDED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
+from slurm_ft.train.presets.journal import DISCARDED, LOAD_STEPS, MAX_OPEN_WRITES, Checkpoint, Journal, Start
+from slurm_ft.train.presets.resume_check import Options, ResumeCheck
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress, protection, refusal
+from slurm_ft.train.runtime.own_saves import Save
 
-LOAD_STEPS = 3
-"""The optimizer steps by which a program must have read its checkpoint. Some take one to create the state to load."""
 NO_STEPS = "no optimizer step has been seen. If the program has no torch optimizer, call report(step=...) in its loop"
-STARTED_OVER_HINT = "its checkpoints are intact. Correct --resume-args or the preset, and submit again with --run-dir"
 
 
 @dataclass
@@ -43,10 +44,11 @@ class Watcher:
 
     Attributes:
         newest: The training's newest complete checkpoint.
+        check: Judges the resume.
         was_asked: Whether the program has been sent its save signal.
     """
 
-    def __init__(self, preset: Preset, journal: Journal, start: Start, total: int | None) -> None:
+    def __init__(self, preset: Preset, journal: Journal, start: Start, total: int | None, options: Options) -> None:
         self._preset = preset
         self._journal = journal
         self._start = start
@@ -62,12 +64,11 @@ class Watcher:
         self._writes: list[_Write] = []
         self._has_begun = False
         self._syncing: threading.Thread | None = None
+        self._accepts_requests = False
         self._request = ""
-        self._stray_file = ""
-        self._unread: set[str] = set()  # reading any of these files shows that the program resumes
-        if self.resumed:
-            files = CheckpointFiles(preset, self.resumed, journal)
-            self._unread = set(map(os.path.realpath, files.state_files(journal.files(self.resumed))))
+        self.check = ResumeCheck(preset, journal, start, options)
+        self._has_mismatch = False
+        protection.update(unverified=self.resumed is None)
 
     @property
     def step(self) -> int:
@@ -90,49 +91,48 @@ class Watcher:
             finally:
                 self._is_busy = was_busy
 
-    # Verifying the resume
-
-    def on_read(self, path: str) -> None:
-        if self._unread and self.resumed and not self._is_busy and os.path.realpath(path) in self._unread:
-            self._unread = set()
-            progress.report_phase("healed", source="disk", step=self.resumed.step)
-
-    def require_resume(self, moment: str) -> None:
-        if self._unread and self.resumed:
-            _refuse(f"the program {moment} without loading {self.resumed.path}")
-
-    def _require_advance(self, path: str, values: Mapping[str, str]) -> None:
-        """A program may read a checkpoint and still count from zero, as if it were fine-tuning."""
-        for name in NUMBERS:
-            if self.resumed is None or name not in values or name not in self.resumed.values:
-                continue
-            advance = int(values[name]) - int(self.resumed.values[name])
-            if advance < 0 or (advance == 0 and name == "step" and self._updates >= LOAD_STEPS):
-                _refuse(f"the program has started over: it was to resume from {self.resumed.path}, but writes {path}")
-
     # Steps
 
     def on_step(self, updates: int) -> None:
         """Follows an optimizer step. `updates` counts those of this process."""
         if not self._updates:
             self._training_thread = threading.current_thread()
-            self._accept_requests()
         self._updates = updates
-        if updates >= LOAD_STEPS:
-            self.require_resume("trains")
+        if updates <= LOAD_STEPS and not self._accepts_requests:
+            self._accept_requests()
+        self.check.on_step(updates)
         channel = progress.channel()
-        if channel is not None and not self._unread and "step" not in progress.latest:
+        if channel is not None and not self.check.holds_back_progress and "step" not in progress.latest:
             channel.send("progress", step=self.step, phase=None, total_steps=self.total)
         if self._writes:
             self.settle(moved_on=True)
-        if self._stray_file and not self._has_begun:
-            patterns = " or ".join(self._preset.checkpoints)
-            self._doubt(f"the program has saved {self._stray_file}, which does not match {patterns}")
-        self._stray_file = ""
 
-    def _doubt(self, reason: str) -> None:
-        if self.newest is None:
-            protection.update(resumes=False, reason=reason, remedy="correct --checkpoints or the preset")
+    # The statement of protection
+
+    def on_stray_save(self, save: Save) -> None:
+        """Follows a save that no pattern matches. It may be an export, or the best model so far."""
+        patterns = " or ".join(self._preset.checkpoints)
+        problem = f"the program has saved {save.path}, which does not match {patterns}"
+        remedy = f"if that is its checkpoint, pass --checkpoints {shlex.quote(save.pattern)}"
+        if self.newest is not None:
+            if _without_numbers(save.path).startswith(_without_numbers(self.newest.path)):  # the pattern is too narrow
+                self._withdraw(problem, remedy)
+        elif not self._writes and save.has_optimizer:
+            self._withdraw(problem, remedy)
+        elif not self._writes:
+            warn("preset_stray", f"{problem}; {remedy}")
+
+    def _withdraw(self, problem: str, remedy: str) -> None:
+        """Holds until the next complete checkpoint."""
+        if not self._has_mismatch and not self.check.is_partial:
+            self._has_mismatch = True
+            protection.update(mismatch=f"{problem} ({remedy})")
+
+    def _confirm(self) -> None:
+        self._has_mismatch = False
+        protection.update(unverified=False)
+        if not self.check.is_partial:
+            protection.update(mismatch="")
 
     # Checkpoint requests
 
@@ -142,12 +142,13 @@ class Watcher:
         channel = progress.channel()
         if not name or channel is None:
             return
-        if not callable(signal.getsignal(signal.Signals[name])):
+        self._accepts_requests = callable(signal.getsignal(signal.Signals[name]))
+        if self._accepts_requests:
+            progress.COMMANDS["save"] = self._on_request
+            channel.send("can_save", every="", keep=0)
+        elif self._updates == LOAD_STEPS:  # an earlier step may only have created the state to load
             cost = "a time limit or a preemption costs the steps since its last checkpoint"
             warn("preset_signal", f"the program has no handler for {name}, so {cost} (see `slurm-ft docs presets`)")
-            return
-        progress.COMMANDS["save"] = self._on_request
-        channel.send("can_save", every="", keep=0)
 
     def _on_request(self, command: Mapping[str, Any]) -> None:
         if not command.get("periodic"):
@@ -172,11 +173,6 @@ class Watcher:
         return report
 
     # Writes
-
-    def on_stray_save(self, path: str) -> None:
-        """Notes a torch.save() outside the checkpoints. It may still be renamed to one."""
-        if self._updates:
-            self._stray_file = path
 
     def before_write(self, path: str, values: dict[str, str], target: str, is_mkdir: bool = False) -> None:
         """Precedes the creation or replacement of `target`, which is the checkpoint at `path` or lies in it."""
@@ -210,8 +206,8 @@ class Watcher:
 
     def _begin(self, path: str, values: dict[str, str], background: threading.Thread | None) -> None:
         if not self._has_begun:
-            self.require_resume(f"writes {path}")
-            self._require_advance(path, values)
+            if not self.check.admits(path, values):
+                return
             self._require_own_path(path)
         self._has_begun = True
         for write in self._writes:
@@ -229,6 +225,7 @@ class Watcher:
         files = CheckpointFiles(self._preset, checkpoint, self._journal)
         at_same_path = [each for each in self._own_checkpoints() if each.path == path and each.is_complete]
         files.note_stale_evidence(at_same_path[-1] if at_same_path else None)
+        self.check.record(checkpoint, is_training_thread=background is None)
         self._journal.write(checkpoint)
         report = self._new_report(checkpoint)
         report.announce()
@@ -246,7 +243,8 @@ class Watcher:
         reason = f"{write.checkpoint.path} has not become complete: {why}"
         self._writes.remove(write)
         write.report.finish(wrote=False, error=reason)
-        self._doubt(reason)
+        if self.newest is None:
+            self._withdraw(reason, "correct --checkpoints or the preset")
 
     @property
     def awaits_background(self) -> bool:
@@ -275,7 +273,7 @@ class Watcher:
         while (older := self._writes.pop(0)) is not write:
             older.report.finish(wrote=False)
         write.report.finish(write.checkpoint.path)
-        describe_protection()
+        self._confirm()
         self._syncing = threading.Thread(target=_sync, args=(write.files, self._syncing), name="slurm-ft sync")
         self._syncing.start()
 
@@ -297,8 +295,8 @@ def describe_protection() -> None:
     )
 
 
-def _refuse(cause: str) -> NoReturn:
-    refusal.refuse(cause, STARTED_OVER_HINT)
+def _without_numbers(path: str) -> str:
+    return re.sub("[0-9]+", "0", os.path.join(path, ""))
 
 
 def _wait_for_gpu() -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import threading
 from collections.abc import Iterable
 from pathlib import Path
@@ -26,8 +25,8 @@ from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.journal import Training, current_attempt
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.util.kept_files import SET_ASIDE, set_aside
 
-SET_ASIDE = "set-aside"
 READABLE_FORMATS = (1, jit_files.FORMAT)
 MAX_HOLDERS = 2
 """The keepers that a rank is told of for each piece, besides that of its own node."""
@@ -207,13 +206,6 @@ class Catalog:
             manifests = holdings.manifests.get(self._key, {}).values()
             older = [manifest for manifest in manifests if manifest.step < step and not manifest.is_sharded]
             self._forget(holdings, {name for manifest in older for name in manifest.folders})
-
-
-def set_aside(path: Path) -> Path:
-    """Moves a file or directory to where no search for checkpoints finds it. Returns its new path."""
-    target = path.parent / SET_ASIDE / f"{path.name}.{secrets.token_hex(3)}"
-    target.parent.mkdir(exist_ok=True)
-    return path.rename(target)
 
 
 def _delete(folders: list[Path]) -> None:

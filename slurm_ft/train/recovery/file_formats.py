@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import zipfile
 from pathlib import Path
@@ -31,4 +32,22 @@ def _has_zip_directory(stream: BinaryIO) -> bool:
         with zipfile.ZipFile(stream) as archive:
             return bool(archive.namelist())
     except (zipfile.BadZipFile, ValueError):
+        return False
+
+
+def is_zip(path: str) -> bool:
+    with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
+        return file.read(4) == b"PK\x03\x04"
+    return False
+
+
+def has_valid_checksums(path: str) -> bool:
+    """Reads all of a file of torch.save(). Other formats have no checksums."""
+    if not is_zip(path):
+        return True
+    try:
+        with zipfile.ZipFile(path) as archive:
+            has_checksums = any(entry.CRC for entry in archive.infolist())  # a program can turn them off
+            return not has_checksums or archive.testzip() is None
+    except zipfile.BadZipFile:
         return False

@@ -238,8 +238,8 @@ class Recovery:
 
     # Reporting
 
-    def report(self, lacking: Sequence[str] = ()) -> None:
-        """Tells the log and the agent where the state has come from, and what training had changed besides."""
+    def report(self, lacking: Sequence[str] = (), doubt: str = "") -> None:
+        """Tells the log and the agent where the state has come from, what it lacks, or why that is unknown."""
         resumed = self.resumed
         if resumed is None:
             return
@@ -249,10 +249,11 @@ class Recovery:
             print(f"slurm-ft: resuming from {describe(resumed)}", file=sys.stderr)
         if lacking:
             missing = ", ".join(dict.fromkeys(lacking))
-            warn(
-                "state_lacks", f"{describe(resumed)} lacks {missing}, so the result may differ from an undisturbed one"
-            )
-        progress.report_phase("resumed" if lacking else "healed", source=resumed.source, step=resumed.step)
+            cost = "the result may differ from an undisturbed one"
+            warn("state_lacks", f"the resume from {describe(resumed)} lacks {missing}, so {cost}")
+        if doubt:
+            warn("unverified", f"the resume from {describe(resumed)} is unverified: {doubt}")
+        progress.report_phase("resumed" if lacking or doubt else "healed", source=resumed.source, step=resumed.step)
 
 
 def _redrawn_since(resumed: Candidate, training: Training) -> list[str]:

@@ -8,10 +8,7 @@ from __future__ import annotations
 
 import pickle
 import threading
-from collections.abc import Mapping
 from typing import Any
-
-import torch
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
@@ -20,14 +17,13 @@ from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.opening import describe_weights
 from slurm_ft.train.recovery.step_state import Packed, StepState
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime import collectives, own_saves
 from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
 
-MAX_DEPTH = 4
 SMALL_STATE = "the RNG states and the data position, unless the script restores them"
 
 
@@ -68,7 +64,7 @@ class ScriptCheckpoints:
         if commit is None or saved is None or not is_training_thread:
             return
         trained = (p for optimizer in self._sources.optimizers for p in parameters_of(optimizer) if p.requires_grad)
-        may_be_checkpoint = 2 * _count_elements(saved, MAX_DEPTH) >= sum(p.numel() for p in trained)
+        may_be_checkpoint = 2 * own_saves.count_elements(saved) >= sum(p.numel() for p in trained)
         own = self._step_state.pack(commit.step) if may_be_checkpoint else None
         if own is None:  # also when the script has swapped in averaged weights
             return
@@ -172,14 +168,3 @@ class ScriptCheckpoints:
 
 def _name(step: int) -> str:
     return f"step:{step}"
-
-
-def _count_elements(value: Any, depth: int) -> int:
-    if isinstance(value, torch.Tensor):
-        return int(value.numel())
-    if isinstance(value, torch.nn.Module):
-        value = list(value.parameters())
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    is_container = depth > 0 and isinstance(value, (list, tuple))
-    return sum(_count_elements(item, depth - 1) for item in value) if is_container else 0

@@ -21,12 +21,10 @@ from slurm_ft.run_folder.preserved import STARTED_OVER, Link
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import attachment, protection
+from slurm_ft.train.runtime.own_saves import OTHER_SUFFIXES, is_checkpoint_name
 from slurm_ft.train.runtime.weights import STEPS
-from slurm_ft.util import private
+from slurm_ft.util import kept_files, private
 
-TORCH_SUFFIXES = frozenset({".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp"})
-OTHER_SUFFIXES = frozenset({".pkl", ".pickle", ".npz", ".msgpack"})
-"""No hook sees these being loaded, so reading one counts as loading it."""
 MIN_STEP_SHARE = 0.5
 MIN_SIZE_SHARE = 0.1
 """A program has resumed only if it loads a file that is this recent and this large, compared with the others. An early
@@ -204,13 +202,10 @@ class CheckpointGuard:
         path = os.path.realpath(path)
         if link is None or path == os.path.realpath(link.kept):
             return
-        if link.is_linked:
-            if not in_place or status.st_nlink == 1:
-                return
-            os.unlink(path)
-        elif not self._move(link, path):
-            return
-        Path(path).touch(stat.S_IMODE(status.st_mode))
+        if link.is_linked and in_place:
+            kept_files.unshare(path)
+        elif not link.is_linked and self._move(link, path):
+            Path(path).touch(stat.S_IMODE(status.st_mode))
 
     def _move(self, link: Link, path: str) -> bool:
         if not any(link in series.links() for series in preserved.all_series(self._run, self._replica)):
@@ -260,10 +255,6 @@ def describe(known: list[preserved.Series]) -> str:
         f"{places}. To resume, stop the run, copy {best.kept}{steps} and the files that belong to it back to "
         f"{os.path.dirname(best.path)}, and submit again with the script's option for resuming"
     )
-
-
-def is_checkpoint_name(path: str) -> bool:
-    return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
 
 
 def _may_write_checkpoints() -> bool:

@@ -7,6 +7,7 @@ a training is being set up never shows. Like hooks.py, this module needs only th
 from __future__ import annotations
 
 import math
+import os
 import sys
 import time
 import traceback
@@ -14,7 +15,7 @@ from collections.abc import Hashable
 from typing import Any, NamedTuple
 
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime import own_saves, progress
 
 SETTLING_STEPS = 3
 """Front ends check their hooks in the first two steps, and a script may register its callback after the first."""
@@ -42,6 +43,9 @@ class Protection(NamedTuple):
         resumes: The program takes part in slurm-ft's checkpoints, and so is known to load them.
         own_checkpoints: It writes checkpoints without being asked.
         own_interval: How often it does, such as "500 steps", if that is known.
+        unverified: None of those checkpoints has matched `--checkpoints` or the preset yet.
+        mismatch: Why a restart would not continue from them, with the remedy.
+        pattern: A value for `--checkpoints` that matches what the script saves.
         reason: Why a better protection is off.
         remedy: What the user can do about that.
     """
@@ -58,6 +62,9 @@ class Protection(NamedTuple):
     resumes: bool = False
     own_checkpoints: bool = False
     own_interval: str = ""
+    unverified: bool = False
+    mismatch: str = ""
+    pattern: str = ""
     reason: str = ""
     remedy: str = ""
 
@@ -74,6 +81,7 @@ class Reporter:
         """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
         checkpoints."""
         self.has_resumed = False
+        self._save: own_saves.Save | None = None  # the first of its kind
         self._restart_count()
 
     def _restart_count(self) -> None:
@@ -84,12 +92,12 @@ class Reporter:
         self._settled = False
 
     @property
-    def _has_front_end(self) -> bool:
+    def has_front_end(self) -> bool:
         return bool(self._common or self._states)
 
     def update(self, owner: Hashable = None, **fields: Any) -> None:
         """Sets fields of `Protection` for the state that `owner` keeps, or without an owner for the whole process."""
-        if not self._has_front_end:  # any steps so far were a warm-up, or another training
+        if not self.has_front_end:  # any steps so far were a warm-up, or another training
             self._restart_count()
         known = self._common if owner is None else self._states.setdefault(owner, {})
         known.update(fields)
@@ -103,6 +111,13 @@ class Reporter:
             self._restart_count()
             self._is_current = False
 
+    def on_save(self, save: own_saves.Save) -> None:
+        """Follows a checkpoint that the script has written by itself."""
+        is_news = self._save is None or (save.has_optimizer and not self._save.has_optimizer)
+        if is_news and not self.has_front_end:
+            self._save = save
+            self._is_current = False
+
     def on_step(self) -> None:
         """Follows a training step that the program has reported or committed."""
         if not self._is_current:
@@ -110,7 +125,7 @@ class Reporter:
             self._report()
 
     def before_update(self, optimizer: Any, step: int) -> None:
-        if not self._is_current and (self._has_front_end or not is_called_by(TUNERS)):
+        if not self._is_current and (self.has_front_end or not is_called_by(TUNERS)):
             self._first_step = self._first_step or step
             self._completed_updates = step - self._first_step
             self._report()
@@ -118,13 +133,14 @@ class Reporter:
     def _report(self) -> None:
         steps = max(self._reported_steps, self._completed_updates)
         if steps >= SETTLING_STEPS and not self._settled:
-            self._settled = self._has_front_end or self._reported_steps >= SETTLING_STEPS or self._is_warm(steps)
+            self._settled = self.has_front_end or self._reported_steps >= SETTLING_STEPS or self._is_warm(steps)
         may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
-        is_due = steps > 0 if self._has_front_end else self._settled or not may_be_warming_up
+        is_due = steps > 0 if self.has_front_end else self._settled or not may_be_warming_up
         channel = progress.channel()
         if not is_due or channel is None:
             return
-        states = [Protection(**{**self._common, **own})._asdict() for own in self._states.values() or [{}]]
+        common = self._common if self.has_front_end or not self._save else {"pattern": self._save.pattern}
+        states = [Protection(**{**common, **own})._asdict() for own in self._states.values() or [{}]]
         fields = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
@@ -178,4 +194,6 @@ def restores_state() -> bool:
 
 def watch() -> None:
     """Also counts the training steps that the program does not report."""
+    if os.environ.get("RANK") == "0":
+        own_saves.SaveWatcher(_reporter.on_save, is_wanted=lambda: not _reporter.has_front_end).watch()
     observer.before_update.subscribe(_reporter.before_update)

@@ -47,9 +47,14 @@ def of_rank(tensors: Mapping[str, torch.Tensor]) -> Fingerprint:
             if torch.nn.parameter.is_lazy(tensor):
                 continue
             shard = local(unpadded_partition(tensor)).detach()
-            if is_plain(shard) and not shard.is_meta:
+            if is_plain(shard) and not shard.is_meta and not _is_freed(shard):
                 sums[name] = _sums(shard)
     return {name: values.tolist() for name, values in sums.items()}  # waits for the device only now
+
+
+def _is_freed(tensor: torch.Tensor) -> bool:
+    """Some programs offload a tensor by resizing its storage. Reading it then would crash the process."""
+    return bool(tensor.numel()) and not tensor.untyped_storage().nbytes()
 
 
 def _sums(tensor: torch.Tensor) -> torch.Tensor:

@@ -8,11 +8,15 @@ import zipfile
 import pytest
 
 from slurm_ft.core.preset import Preset, find_checkpoint
+from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.settings.presets import bundled
 from slurm_ft.train.presets import activity, arguments, ending, files, resume, watcher
 from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Checkpoint, Journal, Start
+from slurm_ft.train.presets.resume_check import Options
 from slurm_ft.train.presets.watcher import Watcher
 from slurm_ft.train.runtime import progress, protection, refusal
+from slurm_ft.train.runtime.own_saves import Content, Save
+from slurm_ft.util.kept_files import unshare
 
 PRESETS = bundled()
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -25,17 +29,15 @@ class Refused(Exception):
 class Program:
     """Plays rank 0 of one attempt, and calls its watcher as the hooks would."""
 
-    def __init__(self, folder, preset, ranks=2, total=None):
+    def __init__(self, folder, preset, ranks=2, total=None, options=Options()):  # noqa: B008
         self.folder = folder
         self.preset = preset
         self.journal = Journal(str(folder / "run"), "0")
         self.journal.refresh()
         self.resumed = resume.choose(preset, self.journal, "training")
         start = Start("1", "train.py", ranks, training="training", resumes=self.resumed.id if self.resumed else "")
-        self.watcher = Watcher(preset, self.journal, start, total)
+        self.watcher = Watcher(preset, self.journal, start, total, options)
         self.updates = 0
-        for path in self.journal.files(self.resumed) if self.resumed else ():
-            self.watcher.on_read(path)
 
     def train(self, steps=1):
         for _ in range(steps):
@@ -47,7 +49,7 @@ class Program:
         path = self.folder / name
         if found := find_checkpoint(self.preset.checkpoints, str(path)):
             self.watcher.before_write(*found, target=str(path))
-            files.unshare(str(path))
+        unshare(str(path))
         write(path, content, torn)
         return self
 
@@ -163,6 +165,43 @@ def test_tracker_decides_and_is_repaired(tmp_path):
     assert [path.name for path in tmp_path.glob("iter_*")] == ["iter_0000005"]
 
 
+LAYOUTS = {
+    "megatron": (TRACKER, "{}", ["iter_{:07d}/" + name for name in ("__0_0.distcp", "common.pt", ".metadata")]),
+    "verl-sft": (
+        TRACKER,
+        "{}",
+        [
+            "global_step_{}/model_world_size_2_rank_0.pt",
+            "global_step_{}/optim_world_size_2_rank_0.pt",
+            "global_step_{}/extra_state_world_size_2_rank_0.pt",
+            "global_step_{}/data_0.pt",
+        ],
+    ),
+    "openrlhf": (
+        "latest",
+        "global_step{}",
+        ["global_step{}/mp_rank_00_model_states.pt", "global_step{}_hf/pytorch_model.bin"],
+    ),
+}
+"""The tracker, its content and the files of one save, as the programs' releases name them."""
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_layout_of_a_release_that_has_not_run(tmp_path, name):
+    tracker, content, paths = LAYOUTS[name]
+    program = Program(tmp_path, PRESETS[name])
+    for step in (5, 10):
+        program.train(5)
+        for path in paths:
+            program.save(path.format(step))
+        if step == 5:
+            (tmp_path / tracker).write_text(content.format(step))
+    resumed = program.train().restart().resumed
+    assert resumed.path == str((tmp_path / paths[0].format(5)).parent)
+    assert not (tmp_path / paths[0].format(10)).exists()
+    assert PRESETS[name].caveat
+
+
 def test_torn_first_tracker_is_removed(tmp_path):
     program = Program(tmp_path, PRESETS["megatron"]).train(5).save("iter_0000005/common.pt")
     (tmp_path / TRACKER).write_text("")
@@ -241,11 +280,11 @@ def test_shard_from_a_node_whose_clock_is_ahead_is_not_torn(tmp_path):
 
 def test_checkpoints_that_a_wrong_preset_never_completes_wait_for_its_correction(tmp_path):
     program = Program(tmp_path, Preset(checkpoints=("step_{step}",), files=("rng.pt",)))
-    for step in (5, 10, 15):
+    for step in (5, 10):
         program.train(5).save(f"step_{step}/random.pt")
-    with pytest.raises(resume.CannotResume, match=r"none of its 3 checkpoints .*step_5/rng\.pt has not been written"):
+    with pytest.raises(resume.CannotResume, match=r"none of its 2 checkpoints .*step_5/rng\.pt has not been written"):
         program.restart()
-    assert Program(tmp_path, Preset(checkpoints=("step_{step}",), files=("random.pt",))).resumed.step == 15
+    assert Program(tmp_path, Preset(checkpoints=("step_{step}",), files=("random.pt",))).resumed.step == 10
 
 
 def test_program_without_visible_steps_gets_a_warning(tmp_path, monkeypatch):
@@ -290,12 +329,46 @@ def test_program_that_counts_from_zero_is_refused_before_it_writes(tmp_path):
     assert read(tmp_path / "step-5/lit_model.pth") == "trained"
 
 
-def test_pattern_that_matches_nothing_withdraws_the_protection(tmp_path):
+def test_file_that_all_checkpoints_share_comes_back_with_the_one_that_is_resumed(tmp_path):
+    for preset, name, shared in (
+        (PRESETS["torchtune"], "epoch_{}/model.safetensors.pt", "recipe_state/recipe_state.pt"),
+        (Preset(checkpoints=("model_{epoch}.pt",), files=("optimizer.pt",)), "model_{}.pt", "optimizer.pt"),
+    ):
+        program = Program(tmp_path / shared[:3], preset)
+        for epoch in range(3):
+            program.train(5).save(name.format(epoch)).save(shared, str(epoch), torn=epoch == 2)
+        assert program.restart().resumed.values == {"epoch": "1"}
+        assert read(program.folder / shared) == "1"
+
+
+# The statement of protection
+
+
+def statement():
+    """Rank 1 knows nothing of the checkpoints."""
+    known = {"resumes": True, "own_checkpoints": True}
+    return assess([Description(**known | protection._reporter._common), Description(**known)], Setup(ranks=2))
+
+
+def test_protection_is_unverified_until_a_checkpoint_matches(tmp_path):
     program = Program(tmp_path, PRESETS["nanogpt"]).train(5)
-    program.watcher.on_stray_save("model.pt")
-    program.train()
-    assert protection._reporter._common["resumes"] is False
-    assert "model.pt, which does not match ckpt.pt" in protection._reporter._common["reason"]
+    program.watcher.on_stray_save(Save("/out/best.pt", Content.WEIGHTS, 5))
+    assert statement().is_unverified and not statement().protected
+    program.watcher.on_stray_save(Save("/out/ckpt.pth", Content.STATE, 5))
+    assert not statement().is_unverified and not statement().protected
+    assert (
+        "which does not match ckpt.pt (if that is its checkpoint, pass --checkpoints ckpt.pth)" in statement().causes[0]
+    )
+    program.save("ckpt.pt").train()
+    program.watcher.on_stray_save(Save("/out/best.pt", Content.STATE, 6))
+    assert statement().protected
+
+
+def test_pattern_that_matches_only_the_first_checkpoint_withdraws_the_protection(tmp_path):
+    program = Program(tmp_path, Preset(checkpoints=("step_5",))).train(5).save("step_5/state.pt").train(5)
+    program.watcher.on_stray_save(Save(str(tmp_path / "step_10/state.pt"), Content.STATE, 10))
+    assert not statement().protected
+    assert "--checkpoints 'step_{step}/state.pt'" in statement().causes[0]
 
 
 @pytest.mark.parametrize(
@@ -382,6 +455,35 @@ def test_resume_arguments_replace_the_conflicting_ones(name, path, given, expect
     preset = PRESETS[name]
     added = arguments.resume_args(preset, *find_checkpoint(preset.checkpoints, path))
     assert arguments.merge(preset, given.split(), added) == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("template", "given", "expected"),
+    [
+        ("--resume {checkpoint} {args}", "--resume old SOLVER.LR 1", "--resume /c SOLVER.LR 1"),
+        ("--resume {args}", "config.yaml --resume SOLVER.LR 1", "--resume config.yaml SOLVER.LR 1"),
+        ("fit --resume {checkpoint} {args} SEED 0", "fit SOLVER.LR 1", "fit --resume /c SOLVER.LR 1 SEED 0"),
+    ],
+)
+def test_user_says_where_the_resume_arguments_go(template, given, expected):
+    preset = Preset(checkpoints=("c",), resume_args=template)
+    assert not preset.problems()
+    assert arguments.merge(preset, given.split(), arguments.resume_args(preset, "/c", {})) == expected.split()
+
+
+@pytest.mark.parametrize("template", ["{args} --resume {args}", "--resume={args}"])
+def test_own_arguments_have_one_place(template):
+    assert "once, as a word of its own" in Preset(checkpoints=("c",), resume_args=template).problems()[0][0]
+
+
+def test_torchtune_is_given_the_shards_of_its_checkpoint(tmp_path):
+    for name in ("model-2-of-2.safetensors", "model-1-of-2.safetensors", "model.safetensors.index.json"):
+        write(tmp_path / "epoch_1" / name)
+    added = arguments.resume_args(PRESETS["torchtune"], str(tmp_path / "epoch_1"), {"epoch": "1"})
+    assert arguments.merge(PRESETS["torchtune"], ["checkpointer.checkpoint_files=[base.safetensors]"], added)[2:] == [
+        "~checkpointer.checkpoint_files=",
+        "checkpointer.checkpoint_files=[epoch_1/model-1-of-2.safetensors,epoch_1/model-2-of-2.safetensors]",
+    ]
 
 
 def test_path_with_spaces_and_braces_stays_one_argument():

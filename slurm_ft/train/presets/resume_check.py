@@ -1,0 +1,143 @@
+"""Acts on the verdict of verification.py: reports the resume, or stops the program with its checkpoints intact."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from slurm_ft.core.preset import NUMBERS, Preset
+from slurm_ft.train.notices import warn
+from slurm_ft.train.presets import resume
+from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
+from slurm_ft.train.runtime import progress, protection, refusal
+
+if TYPE_CHECKING:
+    from slurm_ft.train.presets.verification import Verifier
+
+HINT = "its checkpoints are intact. Correct --resume-args, the preset or the program, and submit again with --run-dir"
+
+
+class Options(NamedTuple):
+    """The run's options of these names."""
+
+    require_protection: bool = False
+    rehearse: bool = False
+
+
+class ResumeCheck:
+    """Runs in rank 0. `is_partial` says that the program has restored only a part of its state."""
+
+    def __init__(self, preset: Preset, journal: Journal, start: Start, options: Options) -> None:
+        self._preset = preset
+        self._journal = journal
+        self._training = start.training
+        self._options = options
+        self._resumed = journal.checkpoints.get(start.resumes)
+        self._saved = journal.state(self._resumed) if self._resumed else None
+        self._is_open = self._resumed is not None
+        self._has_stepped = False
+        self._updates = 0
+        self.is_partial = False
+        trained = [each for each in journal.starts.values() if each.training == start.training and each.id != start.id]
+        self._is_rehearsal = bool(trained) and trained[-1].rehearsed
+        self.wants_rehearsal = options.rehearse and not any(each.rehearsed for each in journal.starts.values())
+
+    @functools.cached_property
+    def _verifier(self) -> Verifier | None:
+        with contextlib.suppress(Exception):  # the program's torch or Python may be too old
+            from slurm_ft.train.presets.verification import Verifier
+
+            return Verifier(self._saved)
+        return None
+
+    @property
+    def holds_back_progress(self) -> bool:
+        """The controller takes a step for a recovery."""
+        return self._is_open and self._updates < LOAD_STEPS
+
+    def before_update(self, optimizer: Any, step: int) -> None:
+        self._has_stepped = True
+        if self._verifier:
+            self._verifier.before_update(optimizer)
+        if self._is_open and (not self._verifier or self._verifier.is_ready(step)):
+            self.conclude()
+
+    def after_update(self) -> None:
+        if self._verifier:
+            self._verifier.after_update()
+
+    def on_step(self, updates: int) -> None:
+        """Follows an optimizer's step, or one that the program reports."""
+        self._updates = updates
+        if not self._has_stepped and (not self._saved or updates >= LOAD_STEPS):
+            self.conclude()
+
+    def record(self, checkpoint: Checkpoint, is_training_thread: bool) -> None:
+        """Precedes a checkpoint's first write. In any other thread, the training may be at a later step."""
+        may_be_initial = not is_training_thread and checkpoint.step <= LOAD_STEPS
+        if self._has_stepped and self._verifier and not may_be_initial:
+            self._journal.write_state(checkpoint, self._verifier.capture(with_values=is_training_thread))
+
+    def admits(self, path: str, values: Mapping[str, str]) -> bool:
+        """Precedes the first checkpoint of this process. Returns whether it may replace the resumed one.
+
+        Before the first update nothing can be compared, and nothing has been trained that it could add.
+        """
+        if self._resumed is None:
+            return True
+        self._require_advance(self._resumed, path, values)
+        self.conclude()
+        is_replaced_anyway = path == self._resumed.path and not self._resumed.kept
+        return not (self._is_open and self._saved) or is_replaced_anyway
+
+    def _require_advance(self, resumed: Checkpoint, path: str, values: Mapping[str, str]) -> None:
+        """A program may load a checkpoint and still count from zero, as if it were fine-tuning."""
+        for name in NUMBERS:
+            if name not in values or name not in resumed.values:
+                continue
+            advance = int(values[name]) - int(resumed.values[name])
+            if advance < 0 or (advance == 0 and name == "step" and self._updates >= LOAD_STEPS):
+                self._refuse(f"the program has started over: it was to resume from {resumed.path}, but writes {path}")
+
+    def conclude(self) -> None:
+        """Judges the resume by what is known now. Does nothing before the program's first step."""
+        resumed = self._resumed
+        if resumed is None or not self._is_open or not (self._has_stepped or self._updates):
+            return
+        self._is_open = False
+        if not (self._saved and self._has_stepped and self._verifier):
+            self._report(resumed, doubt="no optimizer's state is known from both the save and the resume")
+            return
+        verdict = self._verifier.verdict()
+        if verdict.has_started_over:
+            self._refuse(f"the program has started over: it trains without the state of {resumed.path}")
+        if verdict.lacking:
+            problem = f"the program has not restored {' and '.join(verdict.lacking)} from {resumed.path}"
+            if self._options.require_protection:
+                self._refuse(f"--require-protection: {problem}")
+            self.is_partial = True
+            protection.update(mismatch=f"{problem} (make it save and load all of its state)")
+        self._report(resumed, verdict.lacking, verdict.doubt)
+
+    def _report(self, resumed: Checkpoint, lacking: tuple[str, ...] = (), doubt: str = "") -> None:
+        try:
+            from slurm_ft.train.recovery.candidate import DISK, Candidate
+            from slurm_ft.train.recovery.resume import Recovery
+        except (ImportError, SyntaxError):  # the program's Python is too old
+            warn("unverified", f"the resume from {resumed.path} is unverified: {doubt}")
+            return
+        recovery = Recovery(None)
+        recovery.resumed = Candidate(DISK, resumed.step, path=resumed.path)
+        recovery.report(lacking, doubt)
+        subject = f"{'rehearsal: ' if self._is_rehearsal else ''}the resume from step {resumed.step}"
+        if not lacking and not doubt:
+            progress.send("note", text=f"{subject} is verified: the weights and the optimizer's state are as saved")
+        elif self._is_rehearsal:
+            progress.send("note", text=f"{subject} is {'partial' if lacking else 'unverified'}")
+
+    def _refuse(self, cause: str) -> NoReturn:
+        with contextlib.suppress(OSError, resume.CannotResume):  # it may have written before its first update
+            resume.choose(self._preset, self._journal, self._training)
+        refusal.refuse(f"rehearsal: {cause}" if self._is_rehearsal else cause, HINT)

@@ -1,0 +1,186 @@
+"""Notices the checkpoints that a script writes by itself, and finds the `--checkpoints` pattern that matches one.
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Callable, Mapping
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from slurm_ft.train.patches import observer
+
+TORCH_SUFFIXES = frozenset({".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp"})
+OTHER_SUFFIXES = frozenset({".pkl", ".pickle", ".npz", ".msgpack"})
+"""No hook sees these being loaded, so reading one counts as loading it."""
+MAX_DEPTH = 4
+MAX_ITEMS = 10_000
+"""Limits the search through one container of a saved object, which may be a whole data set."""
+VARIABLE = re.compile(r"\d+(?:\.\d+)?|[][?$*{}~]+")
+"""The parts of a name that may differ in the next checkpoint, and the characters that no pattern may contain."""
+EPOCH = re.compile(r"(?i)(epoch|(?<![a-z])ep?)[-_=.]?$")
+CHECKPOINT_NUMBER = re.compile(r"(?i)(checkpoint|ckpt|step|iter)[-_=.]?\d+")
+
+
+class Content(IntEnum):
+    """What a saved file holds. A higher one says more about how the script resumes."""
+
+    OTHER = 0
+    WEIGHTS = 1
+    PART = 2  # of a checkpoint that is a directory: an optimizer alone, or a shard
+    STATE = 3  # an optimizer, together with more
+
+
+class Save(NamedTuple):
+    """A checkpoint's most telling file, and the optimizer steps of this process before it."""
+
+    path: str
+    content: Content
+    step: int
+
+    @property
+    def has_optimizer(self) -> bool:
+        return self.content >= Content.PART
+
+    @property
+    def pattern(self) -> str:
+        """Matches this checkpoint, and later ones whose names differ in their numbers."""
+        folder, name = os.path.split(self.path)
+        holds_script = os.path.join(os.getcwd(), "").startswith(os.path.join(folder, ""))
+        is_numbered = _is_numbered(name, self.step)
+        if self.content is Content.PART and not holds_script and not is_numbered:  # the checkpoint is the folder
+            folder, name = os.path.split(folder)
+        parent = os.path.basename(folder)
+        is_bare_number = not re.search("[A-Za-z]", name.partition(".")[0])
+        needs_parent = is_bare_number or _is_numbered(parent, self.step)
+        return _generalize(f"{parent}/{name}" if needs_parent and not holds_script else name, self.step)
+
+
+def _is_numbered(name: str, step: int) -> bool:
+    return "{" in _generalize(name, step) or bool(CHECKPOINT_NUMBER.search(name))
+
+
+def _generalize(path: str, step: int) -> str:
+    unused = {"{step}", "{epoch}"}  # a pattern may have each once
+
+    def replace(found: re.Match[str]) -> str:
+        before = path[: found.start()]
+        placeholder = "*"
+        if found[0].isdigit() and EPOCH.search(before):
+            placeholder = "{epoch}"
+        elif found[0].isdigit() and abs(int(found[0]) - step) <= 1 and not before.endswith("rank"):
+            placeholder = "{step}"
+        if placeholder not in unused:
+            return "*"
+        unused.remove(placeholder)
+        return placeholder
+
+    return re.sub(r"\*+", "*", VARIABLE.sub(replace, path))
+
+
+def is_checkpoint_name(path: str) -> bool:
+    return any(suffix in TORCH_SUFFIXES or suffix in OTHER_SUFFIXES for suffix in Path(path).suffixes[-2:])
+
+
+def count_elements(value: Any, depth: int = MAX_DEPTH) -> int:
+    """Returns the size of the tensors in an object that is being saved."""
+    torch = sys.modules["torch"]
+    if isinstance(value, torch.Tensor):
+        return int(value.numel())
+    if isinstance(value, torch.nn.Module):
+        value = list(value.parameters())
+    return sum(count_elements(item, depth - 1) for item in _items(value)) if depth else 0
+
+
+def _items(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return list(value[:MAX_ITEMS]) if isinstance(value, (list, tuple)) else []
+
+
+def _is_optimizer(value: Any) -> bool:
+    is_state_dict = isinstance(value, dict) and "param_groups" in value
+    return is_state_dict or isinstance(value, sys.modules["torch"].optim.Optimizer)
+
+
+def _has_optimizer(value: Any, depth: int = MAX_DEPTH) -> bool:
+    return _is_optimizer(value) or (depth > 0 and any(_has_optimizer(item, depth - 1) for item in _items(value)))
+
+
+def _content_of(saved: Any) -> Content:
+    if saved is None:  # safetensors
+        return Content.WEIGHTS
+    if _has_optimizer(saved):
+        return Content.PART if _is_optimizer(saved) else Content.STATE
+    groups = [group for optimizer in list(observer.counter.optimizers.values()) for group in optimizer.param_groups]
+    trained = sum(weight.numel() for group in groups for weight in group["params"])
+    has_names = isinstance(saved, (Mapping, sys.modules["torch"].nn.Module))
+    return Content.WEIGHTS if has_names and 2 * count_elements(saved) >= trained else Content.OTHER
+
+
+class SaveWatcher:
+    """Calls `on_save` before the optimizer step that follows a save of the model. By then its files have their names.
+
+    It observes nothing unless `is_wanted()` at the first step.
+    """
+
+    def __init__(self, on_save: Callable[[Save], None], is_wanted: Callable[[], bool] = lambda: True) -> None:
+        self._on_save = on_save
+        self._is_wanted = is_wanted
+        self._pending: dict[str, Save] = {}
+        self._buffered = Content.OTHER  # what the script has saved to memory, and may write to a file next
+        self._steps = 0
+
+    def watch(self) -> None:
+        observer.before_update.subscribe(self.before_update)
+
+    def before_update(self, optimizer: Any, step: int) -> None:
+        if not self._steps and self._is_wanted():
+            observer.before_save.subscribe(self.before_save)
+            observer.before_write.subscribe(self.before_write)
+            observer.before_rename.subscribe(self.before_rename)
+        self._steps = step
+        self._buffered = Content.OTHER
+        if not self._pending:
+            return
+        pending = self._pending
+        self._pending = {}
+        if saves := [save for save in list(pending.values()) if os.path.exists(save.path)]:
+            with contextlib.suppress(OSError):  # the working directory may be gone
+                self._on_save(max(saves, key=_relevance))
+
+    def before_save(self, file: Any, saved: Any) -> None:
+        with contextlib.suppress(Exception):  # the object may be of any kind
+            if path := observer.path_of(file):
+                self._add(path, _content_of(saved))
+            else:
+                self._buffered = max(self._buffered, _content_of(saved))
+
+    def before_write(self, path: str, flags: int) -> None:
+        if path.endswith(".distcp"):
+            self._add(path, Content.PART)
+        elif self._buffered and is_checkpoint_name(path):
+            self._add(path, self._buffered)
+            self._buffered = Content.OTHER
+
+    def _add(self, path: str, content: Content) -> None:
+        if content:
+            path = os.path.abspath(path)
+            self._pending[path] = Save(path, content, self._steps)
+
+    def before_rename(self, source: str, target: str) -> None:
+        self.before_write(target, 0)
+        source = os.path.abspath(source)
+        for path in [path for path in list(self._pending) if f"{path}/".startswith(f"{source}/")]:
+            self._add(target + path[len(source) :], self._pending.pop(path).content)
+
+
+def _relevance(save: Save) -> tuple[Content, bool]:
+    """A restart is to load the last checkpoint, and not the best."""
+    return save.content, "best" not in os.path.basename(save.path).lower()

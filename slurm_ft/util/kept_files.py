@@ -1,0 +1,44 @@
+"""Keeps a program's files from being destroyed, without copying them. Ranks import this module."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import secrets
+import stat
+from pathlib import Path
+
+from slurm_ft.util import private
+
+SET_ASIDE = "set-aside"
+
+
+def link(file: Path, target: Path) -> bool:
+    """Returns whether `target` is a hard link to `file` now. Raises FileNotFoundError if the file is gone."""
+    try:
+        private.make_folder(target.parent)
+        with contextlib.suppress(FileExistsError):  # by another node, or by an agent that was killed
+            os.link(os.path.realpath(file), target)
+        return os.path.samefile(file, target)
+    except OSError as error:
+        if error.errno == errno.ENOENT:
+            raise
+        return False
+
+
+def unshare(path: str) -> None:
+    """Gives `path` a new file if it has other links, so that writing it in place leaves those alone."""
+    with contextlib.suppress(FileNotFoundError):
+        status = os.stat(path)
+        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+            target = Path(os.path.realpath(path))
+            target.unlink()
+            target.touch(stat.S_IMODE(status.st_mode))
+
+
+def set_aside(path: Path, folder: str = SET_ASIDE) -> Path:
+    """Moves a file or directory to `folder` beside it, out of the program's sight. Returns its new path."""
+    target = path.parent / folder / f"{path.name}.{secrets.token_hex(3)}"
+    target.parent.mkdir(exist_ok=True)
+    return path.rename(target)

@@ -1,0 +1,181 @@
+"""A resume from a program's own checkpoint is judged by the state of real optimizers."""
+
+import contextlib
+import copy
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from slurm_ft.core.preset import Preset
+from slurm_ft.train import notices
+from slurm_ft.train.patches import observer
+from slurm_ft.train.presets.resume_check import Options
+from slurm_ft.train.runtime import progress
+from tests.unit.train.test_presets import Program, Refused, outside_a_rank, read, statement  # noqa: F401
+
+torch = pytest.importorskip("torch")
+PRESET = Preset(checkpoints=("last.pt",))
+
+
+@pytest.fixture(autouse=True)
+def packets(monkeypatch):
+    sent = []
+    monkeypatch.setattr(progress, "send", lambda kind, **fields: sent.append(fields.get("phase") or fields["text"]))
+    monkeypatch.setattr(progress, "_phase", "")
+    monkeypatch.setattr(notices, "_warnings", {})
+    monkeypatch.setattr(observer, "counter", observer.StepCounter())
+    monkeypatch.setattr("slurm_ft.train.world.phase.has_started", False)
+    with torch.random.fork_rng():
+        yield sent
+
+
+class Training(Program):
+    """Has one model and one optimizer for each entry of `kinds`. The bias of each model is frozen."""
+
+    def __init__(self, folder, kinds=("AdamW",), seed=0, width=8, **options):
+        super().__init__(folder, PRESET, options=Options(**options))
+        observer.counter = observer.StepCounter()
+        torch.manual_seed(seed)
+        self.models = [torch.nn.Linear(8, width) for _ in kinds]
+        self.optimizers = [
+            getattr(torch.optim, k)(m.parameters(), lr=0.1) for k, m in zip(kinds, self.models, strict=True)
+        ]
+        for model in self.models:
+            model.bias.requires_grad_(False)
+
+    def step(self, number=0):
+        model, optimizer = self.models[number], self.optimizers[number]
+        optimizer.zero_grad()
+        model(torch.randn(4, 8)).square().mean().backward()
+        step = observer.counter.count(optimizer)
+        self.watcher.check.before_update(optimizer, step)
+        with contextlib.ExitStack() as stack:  # another test may have installed the real hooks
+            stack.callback(setattr, observer, "counter", observer.counter)
+            observer.counter = observer.StepCounter()
+            optimizer.step()
+        self.watcher.check.after_update()
+        self.watcher.on_step(step)
+
+    def train(self, steps=4):
+        for _ in range(steps):
+            for number in range(len(self.models)):
+                self.step(number)
+        return self
+
+    def checkpoint(self):
+        """Returns the state, and ends the attempt."""
+        state = copy.deepcopy([[each.state_dict() for each in part] for part in (self.models, self.optimizers)])
+        self.save("last.pt", "trained").train(1).watcher.close()
+        return state
+
+    def load(self, state, weights=True, optimizer=True):
+        for part, saved, is_loaded in zip((self.models, self.optimizers), state, (weights, optimizer), strict=True):
+            for each, own in zip(part, saved, strict=True) if is_loaded else ():
+                each.load_state_dict(copy.deepcopy(own))
+        return self
+
+
+def in_thread(function):
+    def call(*arguments):
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(function, *arguments).result()
+
+    return call
+
+
+def is_verified(packets):
+    return packets[-2] == "healed" and "is verified" in packets[-1] and not notices._warnings
+
+
+@pytest.mark.parametrize("kinds", [("AdamW",), ("SGD",), ("Adagrad",), ("AdamW", "AdamW")])
+def test_whole_resume_is_verified_again_and_again(tmp_path, packets, kinds):
+    state = Training(tmp_path, kinds).train().checkpoint()
+    for _ in range(2):
+        packets.clear()
+        state = Training(tmp_path, kinds, require_protection=True).load(state).train().checkpoint()
+        assert is_verified(packets)
+    with pytest.raises(Refused, match="has started over"):
+        Training(tmp_path, kinds).train()
+
+
+def test_weights_that_were_saved_in_half_precision_are_verified(tmp_path, packets):
+    state = Training(tmp_path).train().checkpoint()
+    state[0][0]["weight"] = state[0][0]["weight"].half()
+    Training(tmp_path).load(state).train()
+    assert is_verified(packets)
+
+
+@pytest.mark.parametrize("kind", ["AdamW", "SGD"])
+@pytest.mark.parametrize("saves_at_once", [False, True])
+def test_step_that_only_creates_the_state_is_no_start_over(tmp_path, packets, kind, saves_at_once):
+    state = Training(tmp_path, [kind]).train().checkpoint()
+    resumed = Training(tmp_path, [kind]).train(1).load(state)
+    resumed.save("last.pt") if saves_at_once else resumed.train()
+    assert is_verified(packets)
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("steps_before_save", [0, 1, 3])
+def test_program_that_starts_over_is_stopped_with_its_checkpoint_intact(tmp_path, packets, seed, steps_before_save):
+    Training(tmp_path).train().checkpoint()
+    with pytest.raises(Refused, match="has started over"):
+        Training(tmp_path, seed=seed).train(steps_before_save).save("last.pt", "fresh").train()
+    assert read(tmp_path / "last.pt") == "trained"
+    assert "healed" not in packets
+
+
+def test_program_that_normalizes_its_weights_cannot_hide_a_start_over(tmp_path):
+    Training(tmp_path).train().checkpoint()
+    fresh = Training(tmp_path, seed=1)
+    with pytest.raises(Refused, match="has started over"):
+        for _ in range(3):
+            fresh.train(1).models[0].weight.data.mul_(0.5)
+
+
+@pytest.mark.parametrize(
+    ("omitted", "part"), [("optimizer", "the state of AdamW"), ("weights", "the weights that AdamW trains")]
+)
+def test_partial_resume_names_the_part_and_withdraws_the_protection(tmp_path, packets, omitted, part):
+    state = Training(tmp_path).train().checkpoint()
+    with pytest.raises(Refused, match=f"--require-protection: the program has not restored {part} from"):
+        Training(tmp_path, require_protection=True).load(state, **{omitted: False}).train()
+    Training(tmp_path).load(state, **{omitted: False}).train().checkpoint()
+    assert f"lacks {part}," in notices._warnings["state_lacks"]
+    assert packets == ["resumed"]
+    assert not statement().protected
+
+
+def test_model_that_is_not_restored_is_no_start_over_if_another_steps_later(tmp_path):
+    """As in a GAN whose critic takes five steps for each of the generator, which alone is saved."""
+    kinds = ("RMSprop", "AdamW")
+    state = Training(tmp_path, kinds).train().checkpoint()
+    resumed = Training(tmp_path, kinds)
+    resumed.models[1].load_state_dict(state[0][1])
+    resumed.optimizers[1].load_state_dict(state[1][1])
+    for number in (0, 0, 0, 0, 0, 1):
+        resumed.step(number)
+    assert "lacks the weights that RMSprop trains, the state of RMSprop," in notices._warnings["state_lacks"]
+
+
+@pytest.mark.parametrize("cause", ["average", "average without state", "shapes", "thread", "release", "freed"])
+def test_what_cannot_be_compared_is_unverified_and_never_stopped(tmp_path, packets, cause):
+    kinds = ["SGD" if cause == "average without state" else "AdamW"]
+    first = Training(tmp_path, kinds).train()
+    if cause == "thread":
+        first.save = in_thread(first.save)
+    if cause == "freed":
+        unused = torch.nn.Parameter(torch.ones(1 << 20), requires_grad=False)
+        unused.untyped_storage().resize_(0)
+        first.optimizers[0].add_param_group({"params": [unused]})
+    state = first.checkpoint()
+    if cause.startswith("average"):
+        state[0][0]["weight"] *= 0.9
+    for file in tmp_path.glob("run/preset/0/states/*") if cause == "release" else ():
+        file.unlink()
+    resumed = Training(tmp_path, kinds, width=4 if cause == "shapes" else 8, require_protection=True)
+    if cause not in ("shapes", "freed"):
+        resumed.load(state)
+    resumed.train().checkpoint()
+    assert "is unverified" in notices._warnings["unverified"]
+    assert packets == ["resumed"]
+    assert statement().protected

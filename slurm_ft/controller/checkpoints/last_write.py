@@ -155,10 +155,11 @@ class LastWrite:
             self._supervisor.record(Kind.NOTE, **notes.state_held(text))
 
     def _may_hold(self) -> bool:
+        """`slurm-ft stop` asks for the state to be saved, so it never gives the state up."""
         state = self._supervisor.state
-        is_cancelled = state.stop_code == 128 + signal.SIGTERM and state.stop_reason is not Reason.USER_STOP
-        was_stopped_since = state.stop != self._stop_at_start and state.stop_code > 128
-        return bool(self._policy.outage_timeout) and not (self._stopper.hurried or is_cancelled or was_stopped_since)
+        is_by_signal = state.stop_code > 128 and state.stop_reason is not Reason.USER_STOP
+        is_cancelled = is_by_signal and (state.stop_code == 128 + signal.SIGTERM or state.stop != self._stop_at_start)
+        return bool(self._policy.outage_timeout) and not (self._stopper.hurried or is_cancelled)
 
     def _why_give_up(self, now: float) -> str:
         if self._stopper.hurried or self._stopper.effects.cancelled:

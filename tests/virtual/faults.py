@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -40,6 +41,7 @@ class Faults:
         self._kernel = loop.cluster.kernel
         self._strikes = list(strikes)
         self._skipped: int | None = None  # until the anchor
+        self._cuts: Counter[str] = Counter()  # those that last, by node
         self.injected: list[str] = []
         self._kernel.on_mark = self._on_mark
 
@@ -131,7 +133,8 @@ class Faults:
                 return [*ends, partial(_signal, victims, signal.SIGCONT)]
             case ["cut"]:
                 cluster.cut(host)
-                return [partial(cluster.heal, host)]
+                self._cuts[host] += 1
+                return [partial(self._end_cut, host)]
             case ["sick"]:
                 self._loop.sick.add(host)
             case ["full-disk" | "full-quota"]:
@@ -152,6 +155,12 @@ class Faults:
             case _:
                 raise ValueError(f"unknown fault {kind}")
         return []
+
+    def _end_cut(self, host: str) -> None:
+        """A frozen node stays unreachable, although an earlier cut of it ends."""
+        self._cuts[host] -= 1
+        if not self._cuts[host]:
+            self._cluster.heal(host)
 
 
 def _signal(victims: list[Process], number: int) -> None:

@@ -199,7 +199,8 @@ class Judge:
 
     def check(self) -> None:
         """Call it often."""
-        if self._cluster.events(Kind.STEP_ENDING, then="DONE"):  # if it restarts after all, `restored` checks the step
+        is_done = bool(self._cluster.events(Kind.STEP_ENDING, then="DONE"))
+        if is_done and not self._cluster.is_job_lost:  # if it restarts after all, `restored` checks the step
             return
         self._check_log()
         self._check_stop()

@@ -242,6 +242,8 @@ class Slurm:
             self._end_job("REQUEUED")
         elif arguments[-1].startswith("--format=%D|"):  # excluded nodes are not modeled
             return 1
+        elif "--json" in arguments:  # as without Slurm's JSON plugin
+            return 1
         elif "--steps" in arguments:
             for step in filter(self._is_listed, self.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")

@@ -152,3 +152,17 @@ def test_keeper_that_starts_on_a_full_disk_gets_copies_once_there_is_room():
     script = replace(FSDP_EVERY_STEP, spares=1, steps=16, step_seconds=2.0)
     strikes = Strike("full-disk", "begins update 3", seconds=3.0), Strike("kill keeper", host="node0")
     assert resumes(script, *strikes, Strike("kill node", "begins update 15", host="node1")) == [14]
+
+
+def test_stop_does_not_give_up_a_state_that_waits_for_room():
+    strikes = Strike("full-quota", "begins update 3", seconds=30.0), Strike("preempt"), Strike("stop", skips=200)
+    assert resumes(replace(DDP, nodes=1, ranks_per_node=2, step_seconds=2.0), *strikes) == [3]
+
+
+@pytest.mark.parametrize("skips", [34, 58])
+def test_state_whose_keeper_is_cut_off_during_the_restore_is_not_set_aside(skips):
+    """The head has moved to the keeper's node, so it cannot end the ranks that miss the state."""
+    failover = Strike("kill node", "has made update 2", host="node0")
+    kill = Strike("kill rank", "begins update 6", host="node2")
+    cut = Strike("cut", "restores", skips, host="node1", seconds=45.0)
+    assert set(resumes(replace(DDP, spares=1), failover, kill, cut, flush_seconds=0.02)[1:]) == {5}

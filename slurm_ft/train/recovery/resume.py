@@ -24,7 +24,7 @@ from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import progress, protection, refusal
-from slurm_ft.train.state.errors import InvalidState, Misfit
+from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.world import phase, results
 from slurm_ft.train.world.identity import changes
 
@@ -151,6 +151,8 @@ class Recovery:
         return self.resumed
 
     def _fall_back(self, failed: Candidate, store: Store, error: InvalidState) -> None:
+        if isinstance(error, Unavailable):  # a state that is really lost is not offered again
+            raise RuntimeError(f"cannot read {describe(failed)}: {error}; the next attempt looks for it again")
         if isinstance(error, Misfit):
             self._require_force(failed, str(error))
         if failed.source != DISK:

@@ -21,7 +21,7 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.checksums import verify_checksum
 from slurm_ft.train.state.codec import dtype_of
-from slurm_ft.train.state.errors import InvalidState
+from slurm_ft.train.state.errors import InvalidState, Unavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout
@@ -74,10 +74,23 @@ class Reader:
         self.manifest = locations.manifest
         self._locations = locations
         self._keepers = keepers
+        self._has_found_damage = False
 
     def read(self, piece: str) -> memoryview | None:
         """Returns None if the piece is missing or corrupt everywhere."""
-        return next((data for copy in self._copies(piece) if (data := _verified(copy)) is not None), None)
+        is_damaged = False
+        for copy in self._copies(piece):
+            if (data := _verified(copy)) is not None:
+                return data
+            is_damaged = True
+        self._has_found_damage |= is_damaged
+        return None
+
+    def failure(self) -> InvalidState:
+        """Returns why `read` has failed in some rank. All ranks must call it."""
+        if collectives.replica().any(self._has_found_damage):
+            return InvalidState("one of its files is corrupt")
+        return Unavailable("one of its files is missing")
 
     def _copies(self, piece: str) -> Iterator[bytearray]:
         holders = self._locations.holders.get(piece, [])
@@ -100,7 +113,7 @@ class Reader:
             is_reading = first + group.rank < total
             own = self.read(self.manifest.share(first + group.rank)) if is_reading else None
             if group.any(is_reading and own is None):
-                raise InvalidState("one of its files is missing or corrupt")
+                raise self.failure()
             for reader, share in enumerate(range(first, min(first + group.size, total))):
                 if reader == group.rank:
                     buffer = torch.frombuffer(own, dtype=torch.uint8).to(device)

@@ -35,7 +35,7 @@ from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
 from slurm_ft.train.runtime.exchange import ByteExchange
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
-from slurm_ft.train.state.errors import InvalidState, Misfit
+from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import MemoryLayout, digest, plan
@@ -403,11 +403,11 @@ class JitStore:
         group = collectives.replica()
         locations = group.broadcast(lambda: self.catalog.locate(checkpoint))
         if locations is None:
-            raise InvalidState("it no longer exists")
+            raise Unavailable("neither storage nor a keeper that answers has it")
         reader = shares.Reader(locations, self.catalog.keepers)
         data = group.broadcast(lambda: bytes(reader.read(reader.manifest.record) or b""))
         if not data:
-            raise InvalidState("its record is missing or corrupt")
+            raise reader.failure()
         record = pickle.loads(data)
         sources = self._sources
         if record["digest"] != self._digest:
@@ -446,10 +446,11 @@ class JitStore:
             return dict(record["ranks"][self._rank])
         items: rank_state.Items = {}
         error = ""
+        payload = reader.read(reader.manifest.of_rank(self._rank))
+        if collectives.replica().any(payload is None):
+            raise reader.failure()
+        assert payload is not None
         try:
-            payload = reader.read(reader.manifest.of_rank(self._rank))
-            if payload is None:
-                raise InvalidState("one of its files is missing or corrupt")
             before, after = record["writer"]
             items = rank_state.advance(pickle.loads(payload), before, after, self._strict)
         except InvalidState as failure:

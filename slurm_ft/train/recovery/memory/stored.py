@@ -32,7 +32,7 @@ from slurm_ft.train.recovery.memory.snapshots import CHECKSUM_BYTES, Snapshot, m
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.checksums import RunningChecksum
 from slurm_ft.train.state.codec import encode
-from slurm_ft.train.state.errors import InvalidState, Misfit
+from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import MemoryLayout
@@ -146,7 +146,7 @@ class StoredSnapshots:
 
     def read(self, candidate: Candidate) -> tuple[Snapshot, str]:
         """Returns this rank's piece and its source. Raises InvalidState if no copy of it is usable."""
-        error = InvalidState("one of its files is missing")
+        error: InvalidState = Unavailable("one of its files is missing")
         for memory, source in self._copies(candidate):
             try:
                 return self._verified(memory), source

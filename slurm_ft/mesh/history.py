@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from slurm_ft import __version__
+from slurm_ft.controller.lighthouse.confirmations import outdated
 from slurm_ft.controller.loop import Supervisor as EventSource
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import explain_mesh
@@ -203,6 +205,12 @@ class History:
         replica = replace(replica, attempt=replica.attempt - self._earlier_attempts.get(number, 0))
         state = replace(self._events.state, first_done=0.0, uses_torchft=True)
         return why_left_behind(seconds, replica, state, self._mesh.policy)
+
+    def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str:
+        """Returns why `slurm-ft run` would refuse this commit of a replica, or ''."""
+        self._events.flush_commits()
+        members = {peer: member for peer in peers if (member := self.torchft_id(peer))}
+        return outdated(self._events.state, members, number, request)
 
     def left_behind(self, number: int, why: str) -> None:
         self._left_behind[number] = why

@@ -58,7 +58,7 @@ EXIT_TIMEOUT = 5.0
 """Seconds before a worker that has closed its connection is killed."""
 CONNECT_TIMEOUT = 60.0
 KILL_TIMEOUT = 2.0
-CONTROL_MESSAGES = ("cancel", "met", "lost")
+CONTROL_MESSAGES = ("cancel", "met", "lost", "confirmed")
 """These must reach a worker whose main thread is busy."""
 
 

@@ -20,12 +20,14 @@ class Link:
         loop: The event loop of the worker's second thread.
         send: Sends a message to the client, from any thread.
         on_loss: Called in the loop with each message that other processes are lost.
+        on_confirmation: Called in the loop with the client's answer whether a torchft quorum may commit.
     """
 
     config: dict[str, Any]
     loop: asyncio.AbstractEventLoop
     send: Callable[[Header], None]
     on_loss: set[Callable[[Header], None]] = field(default_factory=set)
+    on_confirmation: set[Callable[[Header], None]] = field(default_factory=set)
 
     @property
     def device(self) -> int:

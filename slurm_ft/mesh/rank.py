@@ -96,8 +96,8 @@ def _variables(identity: RankContext) -> dict[str, str]:
     variables = rank_environment(os.environ, identity, {}, [identity.first_host])
     if (network := _fast_network()).address:
         variables = {GLOO: network.interface, **variables, env.STATE_ADDRESS: network.address}
-    # Lineage is on (train/replicas/fencing.py). No quorum needs confirmation, because the client has no successor.
-    return variables | {env.MAJORITY: "1"}
+    # The client confirms each quorum that lacks a replica, which may have a newer state (train/replicas/fencing.py).
+    return variables | {env.MAJORITY: str(identity.replicas)}
 
 
 @functools.cache
@@ -160,6 +160,7 @@ class _Reporter:
     def __init__(self) -> None:
         self._link = link()
         self._link.on_loss.add(self._on_loss)
+        self._link.on_confirmation.add(self._on_confirmation)
         self._outbox = Outbox(self._deliver)
         self._aggregator: ReportAggregator | None = None
         self.socket = RankSocket(self._on_packet)
@@ -179,7 +180,9 @@ class _Reporter:
         self._aggregator = ReportAggregator(attempt, send, self._outbox.add_commits, HEARTBEAT, rank)
 
     def _on_packet(self, _: int, packet: Any) -> None:
-        if aggregator := self._aggregator:
+        if packet["type"] == "confirm":
+            self.send(packet)
+        elif aggregator := self._aggregator:
             aggregator.handle_packet(aggregator.first_rank, packet)
 
     def _flush(self, last: bool = False) -> None:
@@ -204,6 +207,9 @@ class _Reporter:
     def _on_loss(self, message: Header) -> None:
         if member := message["member"]:  # a collective with that replica would otherwise wait for its timeout
             self.socket.broadcast({"type": "abort", "member": member})
+
+    def _on_confirmation(self, message: Header) -> None:
+        self.socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": message["refusal"]})
 
 
 @functools.cache

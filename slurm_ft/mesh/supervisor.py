@@ -140,7 +140,10 @@ class Supervisor:
         replica, _ = self._state.rank_of(process)
         report = header["report"]
         self._history.on_report(process, report)
-        if report["type"] == "rank_started":
+        if report["type"] == "confirm":
+            refusal = self._history.why_outdated(replica, self._trainings.peers(replica), report)
+            self._state.send([process.index], {"k": "confirmed", "id": report["id"], "refusal": refusal})
+        elif report["type"] == "rank_started":
             self._state.coupled.add(replica)
             self._trainings.entered(replica, report["lighthouse"])
             if replica in self._trainings.unfinished():

@@ -99,6 +99,9 @@ class Worker:
         elif header["k"] == "lost":
             for callback in list(self._link.on_loss):
                 callback(header)
+        elif header["k"] == "confirmed":
+            for callback in list(self._link.on_confirmation):
+                callback(header)
         elif header["k"] == "call":
             self._call_async(header, payload)
         elif header["k"] == "cancel":

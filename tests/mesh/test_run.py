@@ -4,15 +4,17 @@ import json
 import os
 import signal
 import time
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
-from slurm_ft import Budget, Cluster, Policy, Run
+from slurm_ft import Budget, Cluster, Policy, Run, env
 from slurm_ft.cli import cli
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, TrainingFinished, as_rank, context
 from slurm_ft.train import report
+from slurm_ft.train.replicas import fencing
 from slurm_ft.train.runtime import progress
 from tests.waiting import wait_until
 
@@ -159,6 +161,33 @@ def test_a_replica_whose_peers_have_finished_does_not_train_alone(tmp_path):
         assert errors_of(healing.call(synchronize, tmp_path, 1, "http://lighthouse:2")) == []
     states = [row.state for row in Run(mesh.folder).report().status.replicas]
     assert states == ["DONE", "DONE", "DONE", "STOPPED"]
+
+
+def export_slowly(folder):
+    with as_rank("http://lighthouse:1"):
+        progress.send("member", id="first")
+        progress.send("commit", step=30, committed=True, quorum_id=1)
+        wait_until((folder / "exported").exists)
+
+
+def ask_to_commit(members, lighthouse="http://lighthouse:1"):
+    with as_rank(lighthouse):
+        needs_confirmation = len(members) < int(os.environ[env.MAJORITY])
+        quorum = SimpleNamespace(received=0.0, replica_ids=members)
+        return fencing.refusal(quorum, step=0, timeout=30.0) if needs_confirmation else ""
+
+
+def test_a_restarted_replica_cannot_commit_while_its_peer_exports_a_newer_state(tmp_path):
+    pytest.importorskip("torchft")
+    with Cluster("local", runs=tmp_path).allocate(2) as allocation:
+        mesh = allocation.processes({"gpu": 1}, replicas=2)
+        late = mesh.slice(replica=1)
+        assert errors_of(late.call(fail_in, 0)) == [SupervisionError]
+        is_exporting = mesh.slice(replica=0).call(export_slowly, tmp_path)
+        wait_until(lambda: "replica 0 has a newer state" in late.call_one(ask_to_commit, ["late"]).get(60))
+        assert late.call_one(ask_to_commit, ["first", "late"]).get(60) == ""
+        (tmp_path / "exported").touch()
+        assert errors_of(is_exporting) == []
 
 
 def fail_in(rank):

@@ -240,9 +240,7 @@ class Slurm:
             client.write(f"SlurmctldParameters     = {'rl_enable' if self.has_rate_limit else '(null)'}")
         elif arguments[0] == "requeue":
             self._end_job("REQUEUED")
-        elif arguments[-1].startswith("--format=%D|"):  # excluded nodes are not modeled
-            return 1
-        elif "--json" in arguments:  # as without Slurm's JSON plugin
+        elif arguments[-1].startswith("--format=%D|") or "--json" in arguments:  # excluded nodes, or the JSON plugin
             return 1
         elif "--steps" in arguments:
             for step in filter(self._is_listed, self.steps):

@@ -252,7 +252,9 @@ class Planner:
         host = self.hosts[self.index]
         rank = self.index * replica.ranks_per_host + local_rank
         preset = asdict(replace(replica.preset, save_signal=replica.save_signal))
-        preset |= {"rehearse": replica.rehearse, "require_protection": self.spec.policy.require_protection}
+        preset["rehearse"] = replica.rehearse
+        preset["require_protection"] = self.spec.policy.require_protection
+        preset["force_resume"] = self.spec.force_resume
         context = RankContext(
             run=str(self.paths.root),
             replica=self.replica,

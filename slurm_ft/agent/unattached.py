@@ -27,8 +27,9 @@ NOT_THE_RANK = "which is not a script or module that runs as this rank"
 NESTED_LAUNCHER = (
     "a launcher that a Python script has started, so each rank may train a model of its own (write `-- env python ...`)"
 )
+SPAWNED = "a worker that the script has started, as with mp.spawn (let --ranks-per-node or torchrun start the ranks)"
 COST = (
-    "a failure restarts it from its own last checkpoint, and it gets no progress reports, hang detection or "
+    "a failure only runs the command again, and it gets no progress reports, hang detection or "
     "checkpoint requests (see `slurm-ft docs submitting if-slurm-ft-cannot-attach`)"
 )
 NO_HOOKS = (
@@ -162,6 +163,8 @@ def _inspect(pid: int) -> Process:
         cause = _cause(argv[1:index], procfs.environ(pid))
         if cause == NOT_THE_RANK and detect_launcher(argv):
             cause = NESTED_LAUNCHER
+        elif cause == NOT_THE_RANK and "--multiprocessing-fork" in argv:
+            cause = SPAWNED
     return Process(
         name=name,
         cause=cause,
@@ -178,4 +181,4 @@ def _cause(flags: list[str], environ: dict[str, str]) -> str:
         return "whose environment lacks slurm-ft's variables"
     if HOOK_DIR not in environ.get("PYTHONPATH", "").split(":"):
         return "whose PYTHONPATH was overwritten"
-    return NOT_THE_RANK
+    return NOT_THE_RANK if "RANK" in environ else "whose RANK was unset"

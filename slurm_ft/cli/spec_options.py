@@ -50,7 +50,7 @@ spec_options = common.options(
         "--force-resume",
         is_flag=True,
         help="Resume in --run-dir even if a different program created it, the run has finished and was changed since, "
-        "or its newest state does not fit this job.",
+        "its newest state does not fit this job, or the program does not load its own checkpoint.",
     ),
     click.option("--runs", type=click.Path(), metavar="DIR", default="runs", show_default=True, help=RUNS_HELP),
     click.option("--replicas", type=int, help="Number of data-parallel model replicas. Each restarts independently."),

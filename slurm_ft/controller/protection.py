@@ -22,7 +22,7 @@ from slurm_ft.wire.protocol import Packet
 
 UNATTACHED = (
     "slurm-ft cannot attach to the training, so it could not add the resume arguments and a restart would start over: "
-    "let the wrapper keep PYTHONPATH and the SLURM_FT_* variables"
+    "see the warning above, or run it without --preset, --checkpoints and --resume-args"
 )
 
 
@@ -46,7 +46,7 @@ class ProtectionTracker:
         self._stated: Mapping[str, Any] | None = None  # this session's latest PROTECTION event
         self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
         self._must_verify = spec.policy.require_protection
-        self._has_preset = spec.replica.preset.is_set
+        self._needs_arguments = bool(spec.replica.preset.resume_args)
 
     def restore(self, history: History, same_session: bool) -> None:
         """Each job's log gets the statement, but a run is verified only once."""
@@ -84,7 +84,7 @@ class ProtectionTracker:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
         has_mismatch = any(description.mismatch for description in self._descriptions)
-        if self._has_preset and any(not description.world for description in self._descriptions):
+        if self._needs_arguments and any(not description.world for description in self._descriptions):
             self._supervisor.record(
                 Kind.STOP_REQUESTED, why=UNATTACHED, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT
             )

@@ -21,6 +21,8 @@ OWN_ARGS = "{args}"
 """The word of `resume_args` that stands for the user's arguments."""
 ADDED_ARGUMENTS = "before its first step, with the added arguments"
 """Marks the description of a failure that the resume arguments may have caused."""
+REHEARSAL = "rehearsal: restarting from the checkpoint of step"
+"""Begins the description of the restart for `--rehearse`, which is the cause of nothing."""
 TOTAL_STEPS = re.compile(r"[\w.-]+( / [\w.-]+)?")
 PATTERN_HINT = "give the end of a checkpoint's path, such as `ckpt.pt` or `checkpoints/step_{step}`"
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from slurm_ft.core import known_errors
 from slurm_ft.core.events import Event, Kind, get_reason, occurred_at
+from slurm_ft.core.preset import REHEARSAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
 from slurm_ft.core.state import (
@@ -189,10 +190,11 @@ def _died_on(event: Event) -> str:
 
 
 def _with_failure(replica: Replica, failure: Failure) -> Replica:
+    is_rehearsal = failure.what.startswith(REHEARSAL)
     return replace(
         replica,
         failure=failure,
-        first_failure=replica.first_failure or failure,
+        first_failure=replica.first_failure or (None if is_rehearsal else failure),
         streak=replica.streak + 1,
         suspects=_suspects_of_launch(replica) if failure.launch else (),
         agents={},

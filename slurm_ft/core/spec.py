@@ -456,7 +456,7 @@ class RunSpec:
         host: Node settings.
         on_event: A shell command to run on important events. Empty for none. Ignored when specs are compared.
         force_resume: Allow a run folder that a different program has used, that has the result of other files, or
-            whose newest state does not fit. Ignored when specs are compared.
+            whose newest state does not fit or is not loaded. Ignored when specs are compared.
         layout: Why the run has this number and size of replicas. `slurm-ft run` sets it, and corrects only a layout
             that it has guessed. Ignored when specs are compared.
     """

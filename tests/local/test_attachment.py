@@ -82,15 +82,19 @@ def test_training_process_is_the_rank(run, command):
 
 @pytest.mark.parametrize(
     ("prefix", "cause"),
-    [("env python -I", "whose flags make Python skip the hook"), (f"env -i {PYTHON}", "lacks slurm-ft's variables")],
-    ids=["isolated", "empty environment"],
+    [
+        ("env python -I", "whose flags make Python skip the hook"),
+        (f"env -i {PYTHON}", "lacks slurm-ft's variables"),
+        ("env -u RANK python", "whose RANK was unset"),
+    ],
+    ids=["isolated", "empty environment", "no rank"],
 )
 def test_unattached_training_is_reported(run, prefix, cause):
     # The main thread takes the name of gloo's.
     program = "import os, time\nopen('/proc/self/comm', 'w').write('pt_gloo_runloop')\n"
     (run.folder / "train.py").write_text(program + "while not os.path.exists('finish'): time.sleep(0.02)")
     run.start(command=[*prefix.split(), "train.py"])
-    run.noted("could not attach", cause, "restarts it from its own last checkpoint")
+    run.noted("could not attach", cause, "only runs the command again")
     assert run.finished() == 0
 
 

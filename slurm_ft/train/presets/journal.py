@@ -75,6 +75,7 @@ class Checkpoint:
         tracker: What the tracker said when the write began or, if it is complete, afterwards. None if there was none.
         state: BEGUN, COMPLETE, SYNCED once it would survive a crash of the node, or DISCARDED.
         kept: The directory with the hard links to its files, or ''.
+        ends_phase: Whether the next update was that of a new optimizer, as in the next fold or phase.
     """
 
     training: str
@@ -87,6 +88,7 @@ class Checkpoint:
     state: str = "begun"
     kept: str = ""
     id: str = field(default_factory=_new_id)
+    ends_phase: bool = False
 
     @property
     def is_complete(self) -> bool:

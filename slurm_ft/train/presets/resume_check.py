@@ -7,16 +7,19 @@ import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from slurm_ft.core.preset import NUMBERS, Preset
+from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets import resume
 from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
-from slurm_ft.train.runtime import progress, protection, refusal
+from slurm_ft.train.runtime import progress, protection, refusal, volatile
 
 if TYPE_CHECKING:
     from slurm_ft.train.presets.verification import Verifier
 
-HINT = "its checkpoints are intact. Correct --resume-args, the preset or the program, and submit again with --run-dir"
+HINT = (
+    "its checkpoints are intact. Correct --resume-args, the preset or the program, and submit again with --run-dir. "
+    "If a new fold or phase begins there, add --force-resume"
+)
 
 
 class Options(NamedTuple):
@@ -24,6 +27,7 @@ class Options(NamedTuple):
 
     require_protection: bool = False
     rehearse: bool = False
+    force_resume: bool = False
 
 
 class ResumeCheck:
@@ -37,6 +41,7 @@ class ResumeCheck:
         self._resumed = journal.checkpoints.get(start.resumes)
         self._saved = journal.state(self._resumed) if self._resumed else None
         self._is_open = self._resumed is not None
+        self._latest: list[Checkpoint] = []  # those since the last update
         self._has_stepped = False
         self._updates = 0
         self.is_partial = False
@@ -60,9 +65,19 @@ class ResumeCheck:
     def before_update(self, optimizer: Any, step: int) -> None:
         self._has_stepped = True
         if self._verifier:
+            self._note_end_of_phase(is_over=self._verifier.is_new(optimizer))
             self._verifier.before_update(optimizer)
         if self._is_open and (not self._verifier or self._verifier.is_ready(step)):
             self.conclude()
+
+    def _note_end_of_phase(self, is_over: bool) -> None:
+        """A program that resumes from such a checkpoint rightly makes its first update without the saved state."""
+        latest = self._latest
+        self._latest = []
+        for checkpoint in latest if is_over else ():
+            checkpoint.ends_phase = True
+            with contextlib.suppress(OSError):
+                self._journal.write(checkpoint)
 
     def after_update(self) -> None:
         if self._verifier:
@@ -79,6 +94,7 @@ class ResumeCheck:
         may_be_initial = not is_training_thread and checkpoint.step <= LOAD_STEPS
         if self._has_stepped and self._verifier and not may_be_initial:
             self._journal.write_state(checkpoint, self._verifier.capture(with_values=is_training_thread))
+            self._latest.append(checkpoint)
 
     def admits(self, path: str, values: Mapping[str, str]) -> bool:
         """Precedes the first checkpoint of this process. Returns whether it may replace the resumed one.
@@ -93,11 +109,20 @@ class ResumeCheck:
         return not (self._is_open and self._saved) or is_replaced_anyway
 
     def _require_advance(self, resumed: Checkpoint, path: str, values: Mapping[str, str]) -> None:
-        """A program may load a checkpoint and still count from zero, as if it were fine-tuning."""
-        for name in NUMBERS:
+        """A program may load a checkpoint and still count from zero, as if it were fine-tuning.
+
+        One that counts anew in each epoch, fold or phase does not come back to a checkpoint that it has written.
+        """
+        written = self._journal.of_training(self._training)
+        is_repeated = any(volatile.mask(each.path) == volatile.mask(path) for each in written)
+        if not is_repeated or resumed.ends_phase or self._options.force_resume:
+            return
+        for name in ("epoch", "step"):
             if name not in values or name not in resumed.values:
                 continue
             advance = int(values[name]) - int(resumed.values[name])
+            if advance > 0:
+                return
             if advance < 0 or (advance == 0 and name == "step" and self._updates >= LOAD_STEPS):
                 self._refuse(f"the program has started over: it was to resume from {resumed.path}, but writes {path}")
 
@@ -111,6 +136,13 @@ class ResumeCheck:
             self._report(resumed, doubt="no optimizer's state is known from both the save and the resume")
             return
         verdict = self._verifier.verdict()
+        is_suspect = verdict.has_started_over or bool(verdict.lacking)
+        if is_suspect and resumed.ends_phase:
+            self._report(resumed, doubt="the program goes on with a new optimizer, as it did before")
+            return
+        if is_suspect and self._options.force_resume:
+            self._report(resumed, doubt="the program trains without some of that state, as --force-resume allows")
+            return
         if verdict.has_started_over:
             self._refuse(f"the program has started over: it trains without the state of {resumed.path}")
         if verdict.lacking:

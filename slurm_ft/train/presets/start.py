@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.core.preset import OWN_ARGS, Preset, find_checkpoint
+from slurm_ft.core.preset import OWN_ARGS, REHEARSAL, Preset, find_checkpoint
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import exits, observer
 from slurm_ft.train.presets import arguments, ending, files, resume
@@ -77,6 +77,7 @@ def _settings() -> tuple[Preset, Options]:
     options = Options(
         require_protection=fields.pop("require_protection", False),
         rehearse=fields.pop("rehearse", False),
+        force_resume=fields.pop("force_resume", False),
     )
     fields.update({name: tuple(value) for name, value in fields.items() if isinstance(value, list)})
     return Preset(**fields), options
@@ -154,7 +155,7 @@ class _Hooks:
         if self._watcher:
             observer.before_update.subscribe(self._before_update, first=True)  # the verdict precedes "stepped"
             observer.after_update.subscribe(self._after_update)
-            own_saves.SaveWatcher(self._on_save).watch()
+            own_saves.SaveWatcher(self._on_save, is_expected=self._is_matched).watch()
             observer.before_rename.subscribe(self._before_rename)
             observer.audit_event("os.mkdir").subscribe(self._before_mkdir)
         observer.after_update.subscribe(self._on_step)
@@ -196,7 +197,7 @@ class _Hooks:
             watcher.close()
             self._this.rehearsed = True
             self._journal.write(self._this)
-            ending.hold("rehearsal", f"rehearsal: restarting from the checkpoint of step {watcher.newest.step}")
+            ending.hold("rehearsal", f"{REHEARSAL} {watcher.newest.step}")
 
     def _confirm_leader(self) -> None:
         """Rank 0 has taken part in the first step, so its latest process is the one that this rank trains with."""
@@ -248,9 +249,11 @@ class _Hooks:
             if path:
                 self._before_write(path, is_state=True, in_place=observer.is_path(file))
 
+    def _is_matched(self, path: str) -> bool:
+        return bool(self._find(path) or find_checkpoint(self._side_files, path))
+
     def _on_save(self, save: own_saves.Save) -> None:
-        is_stray = not self._find(save.path) and not find_checkpoint(self._side_files, save.path)
-        if is_stray and self._watcher:
+        if self._watcher and not self._is_matched(save.path):
             self._watcher.on_stray_save(save)
 
     def _before_open(self, path: str, flags: int) -> None:

@@ -108,9 +108,9 @@ def judge(comparisons: Sequence[Comparison]) -> Verdict:
     if lacking := tuple(dict.fromkeys(part for each in comparisons for part in each.lacking)):
         return Verdict(lacking=lacking)
     if not all(each.is_known for each in comparisons):
-        return Verdict(doubt="the state could not be read at the save, as when a thread writes the checkpoint")
+        return Verdict(doubt="the optimizer's state cannot be read, or another thread has written the checkpoint")
     if any(each.other_weights for each in comparisons):
-        return Verdict(doubt="the weights differ from those at the save, as they do if an average was saved")
+        return Verdict(doubt="the weights differ: the program has saved an average, or has not loaded them")
     if any(each.other_state for each in comparisons):
         return Verdict(doubt="the optimizer's state differs from that at the save")
     return Verdict()
@@ -152,9 +152,16 @@ class Verifier:
         self._followed: dict[int, _Followed] = {}  # by ID, because an optimizer need not be hashable
         self._stepping: list[_Followed] = []  # one optimizer may call another
 
-    def before_update(self, optimizer: Any) -> None:
+    def _find(self, optimizer: Any) -> _Followed | None:
         followed = self._followed.get(id(optimizer))
-        if followed is None or followed.optimizer() is not optimizer:
+        return followed if followed and followed.optimizer() is optimizer else None
+
+    def is_new(self, optimizer: Any) -> bool:
+        return self._find(optimizer) is None
+
+    def before_update(self, optimizer: Any) -> None:
+        followed = self._find(optimizer)
+        if followed is None:
             followed = self._followed[id(optimizer)] = _Followed(weakref.ref(optimizer))
             self._meet(followed, optimizer)
         elif followed.steps < LOAD_STEPS:

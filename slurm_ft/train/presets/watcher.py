@@ -61,6 +61,7 @@ class Watcher:
         self._training_thread = threading.current_thread()
         self._first_step = self.resumed.step if self.resumed else 0
         self._updates = 0
+        self._last_begun = self._first_step, 0  # the step of the latest checkpoint, and this process's updates by then
         self._writes: list[_Write] = []
         self._has_begun = False
         self._syncing: threading.Thread | None = None
@@ -117,6 +118,8 @@ class Watcher:
         if self.newest is not None:
             if _without_numbers(save.path).startswith(_without_numbers(self.newest.path)):  # the pattern is too narrow
                 self._withdraw(problem, remedy)
+            elif save.has_optimizer and not save.is_best:
+                warn("preset_stray", f"{problem}; {remedy}")
         elif not self._writes and save.has_optimizer:
             self._withdraw(problem, remedy)
         elif not self._writes:
@@ -218,9 +221,7 @@ class Watcher:
             self._give_up(write)
         while len(self._writes) >= MAX_OPEN_WRITES:
             self._give_up(self._writes[0])
-        if "step" in values and background is None:  # the name is more reliable than a count of optimizer calls
-            self._first_step = int(values["step"]) - self._updates
-        step = int(values.get("step", self.step))
+        step = self._step_of(values, is_training_thread=background is None)
         checkpoint = Checkpoint(self._start.training, path, values, step, self._start.ranks)
         files = CheckpointFiles(self._preset, checkpoint, self._journal)
         at_same_path = [each for each in self._own_checkpoints() if each.path == path and each.is_complete]
@@ -230,6 +231,20 @@ class Watcher:
         report = self._new_report(checkpoint)
         report.announce()
         self._writes.append(_Write(files, report, self._updates, background))
+
+    def _step_of(self, values: Mapping[str, str], is_training_thread: bool) -> int:
+        """Returns the step of a new checkpoint. A restart resumes from the highest."""
+        step = int(values.get("step", self.step))
+        if not is_training_thread:
+            return step
+        last_step, last_updates = self._last_begun
+        if step <= last_step and self._updates > last_updates and self._own_checkpoints():
+            step = last_step + self._updates - last_updates  # the program counts anew in each epoch, fold or phase
+        if step >= last_step:  # otherwise it has moved or copied an older one
+            self._last_begun = step, self._updates
+        if "step" in values and step >= last_step:  # the name is more reliable than a count of optimizer calls
+            self._first_step = step - self._updates
+        return step
 
     def _require_own_path(self, path: str) -> None:
         for other in self._journal.other_replicas():

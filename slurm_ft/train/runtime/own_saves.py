@@ -49,6 +49,10 @@ class Save(NamedTuple):
         return self.content >= Content.PART
 
     @property
+    def is_best(self) -> bool:
+        return "best" in os.path.basename(self.path).lower()
+
+    @property
     def pattern(self) -> str:
         """Matches this checkpoint, and later ones whose names differ in their numbers."""
         folder, name = os.path.split(self.path)
@@ -127,12 +131,18 @@ def _content_of(saved: Any) -> Content:
 class SaveWatcher:
     """Calls `on_save` before the optimizer step that follows a save of the model. By then its files have their names.
 
-    It observes nothing unless `is_wanted()` at the first step.
+    It observes nothing unless `is_wanted()` at the first step. Of equal saves, one whose path `is_expected` counts.
     """
 
-    def __init__(self, on_save: Callable[[Save], None], is_wanted: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        on_save: Callable[[Save], None],
+        is_wanted: Callable[[], bool] = lambda: True,
+        is_expected: Callable[[str], bool] = lambda path: False,
+    ) -> None:
         self._on_save = on_save
         self._is_wanted = is_wanted
+        self._is_expected = is_expected
         self._pending: dict[str, Save] = {}
         self._buffered = Content.OTHER  # what the script has saved to memory, and may write to a file next
         self._steps = 0
@@ -153,7 +163,11 @@ class SaveWatcher:
         self._pending = {}
         if saves := [save for save in list(pending.values()) if os.path.exists(save.path)]:
             with contextlib.suppress(OSError):  # the working directory may be gone
-                self._on_save(max(saves, key=_relevance))
+                self._on_save(max(saves, key=self._relevance))
+
+    def _relevance(self, save: Save) -> tuple[Content, bool, bool]:
+        """A restart is to load the last checkpoint, and not the best."""
+        return save.content, self._is_expected(save.path), not save.is_best
 
     def before_save(self, file: Any, saved: Any) -> None:
         with contextlib.suppress(Exception):  # the object may be of any kind
@@ -179,8 +193,3 @@ class SaveWatcher:
         source = os.path.abspath(source)
         for path in [path for path in list(self._pending) if f"{path}/".startswith(f"{source}/")]:
             self._add(target + path[len(source) :], self._pending.pop(path).content)
-
-
-def _relevance(save: Save) -> tuple[Content, bool]:
-    """A restart is to load the last checkpoint, and not the best."""
-    return save.content, "best" not in os.path.basename(save.path).lower()

@@ -329,6 +329,39 @@ def test_program_that_counts_from_zero_is_refused_before_it_writes(tmp_path):
     assert read(tmp_path / "step-5/lit_model.pth") == "trained"
 
 
+RECOUNTED = {
+    "epoch{epoch}_step{step}.pt": ["epoch0_step5.pt", "epoch0_step10.pt", "epoch1_step5.pt", "epoch1_step10.pt"],
+    "ckpt_{step}.pt": ["pretrain/ckpt_5.pt", "pretrain/ckpt_10.pt", "finetune/ckpt_5.pt", "finetune/ckpt_10.pt"],
+}
+
+
+@pytest.mark.parametrize("pattern", RECOUNTED)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_latest_checkpoint_is_resumed_although_the_program_counts_anew(tmp_path, pattern, restarts):
+    program = Program(tmp_path, Preset(checkpoints=(pattern,)))
+    for name in RECOUNTED[pattern][:3]:
+        program = (program.restart() if restarts else program).train(5).save(name)
+    program = program.restart()
+    assert (program.resumed.step, program.resumed.path) == (15, str(tmp_path / RECOUNTED[pattern][2]))
+    assert program.train(5).save(RECOUNTED[pattern][3]).restart().resumed.step == 20
+
+
+@pytest.mark.parametrize("names", [("ckpt_10.pt", "old/ckpt_5.pt"), ("old/ckpt_5.pt", "ckpt_10.pt")])
+def test_archived_checkpoint_does_not_displace_the_new_one(tmp_path, names):
+    program = Program(tmp_path, Preset(checkpoints=("ckpt_{step}.pt",))).train(5).save("ckpt_5.pt").train(5)
+    resumed = program.save(names[0]).save(names[1]).restart().resumed
+    assert (resumed.step, resumed.path) == (10, str(tmp_path / "ckpt_10.pt"))
+
+
+@pytest.mark.parametrize(("name", "warns"), [("last.pt", True), ("model_best.pt", False)])
+def test_optimizer_outside_the_pattern_is_pointed_out(tmp_path, monkeypatch, name, warns):
+    warnings = []
+    monkeypatch.setattr(watcher, "warn", lambda key, text: warnings.append(text))
+    program = Program(tmp_path, Preset(checkpoints=("weights.pt",))).train(5).save("weights.pt").train()
+    program.watcher.on_stray_save(Save(str(tmp_path / name), Content.STATE, 5))
+    assert any(f"pass --checkpoints {name}" in text for text in warnings) == warns
+
+
 def test_file_that_all_checkpoints_share_comes_back_with_the_one_that_is_resumed(tmp_path):
     for preset, name, shared in (
         (PRESETS["torchtune"], "epoch_{}/model.safetensors.pt", "recipe_state/recipe_state.pt"),

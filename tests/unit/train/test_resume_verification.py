@@ -98,6 +98,23 @@ def test_whole_resume_is_verified_again_and_again(tmp_path, packets, kinds):
         Training(tmp_path, kinds).train()
 
 
+@pytest.mark.parametrize("keeps_weights", [False, True])
+def test_next_fold_or_phase_may_begin_without_the_saved_state(tmp_path, keeps_weights):
+    first = Training(tmp_path).train()
+    state = copy.deepcopy([[first.models[0].state_dict()], [{}]])
+    first.save("last.pt", "trained")
+    first.optimizers = [torch.optim.AdamW(first.models[0].parameters())]
+    first.train(1).watcher.close()
+    Training(tmp_path, require_protection=True).load(state, weights=keeps_weights, optimizer=False).train()
+    assert "goes on with a new optimizer" in str(notices._warnings)
+
+
+def test_force_resume_lets_a_program_go_on_without_its_state(tmp_path):
+    Training(tmp_path).train().checkpoint()
+    Training(tmp_path, force_resume=True).train()
+    assert "as --force-resume allows" in str(notices._warnings)
+
+
 def test_weights_that_were_saved_in_half_precision_are_verified(tmp_path, packets):
     state = Training(tmp_path).train().checkpoint()
     state[0][0]["weight"] = state[0][0]["weight"].half()

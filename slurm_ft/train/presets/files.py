@@ -24,6 +24,8 @@ SET_ASIDE = ".set-aside"
 TEMPORARY = ".incomplete"
 """Earlier releases also gave this suffix to what they set aside."""
 KEPT_BESIDE = ".slurm-ft-kept"
+NO_STATE_SUFFIXES = (".txt", ".log", ".json", ".jsonl", ".csv", ".yaml", ".yml", ".png", ".jpg", ".wav", ".mp4")
+"""A program may create a checkpoint's directory long before the save, for its logs and samples."""
 DCP_METADATA = ".metadata"
 DCP_SHARD = ".distcp"
 
@@ -131,7 +133,11 @@ class CheckpointFiles:
         for path in paths:
             if not path.endswith(DCP_SHARD) and _is_torn(path, is_required=path in required):
                 return f"{path} is incomplete"
-        return "" if paths else f"{self._path} is empty"
+        return "" if self.has_state else f"{self._path} has no file with a training state"
+
+    @property
+    def has_state(self) -> bool:
+        return any(path == self._path or not path.endswith(NO_STATE_SUFFIXES) for path in self.on_disk())
 
     # The tracker
 
@@ -152,7 +158,7 @@ class CheckpointFiles:
         if text is None:
             return False
         is_stale = text == self.checkpoint.tracker and self._tracker_stamp() == self.checkpoint.stale[self._tracker]
-        names = {os.path.basename(self._path), str(self.checkpoint.step)}
+        names = {os.path.basename(self._path), str(int(self.checkpoint.values.get("step", self.checkpoint.step)))}
         return not is_stale and os.path.basename(text.strip()) in names
 
     def restore_tracker(self) -> None:

@@ -6,6 +6,7 @@ Afterwards nothing torn is newer than that checkpoint, so a program that looks f
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
@@ -51,8 +52,7 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
     """Returns the newest complete checkpoint, or None if the training has never had one."""
     rejected: list[CheckpointFiles] = []
     chosen = None
-    by_step = sorted(journal.of_training(training), key=lambda each: each.step)
-    for checkpoint in reversed(by_step):
+    for checkpoint in reversed(_by_age(journal.of_training(training))):
         if checkpoint.state == DISCARDED:
             continue
         files = CheckpointFiles(preset, checkpoint, journal)
@@ -75,6 +75,16 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
         return None
     chosen.restore_tracker()
     return chosen.checkpoint
+
+
+def _by_age(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+    """Returns the one to resume from last. Of `out/last.pt` and `out/ema/last.pt` of one step, that is the first."""
+    folders = {(each.step, Path(each.path).parent) for each in checkpoints if each.is_complete}
+
+    def is_main(checkpoint: Checkpoint) -> bool:
+        return not any((checkpoint.step, above) in folders for above in Path(checkpoint.path).parent.parents)
+
+    return sorted(checkpoints, key=lambda each: (each.step, is_main(each)))
 
 
 def _require_few_incomplete(preset: Preset, rejected: list[CheckpointFiles]) -> None:

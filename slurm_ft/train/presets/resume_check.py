@@ -16,9 +16,11 @@ from slurm_ft.train.runtime import progress, protection, refusal, volatile
 if TYPE_CHECKING:
     from slurm_ft.train.presets.verification import Verifier
 
+FIRST_CHECKPOINTS = 2
+"""The very first may precede the training, and be left out after a resume."""
 HINT = (
     "its checkpoints are intact. Correct --resume-args, the preset or the program, and submit again with --run-dir. "
-    "If a new fold or phase begins there, add --force-resume"
+    "If the program is right, as when a new phase begins there, add --force-resume"
 )
 
 
@@ -111,9 +113,9 @@ class ResumeCheck:
     def _require_advance(self, resumed: Checkpoint, path: str, values: Mapping[str, str]) -> None:
         """A program may load a checkpoint and still count from zero, as if it were fine-tuning.
 
-        One that counts anew in each epoch, fold or phase does not come back to a checkpoint that it has written.
+        It then comes back to its first checkpoint. A lower number alone may be that of another phase, or a rollback.
         """
-        written = self._journal.of_training(self._training)
+        written = self._journal.of_training(self._training)[:FIRST_CHECKPOINTS]
         is_repeated = any(volatile.mask(each.path) == volatile.mask(path) for each in written)
         if not is_repeated or resumed.ends_phase or self._options.force_resume:
             return

@@ -188,8 +188,15 @@ class Watcher:
                 write = next((write for write in self._writes if write.checkpoint.path == path), None)
                 if write and (write.updates == self._updates or background):
                     write.background = background or write.background
+                elif write and not is_mkdir and self._is_bare_directory(write):
+                    self._forget(write)
+                    self._begin(path, values, background)
                 elif self._begins_checkpoint(path, values, target, is_mkdir):
                     self._begin(path, values, background)
+
+    def _is_bare_directory(self, write: _Write) -> bool:
+        """A program with a tracker may be writing the files in another process."""
+        return not self._preset.tracker and not write.files.has_state
 
     def _begins_checkpoint(self, path: str, values: Mapping[str, str], target: str, is_mkdir: bool) -> bool:
         is_numbered = any(name in values for name in NUMBERS)
@@ -253,6 +260,13 @@ class Watcher:
                 hint = "give each replica a directory of its own, with $SLURM_FT_REPLICA, or use --replicas 1"
                 refusal.refuse(f"replica {other.folder.name} writes its checkpoint to {path} too", hint)
 
+    def _forget(self, write: _Write) -> None:
+        self._writes.remove(write)
+        write.report.finish(wrote=False)
+        write.checkpoint.state = DISCARDED
+        self._journal.write(write.checkpoint)
+        self._last_begun = self._last_begun[0], self._updates  # its name may have the step of the later save
+
     def _give_up(self, write: _Write) -> None:
         why = write.files.what_is_missing() or "nothing shows that its write has ended"
         reason = f"{write.checkpoint.path} has not become complete: {why}"
@@ -284,6 +298,8 @@ class Watcher:
 
     def _complete(self, write: _Write) -> None:
         write.files.record_complete()
+        if self.newest and self.newest.step == write.checkpoint.step:
+            _warn_of_twins(self.newest.path, write.checkpoint.path)
         self.newest = write.checkpoint
         while (older := self._writes.pop(0)) is not write:
             older.report.finish(wrote=False)
@@ -308,6 +324,13 @@ def describe_protection() -> None:
         reason="the program keeps its own checkpoints",
         remedy="make it save more often",
     )
+
+
+def _warn_of_twins(first: str, second: str) -> None:
+    """One of them may be an average, or the best model."""
+    if first != second and os.path.exists(first):
+        remedy = "unless either can be resumed, narrow the pattern, for example with its parent folder"
+        warn("preset_twins", f"both {first} and {second} match the pattern at the same step; {remedy}")
 
 
 def _without_numbers(path: str) -> str:

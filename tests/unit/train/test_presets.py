@@ -353,6 +353,38 @@ def test_archived_checkpoint_does_not_displace_the_new_one(tmp_path, names):
     assert (resumed.step, resumed.path) == (10, str(tmp_path / "ckpt_10.pt"))
 
 
+@pytest.mark.parametrize("names", [("out/last.pt", "out/ema/last.pt"), ("out/ema/last.pt", "out/last.pt")])
+def test_file_of_the_same_name_in_a_subfolder_is_not_resumed(tmp_path, monkeypatch, names):
+    warnings = []
+    monkeypatch.setattr(watcher, "warn", lambda key, text: warnings.append(key))
+    program = Program(tmp_path, Preset(checkpoints=("last.pt",))).train(5).save(names[0]).save(names[1]).train()
+    assert program.restart().resumed.path == str(tmp_path / "out/last.pt")
+    assert warnings == ["preset_twins"]
+
+
+@pytest.mark.parametrize("pattern", ["epoch_{epoch}", "epoch_{step}"])
+def test_directory_that_has_only_logs_is_no_checkpoint(tmp_path, pattern):
+    program = Program(tmp_path, Preset(checkpoints=(pattern,)))
+    for number in (5, 10):
+        folder = tmp_path / f"epoch_{number}"
+        program.train().watcher.before_write(*find_checkpoint((pattern,), str(folder)), str(folder), is_mkdir=True)
+        folder.mkdir()
+        (folder / "log.txt").write_text("loss")
+        program.train(4)
+        if number == 5:
+            program.save("epoch_5/state.pt")
+    resumed = program.restart().resumed
+    assert (resumed.step, resumed.path) == (5, str(tmp_path / "epoch_5"))
+
+
+def test_rollback_after_a_resume_is_no_start_over(tmp_path):
+    program = Program(tmp_path, Preset(checkpoints=("ckpt_{step}.pt",)))
+    for step in (5, 10, 15, 20):
+        program.train(5).save(f"ckpt_{step}.pt")
+    resumed = program.restart().train(7).save("ckpt_15.pt").restart().resumed
+    assert resumed.path == str(tmp_path / "ckpt_15.pt")
+
+
 @pytest.mark.parametrize(("name", "warns"), [("last.pt", True), ("model_best.pt", False)])
 def test_optimizer_outside_the_pattern_is_pointed_out(tmp_path, monkeypatch, name, warns):
     warnings = []

@@ -78,7 +78,7 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
 
 
 def _by_age(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
-    """Returns the one to resume from last. Of `out/last.pt` and `out/ema/last.pt` of one step, that is the first."""
+    """Sorts the oldest first. Within one step, `out/last.pt` counts as newer than `out/ema/last.pt`."""
     folders = {(each.step, Path(each.path).parent) for each in checkpoints if each.is_complete}
 
     def is_main(checkpoint: Checkpoint) -> bool:

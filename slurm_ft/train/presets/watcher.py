@@ -9,8 +9,9 @@ import shlex
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.core.preset import NUMBERS, Preset
@@ -22,17 +23,24 @@ from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress, protection, refusal
 from slurm_ft.train.runtime.own_saves import Save
 
+BARE_SECONDS = 60.0
+"""How long a directory without a state is watched at each step. A writer in another process needs time to start."""
 NO_STEPS = "no optimizer step has been seen. If the program has no torch optimizer, call report(step=...) in its loop"
 
 
 @dataclass
 class _Write:
-    """A checkpoint that is not complete yet. `updates` are the optimizer steps of this process before it."""
+    """A checkpoint that is not complete yet. `updates` are the optimizer steps of this process before it.
+
+    `begun_before` has the step and the updates of the checkpoint that precedes it.
+    """
 
     files: CheckpointFiles
     report: PendingCheckpoint
     updates: int
+    begun_before: tuple[int, int]
     background: threading.Thread | None = None
+    began_at: float = field(default_factory=time.monotonic)
 
     @property
     def checkpoint(self) -> Checkpoint:
@@ -196,7 +204,7 @@ class Watcher:
 
     def _is_bare_directory(self, write: _Write) -> bool:
         """A program with a tracker may be writing the files in another process."""
-        return not self._preset.tracker and not write.files.has_state
+        return not self._preset.tracker and os.path.isdir(write.checkpoint.path) and not write.files.has_state
 
     def _begins_checkpoint(self, path: str, values: Mapping[str, str], target: str, is_mkdir: bool) -> bool:
         is_numbered = any(name in values for name in NUMBERS)
@@ -228,6 +236,7 @@ class Watcher:
             self._give_up(write)
         while len(self._writes) >= MAX_OPEN_WRITES:
             self._give_up(self._writes[0])
+        begun_before = self._last_begun
         step = self._step_of(values, is_training_thread=background is None)
         checkpoint = Checkpoint(self._start.training, path, values, step, self._start.ranks)
         files = CheckpointFiles(self._preset, checkpoint, self._journal)
@@ -237,7 +246,7 @@ class Watcher:
         self._journal.write(checkpoint)
         report = self._new_report(checkpoint)
         report.announce()
-        self._writes.append(_Write(files, report, self._updates, background))
+        self._writes.append(_Write(files, report, self._updates, begun_before, background))
 
     def _step_of(self, values: Mapping[str, str], is_training_thread: bool) -> int:
         """Returns the step of a new checkpoint. A restart resumes from the highest."""
@@ -261,11 +270,13 @@ class Watcher:
                 refusal.refuse(f"replica {other.folder.name} writes its checkpoint to {path} too", hint)
 
     def _forget(self, write: _Write) -> None:
+        """Leaves the directory alone. A later save into it begins anew."""
+        if write is self._writes[-1]:
+            self._last_begun = write.begun_before
         self._writes.remove(write)
         write.report.finish(wrote=False)
         write.checkpoint.state = DISCARDED
         self._journal.write(write.checkpoint)
-        self._last_begun = self._last_begun[0], self._updates  # its name may have the step of the later save
 
     def _give_up(self, write: _Write) -> None:
         why = write.files.what_is_missing() or "nothing shows that its write has ended"
@@ -284,7 +295,10 @@ class Watcher:
         """Records the writes that have become complete. `moved_on` means that all ranks have returned from theirs."""
         with self._exclusive():
             for write in list(self._writes):
-                if self._has_ended(write, moved_on) and not write.files.what_is_missing():
+                if self._is_bare_directory(write):  # no reason to wait for the GPU
+                    if moved_on and not write.background and time.monotonic() - write.began_at > BARE_SECONDS:
+                        self._forget(write)
+                elif self._has_ended(write, moved_on) and not write.files.what_is_missing():
                     self._complete(write)
 
     def _has_ended(self, write: _Write, moved_on: bool) -> bool:

@@ -377,6 +377,25 @@ def test_directory_that_has_only_logs_is_no_checkpoint(tmp_path, pattern):
     assert (resumed.step, resumed.path) == (5, str(tmp_path / "epoch_5"))
 
 
+@pytest.mark.parametrize("saves", [False, True])
+def test_directory_of_logs_neither_slows_the_steps_nor_is_moved(tmp_path, monkeypatch, saves):
+    monkeypatch.setattr(watcher, "_wait_for_gpu", lambda: pytest.fail("the step waits for the GPU"))
+    program = Program(tmp_path, Preset(checkpoints=("step_{step}",))).train()
+    folder = tmp_path / "step_9"
+    program.watcher.before_write(str(folder), {"step": "9"}, str(folder), is_mkdir=True)
+    folder.mkdir()
+    (folder / "log.txt").write_text("loss")
+    assert program.train(2).watcher.is_writing
+    monkeypatch.setattr(watcher, "BARE_SECONDS", 0.0)
+    assert not program.train(6).watcher.is_writing
+    if saves:
+        monkeypatch.setattr(watcher, "_wait_for_gpu", lambda: None)
+        program.save("step_9/state.pt").train()
+    resumed = program.restart().resumed
+    assert (resumed and resumed.step) == (9 if saves else None)
+    assert (folder / "log.txt").exists()
+
+
 def test_rollback_after_a_resume_is_no_start_over(tmp_path):
     program = Program(tmp_path, Preset(checkpoints=("ckpt_{step}.pt",)))
     for step in (5, 10, 15, 20):

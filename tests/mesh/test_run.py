@@ -178,7 +178,6 @@ def ask_to_commit(members, lighthouse="http://lighthouse:1"):
 
 
 def test_a_restarted_replica_cannot_commit_while_its_peer_exports_a_newer_state(tmp_path):
-    pytest.importorskip("torchft")
     with Cluster("local", runs=tmp_path).allocate(2) as allocation:
         mesh = allocation.processes({"gpu": 1}, replicas=2)
         late = mesh.slice(replica=1)
@@ -186,6 +185,7 @@ def test_a_restarted_replica_cannot_commit_while_its_peer_exports_a_newer_state(
         is_exporting = mesh.slice(replica=0).call(export_slowly, tmp_path)
         wait_until(lambda: "replica 0 has a newer state" in late.call_one(ask_to_commit, ["late"]).get(60))
         assert late.call_one(ask_to_commit, ["first", "late"]).get(60) == ""
+        assert late.call_one(ask_to_commit, ["late"], "http://lighthouse:2").get(60) == ""
         (tmp_path / "exported").touch()
         assert errors_of(is_exporting) == []
 

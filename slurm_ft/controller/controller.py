@@ -136,7 +136,9 @@ class Controller:
         self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)
         self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
         self.liveness = LivenessMonitor(spec, supervisor, self.peers, self._prober, self._launcher.can_probe_hosts)
-        self.checkpoints = CheckpointManager(self.paths, spec, supervisor, self.peers, self._clock)
+        self.checkpoints = CheckpointManager(
+            self.paths, spec, supervisor, self.peers, self._clock, self.recorder.writer
+        )
         self.jit = JitTracker(supervisor, self.peers, self.training)
         self.layout = LayoutCheck(spec, supervisor)
 

@@ -166,3 +166,9 @@ def test_state_whose_keeper_is_cut_off_during_the_restore_is_not_set_aside(skips
     kill = Strike("kill rank", "begins update 6", host="node2")
     cut = Strike("cut", "restores", skips, host="node1", seconds=45.0)
     assert set(resumes(replace(DDP, spares=1), failover, kill, cut, flush_seconds=0.02)[1:]) == {5}
+
+
+def test_snapshots_stay_on_although_the_new_keeper_starts_slowly():
+    crash = Strike("kill keeper", "begins update 3", host="node0")
+    slow_start = Strike("freeze keeper", "deletes a file", host="node0", seconds=45.0)
+    assert resumes(FSDP_EVERY_STEP, crash, slow_start, Strike("kill rank", "begins update 7")) == [6]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.collector import Collector
 from slurm_ft.controller.checkpoints.retention import CheckpointIndex
 from slurm_ft.controller.checkpoints.schedule import Schedule
+from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.events import Event
@@ -19,12 +21,15 @@ from slurm_ft.wire import protocol
 
 
 class CheckpointManager:
-    def __init__(self, paths: RunPaths, spec: RunSpec, supervisor: Supervisor, peers: Peers, clock: Clock) -> None:
+    def __init__(
+        self, paths: RunPaths, spec: RunSpec, supervisor: Supervisor, peers: Peers, clock: Clock, events: EventWriter
+    ) -> None:
         self._keep_saves = spec.policy.keep_saves
         self._state = supervisor.get_state
         self._clock = clock
         self._collector = Collector(self._state, supervisor.record)
-        self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note)
+        flush_events = partial(events.flush, FLUSH_TIMEOUT)
+        self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note, flush_events)
         self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)
 
     @property

@@ -45,12 +45,22 @@ log = logging.getLogger("slurm_ft.controller")
 
 
 class CheckpointIndex:
-    """The run's checkpoints. `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all."""
+    """The run's checkpoints.
+
+    `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all. `flush_events` waits briefly
+    for the event log, and is called in a thread.
+    """
 
     def __init__(
-        self, paths: RunPaths, state: Callable[[], RunState], keep: Callable[[], int], note: Callable[[str], None]
+        self,
+        paths: RunPaths,
+        state: Callable[[], RunState],
+        keep: Callable[[], int],
+        note: Callable[[str], None],
+        flush_events: Callable[[], object],
     ) -> None:
         self._paths = paths
+        self._flush_events = flush_events
         self._state = state
         self._keep = keep
         self._note = note
@@ -105,8 +115,11 @@ class CheckpointIndex:
     async def _write(self) -> bool:
         self._stale.clear()
         listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
+        content = self.index.to_json()
+        # The next controller rebuilds the index from the event log, and would forget what only this file lists.
+        await self._writer.do(self._flush_events)
         try:
-            await self._writer.do(partial(write_json, self._paths.saved, self.index.to_json(), sync=True))
+            await self._writer.do(partial(write_json, self._paths.saved, content, sync=True))
         except OSError as error:
             log.error("saved.json was not written: %s", error)
             self._stale.set()

@@ -177,13 +177,23 @@ def test_slow_write_of_an_earlier_step_does_not_become_the_resume_point():
 
 
 def test_leftovers_of_a_killed_writer_are_deleted_but_not_a_checkpoint_it_was_to_replace(tmp_path):
-    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: 2, pytest.fail)
+    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: 2, pytest.fail, lambda: True)
     for name, files in (("partial", []), ("pretrained", [".metadata"])):
         begun = written(tmp_path / name, "__0_0.distcp", *files)
         catalog.observe(Event(begun.since, Kind.CHECKPOINT_STARTED, 0, {"files": begun.files}))
     catalog.observe(Event(time.time(), Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 2}))
     asyncio.run(catalog.close())
     assert [file.parent.name for file in tmp_path.glob("*/*.distcp")] == ["pretrained"]
+
+
+def test_saved_json_is_not_ahead_of_the_event_log(tmp_path):
+    paths = RunPaths(tmp_path)
+    listed = []  # at each flush
+    catalog = CheckpointIndex(paths, RunState, lambda: 0, pytest.fail, lambda: listed.append(paths.saved.exists()))
+    catalog.observe(Event(time.time(), Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 2}))
+    asyncio.run(catalog.close())
+    assert listed == [False]
+    assert paths.saved.exists()
 
 
 def written(folder, *names, **fields):
@@ -245,7 +255,7 @@ def test_titans_checkpoints_are_deleted_from_the_ranks_reports(tmp_path, monkeyp
         written(folder, "rank-0.pt", "notes.txt")
         if step not in (3, 5):
             pending.finish(folder)
-    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: keep, pytest.fail)
+    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: keep, pytest.fail, lambda: True)
     for event in cluster.events:
         catalog.observe(event)
     asyncio.run(catalog.close())

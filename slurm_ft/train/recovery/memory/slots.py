@@ -33,8 +33,8 @@ from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.tensor_layout import MemoryLayout
 
-NEW_KEEPER_TIMEOUT = 10.0
-"""Seconds to wait for the replacement of a crashed keeper."""
+NEW_KEEPER_TIMEOUT = 60.0
+"""Seconds to wait for the replacement of a crashed keeper, which may need a job step from a busy slurmctld."""
 COPY_POLL_INTERVAL = 0.1
 """Seconds for which one request waits for a copy. The thread can be told to leave between two."""
 LEAVE_TIMEOUT = 5.0

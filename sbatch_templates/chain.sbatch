@@ -15,9 +15,4 @@
 #SBATCH --signal=B:USR2@120            # warn slurm-ft 120 s before the time limit, to save a checkpoint
 # SLURM_FT --run-dir=runs/chain --no-requeue
 
-# `status --follow` exits with the run's exit code, so it succeeds only if an earlier job finished the run.
-if slurm-ft status runs/chain --follow >/dev/null 2>&1; then
-  echo "the run is done"
-  exit 0
-fi
 exec slurm-ft run -- python train.py "$@"

@@ -44,6 +44,8 @@ EXIT_USAGE = 2
 EXIT_TRY_AGAIN = 75
 EXIT_PERMANENT = 93
 EXIT_LAUNCH = 97
+STOP_CODES = frozenset({129, 130, 143})
+"""The exit codes of a run that was stopped, by request or by SIGHUP, SIGINT or SIGTERM."""
 
 
 class SlurmFTError(ClickException):

@@ -22,10 +22,10 @@ from dataclasses import replace
 from functools import partial
 
 from slurm_ft import env
-from slurm_ft.agent import health_check
+from slurm_ft.agent import health_check, stacks
 from slurm_ft.agent.attempt import Attempt
 from slurm_ft.agent.controller_link import ControllerLink
-from slurm_ft.agent.exit_reports import ExitReports
+from slurm_ft.agent.exit_reports import POSTMORTEM_TIMEOUT, ExitReports
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.gpu_memory import GpuMemory
 from slurm_ft.agent.keeper_requests import KeeperRequests
@@ -38,7 +38,6 @@ from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.sigterm import SigtermHold
-from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
 from slurm_ft.core.move_state import Method
@@ -119,6 +118,7 @@ class Agent:
         )
         self._proxy = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse = ""  # the proxy's URL, if the run has a Lighthouse
+        self._has_donor = False  # as of the controller's last reply
         self._orphaned = False
         self._time_limit_warned = False
         self._sigterm = SigtermHold(link.request_heartbeat, partial(self._on_signal, signal.SIGTERM))
@@ -296,6 +296,8 @@ class Agent:
             self._keeper.note_handover()
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt.number, bool(packet.get("lasting"))))
+        elif packet.get("type") == "donor":
+            self._socket.send(rank, {"type": "donor", "exists": self._has_donor})
         elif packet.get("type") == "sigterm":
             self._on_rank_sigterm(rank)
         else:
@@ -435,6 +437,7 @@ class Agent:
         if message["type"] == "alive":
             self._proxy.fenced = False  # the controller has not replaced this node
             self._link.outbox.acknowledge(int(message.get("got", 0)))
+            self._has_donor = bool(message.get("has_donor"))
             if message.get("layout_settled"):
                 self._layout.settle()
         elif message["type"] == "start":
@@ -561,13 +564,15 @@ class Agent:
         )
         self._spawn(attempt.startup.run())
 
-    async def _clear(self, attempt: int, grace: float, stacks: bool) -> None:
+    async def _clear(self, attempt: int, grace: float, hangs: bool) -> None:
         """Stops an attempt's ranks, or cancels their start, and prepares the node for the next attempt.
 
         A restarted controller may repeat the command. Such a late duplicate must not stop the next attempt's ranks.
         """
         self._to_clear = max(self._to_clear, attempt)
-        if stacks and attempt == self._attempt.number:
+        if attempt == self._attempt.number:
+            self._attempt.report_dying_ranks()
+        if hangs and attempt == self._attempt.number:
             await self._write_stacks()
         await self._cleaner.scan_shared_memory()
         if attempt < self._attempt.number:
@@ -592,15 +597,21 @@ class Agent:
         return "; ".join(filter(None, (summary, held)))
 
     async def _write_stacks(self) -> None:
-        """Dumps the stacks of all ranks into their logs. Only connected ranks get the signal, because it would kill
-        a program that runs without the bootstrap."""
-        logs = {
-            pid: self._paths.rank_log(self._replica, self._attempt.number, n) for n, pid in self._ranks.pids.items()
-        }
-        await dump_stacks(logs)
-        for rank in self._socket.ranks():
+        """Dumps the stacks of all ranks into their logs, and reports where each rank is."""
+        attempt = self._attempt
+        pids = self._ranks.pids
+        logs = {rank: self._paths.rank_log(self._replica, attempt.number, rank) for rank in pids}
+        places: dict[int, stacks.Place] = {}
+        with contextlib.suppress(TimeoutError):
+            await wait_for(self._files.do(partial(stacks.announce, logs.values())), POSTMORTEM_TIMEOUT)
+        await stacks.dump_stacks({pid: logs[rank] for rank, pid in pids.items()})
+        for rank in self._socket.ranks():  # the signal would kill a program that runs without the bootstrap
             self._ranks.interrupt(STACKS_SIGNAL, rank)
         await asyncio.sleep(STACK_DUMP_WAIT)
+        with contextlib.suppress(TimeoutError):
+            places = await wait_for(self._files.do(partial(stacks.read_places, logs)), POSTMORTEM_TIMEOUT)
+        ranks = [(rank, attempt.aggregator.step_of(rank), *places.get(rank, stacks.Place())) for rank in logs]
+        self._link.report({"type": "positions", "attempt": attempt.number, "ranks": ranks})
 
     async def _exit_if_orphaned(self, silence: float) -> None:
         # The whole job may just have resumed from `scontrol suspend`. Give the controller time to respond.

@@ -44,7 +44,7 @@ class _Weights(Enum):
 
     CURRENT = auto()
     INITIAL = auto()  # a restarted torchft rank that has neither healed nor committed
-    JUST_HEALED = auto()  # the next loss may come from a forward pass before the rank healed
+    JUST_HEALED = auto()  # the loss of this step may come from a forward pass before the rank healed
 
 
 @dataclass
@@ -54,6 +54,7 @@ class _RankState:
     first_step: int | None = None
     stride: int | None = None  # steps between the last two reports
     loss: float | None = None
+    loss_step: int | None = None
     tokens: int | None = None
     phase: str | None = None
     at: float = 0.0  # when the step was reported (monotonic seconds)
@@ -67,6 +68,7 @@ class _RankState:
     steps_voted_on: int = 0
     retrying: bool = False  # the next vote retries the work of the previous one
     weights: _Weights = _Weights.CURRENT
+    healed_in: int | None = None  # the first step that it has reported after a heal
     nonfinite_steps: deque[int | None] = field(default_factory=lambda: deque(maxlen=64))
 
     @property
@@ -79,6 +81,8 @@ class _RankState:
         return has_reported or self.optimizer_steps > STARTUP_STEPS
 
     def on_step(self, step: int, at: float) -> None:
+        if self.healed_in is None:
+            self.healed_in = step
         if step != self.step:
             if self.step is None:
                 self.first_step = step
@@ -92,10 +96,11 @@ class _RankState:
 
     def on_metrics(self, loss: Any, tokens: Any) -> None:
         """Stores the values that are numbers. They are sent only together with a step."""
-        if loss is not None and self.weights is not _Weights.CURRENT:
+        is_outdated = self.weights is _Weights.JUST_HEALED and self.healed_in in (None, self.step)
+        if is_outdated or self.weights is _Weights.INITIAL:
             loss = None
-            if self.weights is _Weights.JUST_HEALED:
-                self.weights = _Weights.CURRENT
+        if isinstance(loss, int | float):
+            self.loss_step = self.step
         for name, value in (("loss", loss), ("tokens", tokens)):
             if isinstance(value, int | float):
                 setattr(self, name, value)
@@ -308,6 +313,7 @@ class ReportAggregator:
         state.retrying = False  # the restored state has replaced the work to be retried
         healed = packet["source"] == "peer" and packet.get("source_step") != 0
         state.weights = _Weights.JUST_HEALED if healed else _Weights.CURRENT
+        state.healed_in = None
         report: Phase = {
             "type": "phase",
             "phase": phase,
@@ -383,6 +389,8 @@ class ReportAggregator:
             "tokens": state.tokens,
             "lost": lost,
         }
+        if state.loss_step is not None and state.loss_step != state.step:
+            vote["loss_step"] = state.loss_step
         if retrying:
             vote["again"] = True
         self.send(vote)
@@ -397,6 +405,7 @@ class ReportAggregator:
         if error:
             self._error = None
         self._progress_in_commits = True
+        source = self._loss_source(state)
         return Commits(
             first=step,
             last=step,
@@ -406,15 +415,18 @@ class ReportAggregator:
             committed=committed,
             train=None if state.step is None else (state.step, state.step),
             lost=lost,
-            loss=self._metric("loss", state),
+            loss=source.loss,
+            last_loss=None if source.loss is None or source.loss_step is None else (source.loss_step, source.loss),
             tokens=state.tokens,
             error=error,
         )
 
-    def _metric(self, name: str, first: _RankState) -> Any:
-        """Returns a metric from `first`, or else from any other rank: only the last pipeline stage knows the loss."""
-        values = (getattr(state, name) for state in (first, *self._ranks.values()))
-        return next((value for value in values if value is not None), None)
+    def _loss_source(self, first: _RankState) -> _RankState:
+        """Returns `first`, or else any other rank with a loss: only the last pipeline stage knows it."""
+        return next((state for state in (first, *self._ranks.values()) if state.loss is not None), first)
+
+    def step_of(self, rank: int) -> int | None:
+        return self._ranks[rank].step if rank in self._ranks else None
 
     def flush(self, last: bool = False) -> None:
         """Sends pending errors, progress and weight checksums.
@@ -448,15 +460,18 @@ class ReportAggregator:
             self.send(self._sample(*max(known, key=lambda item: (item[1].step, item[1].at))))
 
     def _sample(self, rank: int, state: _RankState) -> Progress:
+        source = self._loss_source(state)
         sample: Progress = {
             "type": "progress",
             "attempt": self.attempt,
             "rank": rank,
             "age": time.monotonic() - state.at,
             "step": state.step,
-            "loss": self._metric("loss", state),
-            "tokens": self._metric("tokens", state),
+            "loss": source.loss,
+            "tokens": next((each.tokens for each in (state, *self._ranks.values()) if each.tokens is not None), None),
         }
+        if source.loss_step is not None and source.loss_step != state.step:
+            sample["loss_step"] = source.loss_step
         if self._total_steps is not None:
             sample["total_steps"] = self._total_steps
         if state.first_step is not None:

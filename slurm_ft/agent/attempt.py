@@ -144,6 +144,16 @@ class Attempt:
         self.aggregator.flush(last=True)
         return rank_exit
 
+    def report_dying_ranks(self) -> None:
+        """Precedes the end of a failed attempt. A rank that is slow to exit may be the cause of the failure."""
+        ranks = self._ranks()
+        for rank in ranks.numbers:
+            self._socket.drain(rank)
+            if crash := self._socket.crash_of(rank):
+                ranks.crashed(rank, crash["code"], crash["m"])
+            elif self._wrapped.has_died(rank) and not self._socket.has_training(rank):
+                ranks.died_behind_wrapper(rank)
+
     async def report_exit(self, rank_exit: Exit) -> None:
         self._link.report(await self.exits.describe(rank_exit, self.first_rank))
 

@@ -69,7 +69,8 @@ class ExitReports:
     def failure(self, rank_exit: Exit, first_rank: int, message: str = "", traceback: str = "") -> RankFailed:
         rank = rank_exit.rank
         is_injected = rank in self.injected
-        may_be_oom = rank_exit.code in SIGKILL_CODES and not is_injected
+        may_be_killed = rank_exit.code in SIGKILL_CODES or (rank_exit.wrapper_runs and not message)
+        may_be_oom = may_be_killed and not is_injected
         oom_reason = self.oom.describe_kill() if may_be_oom else ""
         description = f"rank {rank} was killed {oom_reason}" if oom_reason else rank_exit.description
         if rank_exit.code > 0 and not oom_reason and (added := self.resume_arguments.get(rank)):
@@ -86,6 +87,9 @@ class ExitReports:
             "log": str(self.paths.rank_log(self.replica, self.attempt, rank)),
             "traceback": traceback,
         }
+        if rank_exit.wrapper_runs:
+            report["code"] = None
+            report["behind_wrapper"] = True
         if self.gpus:
             report["gpu"] = self.gpus[(rank - first_rank) % len(self.gpus)]
         if oom_reason:

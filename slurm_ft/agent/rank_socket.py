@@ -45,6 +45,7 @@ class RankSocket:
         self._connections: dict[int, list[socket.socket]] = {}  # by rank; the first gets the commands
         self._attached: set[socket.socket] = set()
         self._training: set[socket.socket] = set()
+        self._crashes: dict[socket.socket, Packet] = {}  # of processes that are still connected
         self.hellos = 0
         self.ever_trained = False
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -92,6 +93,7 @@ class RankSocket:
             asyncio.get_running_loop().remove_reader(connection)
             self._on_launcher(connection, cast(LaunchRequest, packet))
         elif packet.get("type") == "crashed":
+            self._crashes[connection] = packet
             asyncio.get_running_loop().call_later(
                 packet["grace"], self._deliver_if_connected, connection, sender["rank"], packet
             )
@@ -116,6 +118,14 @@ class RankSocket:
         """Returns the PID of the process that gets the rank's commands, if it runs with the bootstrap."""
         connections = self._connections.get(rank)
         return peer_credentials(connections[0])[0] if connections and connections[0] in self._attached else None
+
+    def has_training(self, rank: int) -> bool:
+        """Returns whether a process of the rank has started to train, and is still connected."""
+        return not self._training.isdisjoint(self._connections.get(rank, ()))
+
+    def crash_of(self, rank: int) -> Packet | None:
+        """Returns the crash report of a process of the rank that has yet to exit."""
+        return next((self._crashes[each] for each in self._connections.get(rank, ()) if each in self._crashes), None)
 
     def pids(self) -> list[int]:
         """Returns the PIDs of all connected processes."""
@@ -142,6 +152,7 @@ class RankSocket:
         connection.close()
         self._attached.discard(connection)
         self._training.discard(connection)
+        self._crashes.pop(connection, None)
         remaining = [other for other in self._connections.pop(rank, []) if other is not connection]
         if remaining:
             self._connections[rank] = remaining

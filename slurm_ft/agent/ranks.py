@@ -27,6 +27,7 @@ from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.learned import LearnedZygotes
+from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.slurm import job_signals
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import write_json
@@ -36,12 +37,16 @@ from slurm_ft.util.syscalls import ProcessHandle
 
 @dataclass(frozen=True)
 class Exit:
-    """A rank's exit. `code` is the exit code, or -N for signal N. `at` is a monotonic timestamp."""
+    """A rank's exit. `code` is the exit code, or -N for signal N. `at` is a monotonic timestamp.
+
+    If a training has died behind a wrapper that has exited with code 0 or still runs, its own code is unknown.
+    """
 
     rank: int
     code: int
     at: float
     hidden_by_wrapper: bool = False
+    wrapper_runs: bool = False
 
     @property
     def signal_name(self) -> str | None:
@@ -51,6 +56,8 @@ class Exit:
     def description(self) -> str:
         if self.hidden_by_wrapper:
             return f"rank {self.rank} died during training, although its wrapper exited with code 0"
+        if self.wrapper_runs:
+            return f"rank {self.rank} died behind its wrapper"
         name = self.signal_name
         return f"rank {self.rank} was killed by {name}" if name else f"rank {self.rank} exited with code {self.code}"
 
@@ -340,6 +347,13 @@ class Ranks:
         """Reports a rank whose main thread failed at time `at` as exited. `clear` kills its process later."""
         if (rank := self._current().get(number)) and rank.started < at:
             self._report(rank, code, at)
+
+    def died_behind_wrapper(self, number: int) -> None:
+        """Reports a rank whose training has died, although its command still runs."""
+        rank = self._current().get(number)
+        if rank is not None and not self._clearing and not rank.reported:
+            rank.reported = True
+            self.on_exit(Exit(number, EXIT_FAILED, time.monotonic(), wrapper_runs=True))
 
     def _report(self, rank: _Rank, code: int, at: float) -> None:
         if not self._clearing and not rank.reported:

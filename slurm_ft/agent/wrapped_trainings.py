@@ -29,5 +29,5 @@ class WrappedTrainings:
             self._after_loop.discard(rank)
 
     def has_died(self, rank: int) -> bool:
-        """Returns whether the training of a rank whose command has exited was cut short."""
+        """Returns whether the training of a rank was cut short, given that its process has exited."""
         return rank in self._running and rank not in self._after_loop

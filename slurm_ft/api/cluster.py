@@ -16,6 +16,7 @@ from slurm_ft.api.run import Run
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.head.head import print_status
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
@@ -107,7 +108,7 @@ class Cluster:
         check_titan(spec.replica, spec.replicas)
         folder = None if run_dir is None else str(run_dir)
         announce(spec, self._runs, folder)
-        since = log_size(RunPaths(folder).events) if folder and "%j" not in folder else 0
+        since = log_size(RunPaths(folder).events) if folder and naming.is_fixed(folder) else 0
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:

@@ -7,7 +7,7 @@ import time
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.observe import explain, liveness, runs, status
+from slurm_ft.observe import explain, liveness, runs, status, story
 from slurm_ft.observe import policy as policy_view
 from slurm_ft.observe.explain import unhealthy_node_lines
 from slurm_ft.observe.jobs import describe_job
@@ -17,11 +17,12 @@ from slurm_ft.observe.ledger import ledger_of
 @common.command("explain", examples=("slurm-ft explain", "slurm-ft explain titan-4711 2 --json"))
 @common.run_argument
 @click.argument("replicas", required=False, metavar="[REPLICA]")
+@click.option("--policy", "with_policy", is_flag=True, help="Also show the restart budgets and timeouts of the run.")
 @common.json_option
-def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_json: bool) -> None:
-    """Explain each replica's state, its first failure and what happens next.
+def explain_command(run: str | None, replicas: str | None, runs_folder: str, with_policy: bool, as_json: bool) -> None:
+    """Explain what has happened to a run, what to do about it, and what happens next.
 
-    Also shows the restart budgets and timeouts that apply to the run, and warns if two timeouts conflict.
+    Shows the first and the last failure with their tracebacks, and warns if two timeouts conflict.
     """
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
@@ -38,15 +39,22 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     if as_json:
         summary = status.to_json(run_status, now, alive, str(paths.root))
         details = {**explain.to_json(explained, ledger.state.lost), **policy_view.to_json(policy, ledger, used)}
-        common.print_json({"schema": summary["schema"], "run": summary["run"], **details})
+        common.print_json(
+            {
+                "schema": summary["schema"],
+                "run": summary["run"],
+                **details,
+                "last_failure": story.last_failure_json(ledger),
+            }
+        )
         return
     click.echo(status.headline(reading.status, now, alive))
     queue = "" if run_status.started is not None else describe_job(paths, run_status)
-    shown = explain.lines(explained, reading.status, alive, queue) + unhealthy_node_lines(
-        ledger.state.unhealthy_nodes, reading.status.cluster
-    )
-    shown += explain.lost_host_lines(ledger.state.lost)
+    shown = explain.lines(explained, reading.status, ledger, alive, queue)
+    shown += unhealthy_node_lines(ledger.state.unhealthy_nodes, reading.status.cluster)
+    shown += explain.lost_host_lines(ledger.state.lost, run_status.ended is None and not ledger.state.is_mesh)
     if not ledger.state.is_mesh:  # it has no use for most of the options
-        shown += ["", *policy_view.lines(policy, ledger, used)]
+        shown += ["", *policy_view.lines(policy, ledger, used)] if with_policy else []
+        shown += policy_view.warning_lines(policy, ledger, used)
     for line in shown:
         click.echo(line)

@@ -45,10 +45,10 @@ def _fault_list() -> str:
 
 @common.command(
     "inject",
-    examples=("slurm-ft inject --replica 2 --kind kill", "slurm-ft inject titan-4711 --every 30s --for 10m --seed 7"),
+    examples=("slurm-ft inject --kind kill", "slurm-ft inject titan-4711 --every 30s --for 10m --seed 7"),
 )
 @common.run_argument
-@click.option("--replica", type=click.IntRange(min=0), metavar="R", help="Target replica.")
+@click.option("--replica", type=click.IntRange(min=0), metavar="R", help="Target replica, if the run has several.")
 @click.option("--rank", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
               help="Target rank within the replica. Node faults hit this rank's node.")  # fmt: skip
 @click.option("--kind", "kinds", callback=_validate_kinds, multiple=True, metavar="KIND",
@@ -93,8 +93,11 @@ def inject_command(
     """
     deadline = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
     if every is None:
-        request = control.injection_request(replica, rank, _single_kind(kinds, replica), seconds)
-        _inject_once(control.await_run(run, runs_folder, deadline), request, at_step, deadline, dry_run)
+        kind = _single_kind(kinds)
+        paths = control.await_run(run, runs_folder, deadline)
+        if replica is None and parse_fault(kind)[0].target is not Target.RUN:
+            replica = _only_replica(paths, kind, deadline)
+        _inject_once(paths, control.injection_request(replica, rank, kind, seconds), at_step, deadline, dry_run)
         return
     if replica is not None or at_step is not None or seconds is not None:
         raise UsageError("--every picks replicas at random", "remove --replica, --rank, --at-step and --seconds")
@@ -112,15 +115,20 @@ def inject_command(
     run_campaign(schedule, watch, replica_spec.ranks, replica_spec.hosts, request_injector(paths, watch), _print_result)
 
 
-def _single_kind(kinds: tuple[str, ...], replica: int | None) -> str:
+def _single_kind(kinds: tuple[str, ...]) -> str:
     if len(kinds) != 1:
         raise UsageError(
             f"expected one --kind, got {len(kinds)}", "pass exactly one --kind, or use --every for several"
         )
-    target = parse_fault(kinds[0])[0].target
-    if target is not Target.RUN and replica is None:
-        raise UsageError(f"the fault `{kinds[0]}` needs a target replica", "select one with --replica")
     return kinds[0]
+
+
+def _only_replica(paths: RunPaths, kind: str, deadline: Deadline) -> int:
+    watch = RunWatch(paths)
+    control.await_step(watch, None, None, deadline)
+    if len(watch.ledger.state.replicas) > 1:
+        raise UsageError(f"the fault `{kind}` needs a target replica", "select one with --replica")
+    return 0
 
 
 def _inject_once(
@@ -135,7 +143,8 @@ def _inject_once(
     kind = request["kind"]
     duration = request.get("seconds", parse_fault(kind)[0].lasts or 0.0)
     control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + duration))
-    target = _describe_target(kind, request["replica"], request["rank"])
+    has_several = len(watch.ledger.state.replicas) > 1
+    target = _describe_target(kind, request["replica"] if has_several else None, request["rank"])
     common.print_message(f"{kind}: injected into {target} of run {paths.root.name}")
 
 
@@ -143,6 +152,8 @@ def _describe_target(kind: str, replica: int | None, rank: int) -> str:
     target = parse_fault(kind)[0].target
     if target is Target.RUN:
         return f"the {kind}" if kind in ("controller", "lighthouse") else "the run folder"
+    if replica is None:
+        return f"rank {rank}" if target is Target.RANK else f"the node of rank {rank}"
     return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a node of replica {replica}"
 
 

@@ -23,14 +23,19 @@ INHERITED = ("gpu-bind", "gpus-per-task")
 """Options that srun also reads from the job's environment."""
 
 
-def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, given: Collection[str] = ()) -> None:
+def apply_launch_options(
+    options: dict[str, Any],
+    job_nodes: int | None = None,
+    given: Collection[str] = (),
+    environ: Mapping[str, str] = os.environ,
+) -> None:
     """Updates the options of `run` or `submit`, and removes `srun OPTIONS` from the command.
 
-    `job_nodes` is the size of the current Slurm job, if the run uses it. `given` are the options that the user has set
-    somewhere other than on this command line.
+    `job_nodes` is the size of the current Slurm job, if the run uses it, and `environ` its environment.
+    `given` are the options that the user has set somewhere other than on this command line.
     """
     usable = max(1, job_nodes - options["spares"]) if job_nodes else None
-    environ = os.environ if job_nodes else {}
+    environ = environ if job_nodes else {}
     srun = tasks = launch_nodes = None
     if detect_launcher(options["command"]) == "srun":
         srun, options["command"] = srun_syntax.split(options["command"][1:])

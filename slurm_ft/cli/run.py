@@ -12,22 +12,22 @@ from typing import Any
 import click
 
 from slurm_ft import env
-from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import Configured, is_explicit, warn
-from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
-from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
+from slurm_ft.cli.spec_options import SETTINGS, folder_name, spec_options
+from slurm_ft.cli.validation import checked_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.head.head import HeadLocation
-from slurm_ft.head.requeue import skip_reason
 from slurm_ft.head.session import open_run, supervise_run
+from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
@@ -38,17 +38,19 @@ from slurm_ft.submit.batch_step import (
     job_warnings,
     wait_for_first_task,
 )
+from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
-from slurm_ft.submit.scripts.job_script import job_script_args, job_script_environ
+from slurm_ft.submit.program_checks import check_here
+from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
 from slurm_ft.submit.scripts.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import time_limit_alarm
 
 EPILOG = """\b
 Examples:
-  exec slurm-ft run -- python train.py                      in an sbatch script with --no-kill
+  exec slurm-ft run -- python train.py      (in an sbatch script)
   slurm-ft run --cluster local --replicas 2 -- titan --steps 20
 """
 
@@ -58,15 +60,14 @@ def parse_options(argv: Sequence[str], origin: str) -> dict[str, Any]:
     try:
         context = run_command.make_context("slurm-ft run", [*argv, "--", "-"])
     except click.UsageError as error:
-        raise UsageError(f"{origin}: {error.format_message()}", "see `slurm-ft run -h`") from None
+        raise UsageError(f"{origin}: {error.format_message()}", "see `slurm-ft run --help`") from None
     return {name: value for name, value in context.params.items() if name != "command" and is_explicit(name, context)}
 
 
 def _given_options(options: dict[str, Any]) -> dict[str, Any]:
     """Merges options by precedence: `slurm-ft submit SCRIPT`, then this command line, then `# SLURM_FT` lines."""
     explicit = {name: value for name, value in options.items() if is_explicit(name)}
-    os.environ.update(job_script_environ(os.environ))
-    lines = parse_options(job_script_args(os.environ), "# SLURM_FT lines")
+    lines = parse_options(shlex.split(os.environ[env.LINES]), "# SLURM_FT lines")
     overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
     layers = lines, explicit, overrides
     repeated = {
@@ -76,6 +77,7 @@ def _given_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 class RunCommand(Configured, GroupedCommand):
+    brief = ("--run-dir", "--spares", "--save-every", "--preset", "--ranks-per-node", "--cluster", "--verbose")
     keys = ("runs", *SETTINGS)
 
 
@@ -89,7 +91,7 @@ class RunCommand(Configured, GroupedCommand):
 )
 @spec_options
 def run_command(**options: Any) -> None:
-    """Run COMMAND once per rank in this allocation, restarting replicas that fail.
+    """Run COMMAND once per rank in this allocation, and restart it after failures.
 
     COMMAND may be your usual launch line: srun, torchrun, accelerate launch or deepspeed, with its options. That line
     then sets the nodes and ranks of the replica.
@@ -103,6 +105,9 @@ def run_command(**options: Any) -> None:
             f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
             "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
         )
+    is_plain_job = env.LINES not in os.environ  # `slurm-ft submit` has neither read nor checked its script
+    script = fetch_job_script(os.environ) if is_plain_job else None
+    os.environ.update(variables_for(script) if is_plain_job else {})
     given = _given_options(options)
     options |= given
     in_job = backend_of(options["cluster"]).uses_slurm
@@ -111,22 +116,15 @@ def run_command(**options: Any) -> None:
     location = allocation_placement(os.environ) if in_job else None
     if not options["name"] and in_job and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
-    apply_launch_options(options, len(location.hosts) if location else None, given)
-    spec = make_spec(options, options["cluster"], _ranks_per_node(options))
-    check_program(spec.replica, sys.executable)
-    check_launcher(spec.replica)
+    spec = checked_spec(options, given, len(location.hosts) if location else None, os.environ)
+    warn(*check_here(spec.replica))
     runs = Path(options["runs"])
     if location is None:
         location = local_placement(spec, new_job_id(runs, spec.name))
-    if len(location.hosts) < spec.hosts:
-        raise UsageError(
-            f"the run needs {spec.hosts} nodes, but the allocation has {len(location.hosts)}",
-            "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
-        )
     if in_job:
         check_gpus(location, os.environ)
     job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
-    root = (options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}")).replace("%j", job_id)
+    root = naming.expand(options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}"), job_id, os.environ)
     paths = folder_in_job(root, spec, location.job_id) if in_job else RunPaths(root)
     spec = with_recorded_layout(spec, paths)
     if options["dry_run"]:
@@ -140,23 +138,17 @@ def run_command(**options: Any) -> None:
             click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
         elif not options["run_dir"]:
             warn_if_name_reused(runs, spec.name)
+    if backend_of(spec.cluster).can_requeue and (skip := skip_reason(paths, os.environ)):
+        click.echo(skip.message, err=True)
+        sys.exit(skip.code)
+    if in_job and is_plain_job:
+        warn(*plain_job_warnings(script, len(location.hosts), spec.policy, os.environ))
     sys.exit(_supervise(paths, spec, location, options))
-
-
-def _ranks_per_node(options: dict[str, Any]) -> int:
-    """The default is one rank for each of the allocation's GPUs."""
-    if options["ranks_per_node"] is not None:
-        return int(options["ranks_per_node"])
-    gpus = os.environ.get("SLURM_GPUS_ON_NODE", "")
-    return max(1, int(gpus)) if gpus.isdigit() else 1
 
 
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:
     """Supervises the run until it ends, and returns its exit code."""
     backend = backend_of(spec.cluster)
-    if backend.can_requeue and (reason := skip_reason(paths, os.environ)):
-        click.echo(reason, err=True)
-        return 0
     open_run(paths, spec)
     if backend.uses_slurm:
         for name, value in config.settings(os.environ, Path.cwd()).variables().items():

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
-import re
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -31,21 +28,21 @@ from slurm_ft.core.spec import (
     RunSpec,
 )
 from slurm_ft.env import KEEPER_MODES
-from slurm_ft.errors import SpecError, UsageError
+from slurm_ft.errors import SpecError
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
+from slurm_ft.node.rank_command import detect_launcher, is_python, program_index, split_program_flag
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.settings.presets import find_preset
 from slurm_ft.submit.scripts.launch_hint import main_program
-from slurm_ft.util.installation import install_hint
 
 _DEFAULTS = Policy()
 
 spec_options = common.options(
     click.option("--name", help="Name of the run.  [default: the program's name]"),
     click.option("--run-dir", type=click.Path(),
-                 help="Run folder for logs and checkpoints. Reuse it to resume.  [default: RUNS/NAME-JOBID]"),
+                 help="Run folder for logs and checkpoints. Reuse it to resume. %j, %A and %a expand as in sbatch.  "
+                      "[default: RUNS/NAME-JOBID]"),
     click.option(
         "--force-resume",
         is_flag=True,
@@ -205,7 +202,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
     command = tuple(options["command"])
     ignores_site_image = backend_of(cluster).is_one_machine and not is_explicit("image")
     image = "" if ignores_site_image else options["image"]
-    preset = _preset(options)
+    preset = preset_of(options)
     if preset.is_set:
         options = _with_defaults_of(preset, options)
     policy = Policy(
@@ -256,7 +253,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
     ).validate()
 
 
-def _preset(options: Mapping[str, Any]) -> Preset:
+def preset_of(options: Mapping[str, Any]) -> Preset:
     preset = Preset()
     if options["preset"]:
         configured = config.settings(os.environ, Path.cwd()).presets
@@ -319,25 +316,3 @@ def default_name(command: Sequence[str]) -> str:
 def folder_name(text: str) -> str:
     """Replaces characters that are unsafe in a directory name."""
     return "".join(letter if letter.isalnum() or letter in "._-" else "-" for letter in text).strip("-") or "run"
-
-
-def check_program(replica: ReplicaSpec, python: str) -> None:
-    """Raises UsageError if the program or its container image does not exist on this machine."""
-    command = replica.command
-    if replica.image:
-        check_image(replica.image)
-        return
-    if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
-        raise UsageError("`titan` needs torchtitan, which is not installed", install_hint("torchtitan"))
-    argv = expand_titan(command, python)
-    if shutil.which(argv[0]) is None:
-        raise UsageError(f"there is no program `{argv[0]}` here", "check its spelling, the PATH and loaded modules")
-    index = program_index(argv) if is_python(argv[0]) else None
-    if index is not None and not argv[index].startswith("-") and not Path(argv[index]).exists():
-        raise UsageError(f"there is no script `{argv[index]}`", f"paths are relative to {Path.cwd()}")
-
-
-def check_image(image: str) -> None:
-    """Raises UsageError if `image` looks like a path but does not exist."""
-    if re.match(r"[./~]|.*\.(sif|sqsh|img)$", image) and not Path(image).exists():
-        raise UsageError(f"there is no image `{image}`", "use an existing file or a URI such as docker://NAME")

@@ -8,7 +8,7 @@ import time
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.observe import liveness, runs, status, text, training
+from slurm_ft.observe import liveness, runs, status, story, text, training
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
@@ -25,7 +25,7 @@ HISTORY = 10
 @click.option("-f", "--follow", "following", is_flag=True, help="Print events until the run ends.")
 @click.option("--verbose", "-v", is_flag=True, help="With --follow, also print routine events, such as rank exits.")
 @click.option("--format", "columns", metavar="COL,...",
-              help="Columns to show; +COL,... adds TOKENS, PHASE, QUORUM or TIME to the usual ones.")  # fmt: skip
+              help="Columns to show; +COL,... adds LOSS_STEP, TOKENS, PHASE, QUORUM or TIME.")  # fmt: skip
 @click.option("--noheader", is_flag=True, help="Omit the run summary and the column headers.")
 @common.json_option
 @click.pass_context
@@ -40,7 +40,7 @@ def status_command(
     noheader: bool,
     as_json: bool,
 ) -> None:
-    """Show the replicas of a run, like squeue.
+    """Show a run's progress, its last failure and its state.
 
     RUN is a run folder, run name, job ID or `last`. It defaults to $SLURM_FT_RUN, then $SLURM_JOB_ID, then the latest
     run. REPLICAS is a selector such as 2 or 1,3,5-8. With --follow, the command exits with the run's exit code.
@@ -58,22 +58,24 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
     alive = liveness.is_alive(paths, reading.status, now)
     common.warn(*reading.warnings, liveness.stale_warning(paths, reading.status, now, alive))
     run_status = status.select(reading.status, replicas)
-    if as_json:
-        summary = training.summarize(ledger_of(paths), reading.status, alive)
-        common.print_json(
-            status.to_json(run_status, now, alive, str(paths.root)) | {"training": training.to_json(summary)}
-        )
+    if noheader and not as_json:  # for scripts, which need the same columns for every run
+        for line in status.table(run_status.replicas, now, text.pick(status.COLUMNS, columns), header=False):
+            click.echo(line)
         return
-    lines = status.table(run_status.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
-    if not noheader:
-        top = status.headline(reading.status, now, alive)
-        click.echo(text.paint(top, status.color(run_status.state(alive)), common.use_color()))
-        summary = training.summarize(ledger_of(paths), reading.status, alive)
-        lines = training.lines(summary) + status.note_lines(reading.status) + lines
-        queue = "" if run_status.started is not None else describe_job(paths, run_status)
-        if queue:
-            click.echo(f"the run has not started: {queue}")
-    for line in lines:
+    ledger = ledger_of(paths)
+    summary = training.summarize(ledger, reading.status, alive)
+    if as_json:
+        details = {"training": training.to_json(summary), "last_failure": story.last_failure_json(ledger)}
+        common.print_json(status.to_json(run_status, now, alive, str(paths.root)) | details)
+        return
+    shown = text.pick(status.COLUMNS, columns) if columns else status.columns_for(reading.status, status.COLUMNS)
+    table = status.table(run_status.replicas, now, shown)
+    top = status.headline(reading.status, now, alive)
+    click.echo(text.paint(top, status.color(run_status.state(alive)), common.use_color()))
+    if queue := "" if run_status.started is not None else describe_job(paths, run_status):
+        click.echo(f"the run has not started: {queue}")
+    lines = [*training.lines(summary), *story.outcome_lines(reading.status, ledger), *story.last_failure_lines(ledger)]
+    for line in (*lines, *status.note_lines(reading.status), *table):
         click.echo(line)
 
 

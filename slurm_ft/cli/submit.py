@@ -20,23 +20,25 @@ from slurm_ft.cli.common import Configured, is_explicit, warn
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
-from slurm_ft.cli.spec_options import check_image, check_program, make_spec, spec_options
+from slurm_ft.cli.spec_options import make_spec, spec_options
 from slurm_ft.cli.submit_follow import follow_run
 from slurm_ft.cli.submit_script import SBATCH, build_submission
 from slurm_ft.core.spec import HostSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.health.software import run_warnings
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
-from slurm_ft.submit import local_run, slurm_job
+from slurm_ft.submit import arrays, local_run, slurm_job
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.placement import local_placement
+from slurm_ft.submit.program_checks import check_before_queue, check_here, check_image
 from slurm_ft.submit.script_submission import as_chain_link, avoiding_bad_nodes, submit_script
-from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.scripts import prologue, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.slurm_job import (
@@ -54,13 +56,24 @@ from slurm_ft.util.files import write_json
 
 EPILOG = """\b
 Examples:
-  slurm-ft submit --replicas 16 --gpus-per-node 8 --time 8:00:00 -- python train.py
+  slurm-ft submit job.sbatch
+  slurm-ft submit --nodes-per-replica 16 --gpus-per-node 8 -- python train.py
   slurm-ft submit --cluster local --replicas 4 --min-replicas 2 -- titan --steps 60
   slurm-ft submit --cluster kubernetes --image IMAGE --volume runs:/runs --replicas 4 -- python train.py
 """
 
 
 class SubmitCommand(Configured, GroupedCommand):
+    brief = (
+        "--nodes-per-replica",
+        "--gpus-per-node",
+        "--spares",
+        "--time",
+        "--partition",
+        "--run-dir",
+        "--cluster",
+        "--dry-run",
+    )
     keys = tuple(key.name for key in config.KEYS if key.kind != "texts")
 
 
@@ -95,7 +108,11 @@ class SubmitCommand(Configured, GroupedCommand):
 )  # fmt: skip
 @kubernetes_options
 @click.option("--no-wait", is_flag=True, help="Exit after submitting instead of following the run.")
-@click.option("--parsable", is_flag=True, help="Print only the job ID. Implies --no-wait.")
+@click.option(
+    "--parsable",
+    is_flag=True,
+    help="Print only the job ID, as for `sbatch --dependency=afterok:ID`. Implies --no-wait.",
+)
 def submit_command(**options: Any) -> None:
     """Submit COMMAND as a fault-tolerant training run and follow its progress.
 
@@ -134,7 +151,7 @@ def _submit_command(
     gpus: int | None,
     submit: Callable[[dict[str, Any], RunSpec], Submitted | None],
 ) -> None:
-    """Submits a command and follows its run. `submit` returns None after a dry run."""
+    """Submits a command and follows its run. `submit` returns None if there is no run to follow."""
     given = (options["ranks_per_node"], gpus, 1)
     ranks = next(number for number in given if number is not None)
     spec = make_spec(options, cluster, ranks)
@@ -170,7 +187,7 @@ def _gpus_of_job(options: dict[str, Any]) -> int | None:
 
 def _existing_log_size(run_dir: str | None) -> int:
     """Returns the size of the event log that earlier jobs wrote in this run folder."""
-    return log_size(RunPaths(run_dir).events) if run_dir and "%j" not in run_dir else 0
+    return log_size(RunPaths(run_dir).events) if run_dir and naming.is_fixed(run_dir) else 0
 
 
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
@@ -188,16 +205,17 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     request = avoiding_bad_nodes(request, settings.with_node_records(HostSpec(), os.environ))
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
-        return submit_script(as_chain_link(request, number, run_dir.replace("%j", first), after) if number else request)
+        folder = naming.for_chain(run_dir, first)
+        return submit_script(as_chain_link(request, number, folder, after) if number else request)
 
     since = _existing_log_size(run_dir)
     with reserve_run_folder(run_dir):
         links = submit_chain(options["chain"], link)
     first = links[0]
-    if "%j" in run_dir and "array" in scripts.options_with(script, request.options):
+    if arrays.has_separate_runs(scripts.options_with(script, request.options), run_dir):
         _show_array(options, script.name, first.job_id, run_dir)
         return
-    paths = RunPaths(run_dir.replace("%j", first.job_id))
+    paths = RunPaths(naming.expand(run_dir, first.job_id))
     with after_submission(links):
         paths.create()
         write_json(paths.submitted, {"job_id": first.job_id, "name": script.name})
@@ -206,13 +224,10 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
 
 
 def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -> None:
-    """Prints how to find the runs of a job array. Each task is a separate run, so none is followed."""
     if options["parsable"]:
         click.echo(job_id)
-        return
-    click.echo(f"submitted {name} as job {job_id}, an array: each of its tasks is a run of its own", err=True)
-    click.echo(f"run folders: {run_dir.replace('%j', '<number of the job>')}", err=True)
-    click.echo(f"`slurm-ft list` shows them, and `slurm-ft status {job_id}_N --follow` that of task N", err=True)
+    else:
+        arrays.show(name, job_id, run_dir)
 
 
 def _show(
@@ -253,7 +268,7 @@ def _reset_slurm_settings(options: dict[str, Any]) -> None:
 
 
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
-    check_program(spec.replica, sys.executable)
+    warn(*check_here(spec.replica))
     check_launcher(spec.replica)
     check_titan(spec.replica, spec.replicas)
     if options["tail"]:
@@ -281,9 +296,18 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         tail=options["tail"],
         verbose=options["verbose"],
     )
+    job_options = slurm_job.options_of(request)
+    if not spec.replica.image:
+        surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))
+        warn(*check_before_queue(spec.replica.command, surroundings, may_refuse=not options["dry_run"]))
+    warn(arrays.check(job_options, request.run_dir, options["chain"]))
     announce(spec, runs, options["run_dir"])
     if options["dry_run"]:
         click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
         click.echo(slurm_job.render(request, slurm_job.batch_command(request.folder)), nl=False)
         return None
-    return submit_run(request, options["local_run_dir"], options["chain"])
+    submitted = submit_run(request, options["local_run_dir"], options["chain"])
+    if arrays.has_separate_runs(job_options, request.run_dir):
+        _show_array(options, spec.name, submitted.job_id, request.run_dir)
+        return None
+    return submitted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import shlex
@@ -13,7 +14,7 @@ from typing import Any
 import click
 
 from slurm_ft.agent.launchers import check_launcher
-from slurm_ft.cli import run
+from slurm_ft.cli import run, validation
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.cli.spec_options import folder_name
 from slurm_ft.controller.earlier_jobs import check_same_training
@@ -23,18 +24,21 @@ from slurm_ft.errors import UsageError
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.job_signals import NO_SIGNAL
 from slurm_ft.slurm.requeue_settings import refuse_expedite
-from slurm_ft.submit import srun_options
+from slurm_ft.submit import arrays, srun_options
 from slurm_ft.submit.layout import ScriptSize, nodes_for_script
+from slurm_ft.submit.program_checks import check_before_queue, script_of
 from slurm_ft.submit.script_submission import Submission, missing_options
-from slurm_ft.submit.scripts import run_line, sbatch_lines
+from slurm_ft.submit.scripts import prologue, run_line, sbatch_lines, shell
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
-from slurm_ft.submit.scripts.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
+from slurm_ft.submit.scripts.script_checks import check_launch, script_warnings, submission_warnings
 from slurm_ft.submit.scripts.wrappers import find_launcher, requested_nodes
 from slurm_ft.submit.starting_point import warn_if_name_reused
-from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
+from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.submit.titan_check import check_titan
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
@@ -50,9 +54,9 @@ SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
 
 
 def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int | None]:
-    """Returns the sbatch call, the run folder (`%j` is the job ID) and the node count, if known, for a script.
+    """Returns the sbatch call, the run folder with its placeholders, and the node count, if known, for a script.
 
-    Raises UsageError if the script has invalid `slurm-ft run` options or requests too few nodes.
+    Raises UsageError if the script is certain to fail at its `slurm-ft run`.
     """
     context = click.get_current_context()
     script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
@@ -88,8 +92,6 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     warning = warning_seconds(Policy(save_within=effective.get("save_within") or Policy().save_within))
     overrides = (*named, *options["sbatch_args"])
     arguments = (*missing_options(script, warning), *overrides)
-    late = late_signal_warning(script, options["sbatch_args"], warning)
-    short = short_limit_warning(*limit_and_warning(script, arguments, warning))
     effective_script = replace(script, options=scripts.options_with(script, overrides))
     refuse_expedite(effective_script.options)
     launch = check_launch(effective_script)
@@ -97,7 +99,12 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     if program and ranks:
         check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
         _check_titan_in_script(program, options["command"][1:], ranks, effective)
-    warn(*script_warnings(script), launch, late, short)
+    job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
+    warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
+    warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
+    warn(*warnings, launch, arrays.check(job_options, run_dir, options["chain"]))
+    if "run_dir" in effective and effective["run_dir"] is None:
+        warn(f"the shell computes the script's --run-dir, so {run_dir} is used instead; write a path, with %a or %j")
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
     _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
     if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
@@ -105,6 +112,34 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     argv.append(f"--run-dir={run_dir}")
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
     return request, run_dir, nodes
+
+
+def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> list[str]:
+    """Makes the checks of the script's first `slurm-ft run`, as far as they are possible now. Returns warnings."""
+    line = run_line.first_run_line(script.text)
+    if line is None:
+        return []
+    earlier = itertools.takewhile(lambda command: command != line.command, shell.commands(script.text))
+    surroundings = prologue.of_run(script.options, earlier, line.command)
+    program = line.command.argv[line.command.argv.index("--") + 1 :]
+    srun: dict[str, str] | None = None
+    if detect_launcher(program) == "srun":
+        srun, program = srun_syntax.split(program[1:], unexpanded=True)
+    command = program if srun is None or not program else ("srun", *program)
+    validation.check_run_line(run.run_command, given, command, _certain_nodes(script), surroundings)
+    is_elsewhere = "image" in given or any("container" in name or name == "chdir" for name in srun or ())
+    if is_elsewhere or config.settings(os.environ, Path.cwd()).defaults().get("image"):
+        return []
+    # A variable may have been assigned in a branch that the job does not take.
+    is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
+    return check_before_queue(program, surroundings, may_refuse and is_literal)
+
+
+def _certain_nodes(script: Script) -> int | None:
+    """Returns the size of the job, unless Slurm may choose it."""
+    is_implied = not script.options.keys().isdisjoint({"ntasks", "gpus", "nodelist", "nodefile"})
+    nodes = script.options.get("nodes", "" if is_implied else "1")
+    return (int(nodes) or None) if nodes.isdecimal() else None
 
 
 def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:

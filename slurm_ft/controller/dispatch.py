@@ -160,6 +160,8 @@ class Dispatcher:
             self.supervisor.record(Kind.NONFINITE, replica, **{**protocol.payload(report), "host": peer.host})
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
+        elif report["type"] == "positions":
+            self.failures.on_positions(peer, report)
         elif report["type"] == "jit":
             self.jit.on_report(peer, report)
         elif report["type"] == "checkpoint":
@@ -199,6 +201,8 @@ class Dispatcher:
             self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
             if use and self.layout.settled:
                 self._acks[name]["layout_settled"] = True
+            if replica.state is not State.TRAINING and self.supervisor.state.has_donor:
+                self._acks[name]["has_donor"] = True
 
     def _update_on_disk(self, peer: Peer, received: int) -> None:
         """Advances what may be acknowledged. The agent must keep the other reports, in case this process crashes."""

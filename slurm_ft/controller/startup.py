@@ -186,7 +186,11 @@ class Startup:
     def _note_setup(self) -> None:
         spec = self.spec
         if reason := REASONS.get(spec.layout):
-            self.supervisor.note(f"running as {describe(spec.replicas, spec.hosts - spec.spares)}, {reason}")
+            layout = f"running as {describe(spec.replicas, spec.hosts - spec.spares)}, {reason}"
+            if spec.replicas > 1:
+                self.supervisor.note(layout)
+            else:  # as under torchrun
+                self.supervisor.record(Kind.NOTE, **notes.routine(layout))
         if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
             self.supervisor.note(warning)
         environ = {**os.environ, **spec.replica.environment}

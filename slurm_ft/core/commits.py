@@ -41,6 +41,7 @@ class Commits:
         train: The training steps at the first and the last vote.
         lost: The most training steps that one vote covers, and would discard if it failed.
         loss: The mean loss.
+        last_loss: The training step and the value of the newest loss. Earlier releases did not record it.
         tokens: The token count at the last vote.
         waited: The total time by which sync steps exceeded WAIT_FACTOR times the typical step time.
         error: Why the vote failed.
@@ -58,6 +59,7 @@ class Commits:
     tokens: int | None = None
     waited: float = 0.0
     error: str = ""
+    last_loss: tuple[int, float] | None = None
 
     def __len__(self) -> int:
         return self.last - self.first + 1
@@ -88,6 +90,7 @@ class Commits:
             train=train,
             lost=max(self.lost, other.lost),
             loss=_mean_loss(self, other),
+            last_loss=other.last_loss or self.last_loss,
             tokens=self.tokens if other.tokens is None else other.tokens,
             waited=self.waited + other.waited + waited,
         )
@@ -118,6 +121,8 @@ class Commits:
         began, train_began = self.at(last + 1)
         share = (last - self.first + 1) / len(self)
         before = fast_replace(self, last=last, ended=ended, tokens=None, waited=self.waited * share)
+        if self.last_loss and self.last_loss[0] > (train_end or 0):
+            before = fast_replace(before, last_loss=None)
         after = fast_replace(self, first=last + 1, began=began, waited=self.waited * (1 - share))
         if self.train and train_end is not None and train_began is not None:
             before = fast_replace(before, train=(self.train[0], train_end))
@@ -142,6 +147,7 @@ class Commits:
 
 DEFAULTS: Mapping[str, object] = {
     "committed": True, "train": None, "lost": 1, "loss": None, "tokens": None, "waited": 0.0, "error": "",
+    "last_loss": None,
 }  # fmt: skip
 PARSERS: Mapping[str, Callable[[Any], Any]] = {
     "committed": lambda value: value is True,
@@ -151,6 +157,7 @@ PARSERS: Mapping[str, Callable[[Any], Any]] = {
     "tokens": int,
     "waited": lambda value: max(0.0, float(value)),
     "error": str,
+    "last_loss": lambda value: (int(value[0]), float(value[1])),
 }
 
 
@@ -160,6 +167,8 @@ def from_event(event: Event) -> Commits:
     t = occurred_at(event)
     step = get_int(event.data, "step") or 0
     train_step = get_int(data, "train_step")
+    loss = get_float(data, "loss")
+    loss_step = get_int(data, "loss_step") or train_step
     return Commits(
         first=step,
         last=step,
@@ -169,7 +178,8 @@ def from_event(event: Event) -> Commits:
         committed=data.get("committed") is True,
         train=None if train_step is None else (train_step, train_step),
         lost=max(0, get_int(data, "lost") or 0),
-        loss=get_float(data, "loss"),
+        loss=loss,
+        last_loss=None if loss is None or loss_step is None else (loss_step, loss),
         tokens=get_int(data, "tokens"),
     )
 
@@ -206,8 +216,12 @@ def _mean(batches: Sequence[Commits]) -> Commits:
     count = len(batches)
     loss = mean((batch.loss, 1) for batch in batches)
     tokens = mean((batch.tokens, 1) for batch in batches)
+    last_losses = [batch.last_loss for batch in batches if batch.last_loss]
+    loss_step = max((step for step, _ in last_losses), default=0)
+    last_loss = mean((value, 1) for step, value in last_losses if step == loss_step)
     return replace(
         batches[0],
+        last_loss=None if last_loss is None else (loss_step, float(f"{last_loss:.6g}")),
         began=sum(batch.began for batch in batches) / count,
         ended=sum(batch.ended for batch in batches) / count,
         loss=None if loss is None else float(f"{loss:.6g}"),

@@ -37,6 +37,7 @@ class Kind(StrEnum):
     LAUNCHER = "launcher"  # the user's launcher, such as torchrun, starts a node's ranks
     PROGRESSED = "progressed"
     RANK_FAILED = "rank_failed"
+    HANG_LOCATED = "hang_located"  # where the ranks of a hung attempt were
     RANK_DONE = "rank_done"
     CLEARING = "clearing"
     AGENT_CLEARED = "agent_cleared"

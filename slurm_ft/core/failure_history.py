@@ -38,6 +38,24 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
     return state
 
 
+def revise(state: RunState, before: Replica, failure: Failure, event: Event) -> RunState:
+    """Replaces the replica's failure by what root_cause.py has made of it, also in the run's history."""
+    state = state.with_replica(replace(state.replicas[before.id], failure=failure))
+    last = state.last_failure_of(before.id)
+    has_new_cause = before.failure is not None and failure.what != before.failure.what and not failure.launch
+    if last is None or last.t < failure.t or not has_new_cause:
+        return state
+
+    if event.kind is Kind.RANK_FAILED:
+        past = replace(_past_failure(before, event, failure.cause), t=last.t, step=last.step)
+    elif event.kind is Kind.HANG_LOCATED:
+        past = replace(last, host=failure.host)
+    else:  # the program has not caused it
+        past = replace(last, host=failure.host, signature="", resumed=None)
+    faulty = state.faulty | {past.host} if past.cause == known_errors.GPU else state.faulty
+    return replace(state, failures=tuple(past if each is last else each for each in state.failures), faulty=faulty)
+
+
 def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
     step = event.data.get("train_step")
     signature = ""

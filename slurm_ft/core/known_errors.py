@@ -69,6 +69,12 @@ PATTERNS = {
 }
 
 PEER_EXIT = re.compile(r"Connection (closed|reset) by peer")
+LOST_CONTACT = re.compile(
+    r"(?:RuntimeError|Dist\w*Error|what\(\)):.*?"
+    r"(Connection (?:closed|reset) by peer|Broken pipe|Timed out waiting \d+ms for \w+ operation|Failed to recv)"
+    r"|(ncclRemoteError|remote process exited|Watchdog caught collective operation timeout|(?<=slurm-ft: )NCCL reports)"
+)
+"""The errors of a rank whose peer has exited or does not answer. A ConnectionResetError, as of a download, is none."""
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)
 
@@ -90,6 +96,15 @@ def classify(failure: Mapping[str, Any]) -> str:
 def follows_peer_exit(failure: Mapping[str, Any]) -> bool:
     """Returns whether a rank has failed only because another one had exited, whose own report may come later."""
     return PEER_EXIT.search(_error_text(failure)) is not None
+
+
+def lost_contact(failure: Mapping[str, Any]) -> str:
+    """Returns the words which show that a rank has failed for lack of another one, or ''."""
+    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
+    if has_other_cause or failure.get("signal") == "SIGKILL" or classify(failure) == GPU:
+        return ""
+    found = LOST_CONTACT.search(_error_text(failure))
+    return (found[1] or found[2]).replace("NCCL reports", "an NCCL error") if found else ""
 
 
 def _error_text(failure: Mapping[str, Any]) -> str:

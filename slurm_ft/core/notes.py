@@ -27,6 +27,7 @@ class Note(TypedDict):
     warning: NotRequired[str]
     resume: NotRequired[bool]
     protection_verified: NotRequired[bool]
+    routine: NotRequired[bool]
 
 
 class Topic(Enum):
@@ -41,6 +42,7 @@ class Topic(Enum):
     RANK_WARNING = auto()
     RESUME = auto()
     PROTECTION_VERIFIED = auto()
+    ROUTINE = auto()
 
 
 def stalled(text: str, seconds: float) -> Note:
@@ -86,6 +88,11 @@ def protection_verified(text: str) -> Note:
     return {"text": text, "protection_verified": True}
 
 
+def routine(text: str) -> Note:
+    """A message that the job log shows only with --verbose."""
+    return {"text": text, "routine": True}
+
+
 def topic(event: Event) -> Topic | None:
     """Returns None for a plain message, and for any event that is no note."""
     if event.kind is not Kind.NOTE:
@@ -105,6 +112,8 @@ def topic(event: Event) -> Topic | None:
         return Topic.RESUME
     if data.get("protection_verified"):
         return Topic.PROTECTION_VERIFIED
+    if data.get("routine"):
+        return Topic.ROUTINE
     return None
 
 

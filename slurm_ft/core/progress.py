@@ -68,6 +68,8 @@ class ReplicaProgress:
     attempt: int = 0
     step: int | None = None
     loss: float | None = None
+    """The last loss of this attempt."""
+    loss_step: int | None = None
     tokens: int | None = None
     step_facts: dict[str, int] = field(default_factory=dict)
     """The values of STEP_FACTS that this attempt has reported."""
@@ -206,6 +208,8 @@ class RunProgress:
         entry.attempt = attempt
         entry.unrecorded = False
         entry.member = None
+        entry.loss = None
+        entry.loss_step = None
         entry.optimizer_steps.clear()
         entry.step_facts.clear()
 
@@ -232,6 +236,8 @@ class RunProgress:
         for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
             if (value := read(message, name)) is not None:
                 setattr(entry, name, value)
+        if get_float(message, "loss") is not None:
+            entry.loss_step = get_int(message, "loss_step") or get_int(message, "step")
         for name in STEP_FACTS:
             if (fact := get_int(message, name)) is not None:
                 entry.step_facts[name] = fact
@@ -253,7 +259,9 @@ class RunProgress:
         entry.votes[entry.attempt] = entry.votes.get(entry.attempt, 0) + len(batch)
         if batch.train:
             entry.step = batch.train[1]
-        if batch.loss is not None:
+        if batch.last_loss:
+            entry.loss_step, entry.loss = batch.last_loss
+        elif batch.loss is not None and entry.loss_step is None:  # the mean of the batch, which has no step
             entry.loss = batch.loss
         if batch.tokens is not None:
             entry.tokens = batch.tokens
@@ -271,4 +279,6 @@ class RunProgress:
         entry.recorded_at = now
         age = now - entry.made_at if entry.made_at else 0.0
         sample = {"attempt": entry.attempt, "step": entry.step, "loss": entry.loss, "tokens": entry.tokens}
+        if entry.loss_step not in (None, entry.step):
+            sample["loss_step"] = entry.loss_step
         return sample | entry.step_facts | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})

@@ -58,6 +58,8 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         return f"{name} at {frames[-1][0]}:{frames[-1][1]}"
     if data.get("signal"):
         return str(data["signal"])
+    if data.get("behind_wrapper"):
+        return "a rank died behind its wrapper"
     code = data.get("code")
     return f"exit code {code}" if isinstance(code, int) else ""
 
@@ -76,8 +78,8 @@ def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: 
     if 2 * len(affected) <= len(active):
         return ""
     where = "before the first training step" if last.step is None else f"at training step {last.step}"
-    scope = f"{len(affected)} of {len(active)} replicas"
-    return f"the same failure {where} occurred {times} times in {scope}: {last.signature}"
+    scope = f" in {len(affected)} of {len(active)} replicas" if len(active) > 1 else ""
+    return f"the same failure {where} occurred {times} times{scope}: {last.signature}"
 
 
 def failing_hosts(failures: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:

@@ -2,8 +2,8 @@
 
     replica = TRANSITIONS[replica.state][event.kind](replica, event)
 
-An event that is not listed for the replica's state is stale and changes nothing. So only the first failure of an
-attempt is recorded, and not those that it causes in other ranks. A handler sees only its replica; transitions.py
+An event that is not listed for the replica's state is stale and changes nothing. So only the first report of an
+attempt is a failure, and later ones are evidence for root_cause.py. A handler sees only its replica; transitions.py
 applies the consequences for the run.
 """
 
@@ -12,11 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from slurm_ft.core import known_errors
 from slurm_ft.core.events import Event, Kind, get_reason, occurred_at
-from slurm_ft.core.preset import REHEARSAL
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
+from slurm_ft.core.root_cause import died_on, failure_of
+from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import (
     ASSUME_PROGRESS_AFTER,
     BY_STEP,
@@ -164,37 +163,11 @@ def ran_long(replica: Replica, event: Event) -> bool:
     return replica.state in RANKS_RUN and event.t - replica.since > ASSUME_PROGRESS_AFTER
 
 
-def _parse_failure(event: Event, launch: bool) -> Failure:
-    data = event.data
-    return Failure(
-        t=event.t - float(data.get("age", 0.0)),
-        what=str(data.get("what", "the replica exited")),
-        host=str(data.get("host", _died_on(event))),
-        rank=data.get("rank"),
-        attempt=int(data.get("attempt", 0)),
-        log=str(data.get("log", "")),
-        traceback=str(data.get("traceback", "")),
-        launch=launch,
-        hung=data.get("hung") is True,
-        nonfinite=data.get("nonfinite") is True,
-        diverged=data.get("parted") is True,
-        refused=data.get("refused") is True,
-        cause=known_errors.classify(data) if event.kind is Kind.RANK_FAILED else "",
-    )
-
-
-def _died_on(event: Event) -> str:
-    """Returns the node that srun blames for the exit of a job step, or ''."""
-    named = AGENT_DIED.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
-    return named.group(1) if named else ""
-
-
 def _with_failure(replica: Replica, failure: Failure) -> Replica:
-    is_rehearsal = failure.what.startswith(REHEARSAL)
     return replace(
         replica,
-        failure=failure,
-        first_failure=replica.first_failure or (None if is_rehearsal else failure),
+        failure=replace(failure, number=replica.failures + 1),
+        failures=replica.failures + 1,
         streak=replica.streak + 1,
         suspects=_suspects_of_launch(replica) if failure.launch else (),
         agents={},
@@ -214,7 +187,7 @@ def _suspects_of_launch(replica: Replica) -> tuple[str, ...]:
 
 def _fail(replica: Replica, event: Event, then: State) -> Replica:
     """Records the event as the attempt's failure, and moves the replica to the state `then`."""
-    failure = _parse_failure(event, launch=replica.state is State.LAUNCHING)
+    failure = failure_of(event, launch=replica.state is State.LAUNCHING)
     failure = replace(failure, jit_resume=replica.loaded is not None and replica.loaded.source != "disk")
     failed = _with_failure(replica, failure).to(then, event.t)
     trained_silently = replica.state is State.RUNNING and ran_long(replica, event) and not event.data.get("hung")
@@ -260,7 +233,7 @@ def _host_unhealthy(replica: Replica, event: Event) -> Replica:
     """Gives up the job step because a node failed its health check before the ranks started."""
     host = str(event.data.get("host", replica.hosts[0]))
     if replica.state is State.LAUNCHING:  # otherwise the failure that led to this check stays the root cause
-        failure = _parse_failure(event, launch=True)
+        failure = failure_of(event, launch=True)
         failure = replace(failure, what=f"{host} failed its health check: {failure.what}", unhealthy=True)
         replica = _with_failure(replica, failure)
     return replica.to(State.LOST, event.t, suspects=(host,))
@@ -298,7 +271,7 @@ def _step_gone(replica: Replica, event: Event) -> Replica:
 
 def _step_gone_after_failure(replica: Replica, event: Event) -> Replica:
     deaths = replica.deaths
-    if host := _died_on(event):
+    if host := died_on(event):
         deaths += ((event.t, host),)
     return replica.to(State.PENDING, event.t, pid=None, agents={}, deaths=deaths)
 
@@ -327,9 +300,9 @@ def _step_ending(replica: Replica, event: Event) -> Replica:
     if reason is Reason.MOVE:  # without a failure, the next launch is no restart
         replica = replace(replica, failure=None, outage=None, phases={})
     elif replica.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
-        replica = _with_failure(replica, Failure(t=event.t, what=why, attempt=replica.attempt))
+        replica = _with_failure(replica, Failure(t=event.t, what=why, attempt=replica.attempt, category="slow host"))
     if replica.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
-        replica = _with_failure(replica, Failure(t=event.t, what=why, launch=True))
+        replica = _with_failure(replica, Failure(t=event.t, what=why, launch=True, category="no start"))
     has_job_step = replica.pid is not None  # otherwise no STEP_EXITED will follow
     return replica.to(State.ENDING if has_job_step else then, event.t, then=then, why=why, reason_code=reason)
 
@@ -432,6 +405,7 @@ _ATTEMPT_EVENTS = frozenset(
     {
         Kind.PROGRESSED,
         Kind.RANK_FAILED,
+        Kind.HANG_LOCATED,
         Kind.RANK_DONE,
         Kind.AGENT_CLEARED,
         Kind.COMMIT,

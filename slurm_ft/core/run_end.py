@@ -28,7 +28,7 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
     left = sum(not replica.is_given_up for replica in state.replicas)
     if left < total and left < policy.min_replicas:
         why = f"only {left} of {total} replicas are left and --min-replicas is {policy.min_replicas}"
-        return _final_refusal(state) or why
+        return _final_refusal(state) or (why if total > 1 else state.replicas[0].why or why)
     return ""
 
 
@@ -88,7 +88,8 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
         why = next((replica.why for replica in state.replicas if replica.why), "not all replicas finished")
         return EndRun(EXIT_FAILED, why)
     if any(map(_rules_out_crash_loop, failed)):
-        return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
+        why = f"{len(failed)} of {len(state.replicas)} replicas failed"
+        return EndRun(EXIT_FAILED, why if len(state.replicas) > 1 else failed[0].why or why)
     if all(replica.launch_failed for replica in failed):
         return EndRun(EXIT_LAUNCH, "no job step could be launched")
     return EndRun(EXIT_PERMANENT, "crash loop: the program kept failing without making progress")
@@ -135,6 +136,8 @@ def _final_refusal(state: RunState) -> str:
 
 
 def _describe_finished(state: RunState, done: list[Replica]) -> str:
+    if len(state.replicas) == 1:
+        return "the program has finished"
     behind = [replica for replica in done if state.uses_torchft and _missed_steps(replica, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for replica in behind:

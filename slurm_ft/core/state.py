@@ -55,13 +55,17 @@ FREE = "free"
 
 @dataclass(frozen=True)
 class Failure:
-    """The first failure of an attempt, which is reported as the root cause.
+    """What has ended an attempt, as far as it is known (root_cause.py).
 
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
     any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the attempt has made no update
     since it loaded a state of slurm-ft's. `refused`: a rank has found that it would not continue the same training, so
     the replica must not restart. `excused`: it is put down to the memory that the keepers held.
+
+    `category` is the stable name of its kind, and `lost_node` the node whose loss it is, if any. `symptom` describes it
+    in short if the rank has only lost contact with another one. `consequence` is such a symptom that it has caused.
+    `number` counts the replica's failures in this job.
     """
 
     t: float
@@ -80,6 +84,11 @@ class Failure:
     jit_resume: bool = False
     refused: bool = False
     excused: bool = False
+    category: str = ""
+    lost_node: str = ""
+    symptom: str = ""
+    consequence: str = ""
+    number: int = 0
 
     @property
     def unfit(self) -> bool:
@@ -140,6 +149,7 @@ class Replica:
         restarts: The time and the level of every restart.
         streak: The number of failures since the last progress.
         failure: Its latest failure. This stays set after it has recovered.
+        failures: The number of its failures.
         ever_joined: Whether any attempt has made progress.
         progressed: When an attempt last made its first progress.
         furthest: The highest training step of any attempt.
@@ -183,7 +193,7 @@ class Replica:
     restarts: tuple[tuple[float, str], ...] = ()
     streak: int = 0
     failure: Failure | None = None
-    first_failure: Failure | None = None
+    failures: int = 0
     ever_joined: bool = False
     progressed: float = 0.0
     furthest: int | None = None

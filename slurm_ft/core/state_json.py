@@ -47,6 +47,7 @@ def _row(replica: Replica, training: RunProgress, reason: str) -> dict[str, Any]
         "restarts": len(replica.restarts),
         "committed": len(progress.committed),
         "loss": progress.loss,
+        "loss_step": progress.loss_step,
         "tokens": progress.tokens,
         "phase": replica.phases.get(0),
         "since": replica.since,

@@ -15,7 +15,16 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import failure_history, host_transitions, move_transitions, nonfinite, phases, resumes, saves
+from slurm_ft.core import (
+    failure_history,
+    host_transitions,
+    move_transitions,
+    nonfinite,
+    phases,
+    resumes,
+    root_cause,
+    saves,
+)
 from slurm_ft.core.checkpoints import owner_of
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
@@ -212,7 +221,10 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     elif event.kind is Kind.RANK_DONE:
         leaving = _ranks_leaving_phase(replica, int(data["rank"]))
         state = _set_phases(state, [(replica.id, rank, "") for rank in leaving])
-    return _transition(state, state.replicas[replica.id], event)
+    before = state.replicas[replica.id]
+    state = _transition(state, before, event)
+    revised = root_cause.revise(before, state.replicas[replica.id], event)
+    return failure_history.revise(state, before, revised, event) if revised else state
 
 
 def _transition(state: RunState, before: Replica, event: Event) -> RunState:

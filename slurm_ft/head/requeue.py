@@ -29,7 +29,7 @@ from slurm_ft.core.jit import is_in_storage
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
-from slurm_ft.head import exclusion
+from slurm_ft.head import dependents, exclusion
 from slurm_ft.run_folder.event_log import Follower, read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
@@ -337,6 +337,8 @@ def requeue_or_end(
     job_id = session.job_id
     name = session.allocation.slurm_id
     left = links_after(paths, job_id)
+    if code == EXIT_DONE:  # also for jobs that were submitted while this one ran
+        dependents.pass_on(links(paths), job_id, client)
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()
     end = retry(lambda: summarize_last_session(read(paths.events), code))
@@ -350,6 +352,8 @@ def requeue_or_end(
     if chosen.cancel:
         cancelled = _cancel(paths, client, chosen.cancel)
         return replace(chosen, message=_describe_cancellation(chosen.cancel, cancelled), cancel=cancelled)
+    if left:
+        dependents.pass_on(links(paths), left[0], client)
     exclusion.exclude(paths, left, client)
     if chosen.next:  # before the requeue, which ends this process
         with contextlib.suppress(OSError):
@@ -427,30 +431,11 @@ def continued_jobs(paths: RunPaths, job_id: str, environ: Mapping[str, str]) -> 
     """Returns the jobs that this one continues without the user: itself after a requeue, and its chain's others."""
     chain = links(paths)
     jobs = set(chain) - {job_id} if job_id in chain else set()
-    return jobs | {job_id} if _is_requeued(environ) else jobs
+    return jobs | {job_id} if is_requeued(environ) else jobs
 
 
-def _is_requeued(environ: Mapping[str, str]) -> bool:
+def is_requeued(environ: Mapping[str, str]) -> bool:
     return environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
-
-
-def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> str:
-    """Returns why a later job of a chain, or a requeued job, has nothing to do. Returns '' if it should run."""
-    later = environ.get(env.CHAIN, "") not in ("", "1")  # the first job of a chain may restart a finished run
-    continues = later or _is_requeued(environ)
-    if not continues:
-        return ""
-    code = None
-    for event in read(paths.events):
-        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-            code = event.data.get("code")  # None after a new start
-    if code in FINISHED:
-        return f"the run has ended already, with exit code {code}: nothing is left to do"
-    if (
-        later and isinstance(code, int) and summarize_last_session(read(paths.events), code).stopped
-    ):  # scancel had failed
-        return f"the run was stopped by the user, with exit code {code}: the rest of its chain has nothing to do"
-    return ""
 
 
 CONTINUATION_TIMEOUT = 30.0

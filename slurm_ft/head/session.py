@@ -15,10 +15,11 @@ from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFailed, RunFolderError, SlurmFTError, UsageError
+from slurm_ft.head import dependents
 from slurm_ft.head.alarm import WarnIn
 from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.headless import record_end, store_held_states
-from slurm_ft.head.requeue import RESUBMIT, continued_jobs, requeue_or_end
+from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import staging_dir
@@ -26,9 +27,11 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
+from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
+from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.train.world.results import describe_files
 from slurm_ft.util import log_level
 from slurm_ft.util.files import read_json, write_json
@@ -93,6 +96,8 @@ def supervise_run(
         retry(session.write, paths)
         if session.signals_all:
             os.environ[env.SIGNALS_ALL] = "1"  # all job steps inherit it
+        if backend.can_requeue:  # the previous job of a chain may have been killed
+            dependents.pass_on(links(paths), location.job_id, SlurmClient())
         create_jit_directory(paths, spec)
         if spec.replica.image:
             from slurm_ft.agent.containers.probe import check_container  # most runs use no container
@@ -123,12 +128,11 @@ def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
     while True:
         try:
             return leases.acquire(paths.lease, location.host, location.job_id)
-        except leases.Held:
+        except leases.Held as error:
             claim = leases.newest(paths.lease)
-            if claim is None or time.monotonic() > deadline:
-                raise
-            if not backend_of(spec.cluster).is_job_ending(claim.job_id):
-                raise
+            if claim is None or time.monotonic() > deadline or not backend_of(spec.cluster).is_job_ending(claim.job_id):
+                is_array_task = "SLURM_ARRAY_TASK_ID" in os.environ
+                raise leases.Held(error.message, OWN_FOLDER_HINT if is_array_task else error.hint) from None
             print_status(f"waiting for job {claim.job_id} to release the run folder")
             time.sleep(PREVIOUS_JOB_POLL)
 

@@ -20,6 +20,7 @@ from slurm_ft.core import known_errors
 from slurm_ft.core.commits import join_records
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.repeated_failures import PastFailure
+from slurm_ft.core.root_cause import STOP_WINDOW
 from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.core.transitions import observe
@@ -39,8 +40,6 @@ from slurm_ft.run_folder.paths import RunPaths
 
 INJECTION_WINDOW = 600.0
 """A failure within this many seconds of an injected fault is that fault, unless the ranks have restarted since."""
-STOP_WINDOW = 10.0
-"""Slurm signals all processes of a job at once, so ranks may die this many seconds before the run notices the stop."""
 OUTAGE_WINDOW = 60.0
 """If most nodes of a job fail alike within this many seconds, the cause is not in the nodes."""
 UNAVAILABLE = frozenset({Cause.NODE_LOST, Cause.HEALTH_CHECK})
@@ -124,9 +123,13 @@ class Job:
 
     def _track_replica(self, before: Replica, after: Replica, event: Event) -> None:
         finding = self.recovering.get(after.id)
-        if after.failure is not None and after.failure is not before.failure:
+        if after.failure is not None and after.failures > before.failures:
             is_same_recovery = after.failure.launch and finding is not None and finding.until is None
             if not is_same_recovery:
+                self._add_failure(after, event)
+        elif event.kind in (Kind.RANK_FAILED, Kind.HANG_LOCATED) and after.failure is not before.failure:
+            if finding is not None and not finding.node:  # the cause has been revised
+                self.findings = [other for other in self.findings if other is not finding]
                 self._add_failure(after, event)
         elif event.kind is Kind.INJECTED and not event.data.get("error"):
             self.injected_at[after.id] = event.t

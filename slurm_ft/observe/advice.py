@@ -3,45 +3,53 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.core.root_cause import OUT_OF_MEMORY, REFUSED
+from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.observe import story
 from slurm_ft.observe.goodput import Goodput
-from slurm_ft.observe.incidents import REFUSED, VOTES, Incident
+from slurm_ft.observe.incidents import VOTES, Incident
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus
-from slurm_ft.observe.transfers import Transfer
 from slurm_ft.run_folder.preserved import STARTED_OVER
 
 TARGET_GOODPUT = 95.0
+MAX_ADVICE = 3
 
 
-def advise(
-    incidents: tuple[Incident, ...],
-    goodput: Goodput,
-    status: RunStatus,
-    transfers: Sequence[Transfer],
-    warnings: Mapping[str, str],
-) -> list[str]:
-    """Returns suggestions for the report, the most useful first. `warnings` are those of the ranks, by key."""
-    started_over = [text for key, text in warnings.items() if key.startswith(STARTED_OVER)][:1]
-    resume = "the run can be resumed: requeue it, or submit it again with the same --run-dir"
-    suggestions = [*started_over, _same_host(incidents, status), _given_up(incidents), _slow_imports(incidents)]
-    suggestions += [resume] if status.ended == EXIT_TRY_AGAIN else []
+def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
+    """Returns a few suggestions, the most useful first."""
+    if ledger.state.is_mesh:  # they name options of `slurm-ft run`
+        return []
+    incidents = ledger.incidents.all
+    started_over = [text for key, text in ledger.training.warnings.items() if key.startswith(STARTED_OVER)][:1]
+    given_up = _given_up(ledger)
+    suggestions = [*started_over, _same_host(incidents, status), given_up, _how_to_resume(status)]
+    suggestions.append(_slow_imports(incidents))
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
-    explained = _given_up(incidents) or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
+    explained = given_up or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
     if any(not incident.injected for incident in incidents) and not explained and not started_over:
         hosts = max((len(row.hosts) for row in status.replicas), default=1)
-        paused = sum(transfer.paused for transfer in transfers) * (len(status.replicas) - 1)
+        paused = sum(transfer.paused for transfer in ledger.transfers.all) * (len(status.replicas) - 1)
         suggestions.append(_low_goodput(goodput, hosts, paused))
-    return [suggestion for suggestion in suggestions if suggestion]
+    return [suggestion for suggestion in suggestions if suggestion][:MAX_ADVICE]
 
 
-def _same_host(incidents: tuple[Incident, ...], status: RunStatus) -> str:
+def _how_to_resume(status: RunStatus) -> str:
+    if status.ended == EXIT_TRY_AGAIN:
+        return "the run can be resumed: requeue it, or submit it again with the same --run-dir"
+    return "to resume the run, submit it again with the same --run-dir" if status.ended in STOP_CODES else ""
+
+
+def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str:
     backend = backend_of(status.cluster)
     if backend.is_one_machine or len({host for row in status.replicas for host in row.hosts}) < 2:
         return ""  # no other node to compare with
-    hosts = Counter(incident.host for incident in incidents if incident.host and not incident.injected)
+    # An error that no restart has cured is more likely the program's, also if only one rank raises it.
+    suspicious = (each for each in incidents if each.outcome == "healed" or not each.cause.startswith("exit "))
+    hosts = Counter(incident.host for incident in suspicious if incident.host and not incident.injected)
     if len(incidents) < 3 or not hosts:
         return ""
     host, count = hosts.most_common(1)[0]
@@ -50,22 +58,33 @@ def _same_host(incidents: tuple[Incident, ...], status: RunStatus) -> str:
     return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {backend.exclude_hint(host)}"
 
 
-def _given_up(incidents: tuple[Incident, ...]) -> str:
-    lost = next((incident for incident in incidents if incident.outcome == "given up"), None)
+def _given_up(ledger: Ledger) -> str:
+    """Returns the remedy for the cause that has ended a replica, in the last job in which one was given up."""
+    incidents = ledger.incidents.all
+    lost = next((incident for incident in reversed(incidents) if incident.outcome == "given up"), None)
+    if lost is None and ledger.state.ended == EXIT_PERMANENT:  # a crash loop stops all replicas
+        lost = story.last([incident for incident in ledger.incidents.of_job if incident.outcome == "stopped"])
     if lost is None or lost.cause == REFUSED:  # a refusal has its own hint
         return ""
+    has_several = len(ledger.state.replicas) > 1
+    subject = f"replica {lost.replica}" if has_several else "the run"
     if lost.lacked_nodes:
-        return f"replica {lost.replica} lacked a node: with --spares, it would have continued in the same job"
+        spares = "more --spares" if ledger.run_info.get("spares") else "--spares"
+        return f"{subject} lacked a node: with {spares}, it would have continued in the same job"
+    if lost.cause == OUT_OF_MEMORY:
+        return f"{subject} ran out of memory: request more with --mem, or make the program use less"
     same = [incident for incident in incidents if incident.replica == lost.replica]
     program_error = lost.cause.startswith("exit ")  # even if it made progress between the failures
-    if len({incident.cause for incident in same}) == 1 and (
-        program_error or not any(i.outcome == "healed" for i in same)
-    ):
-        return f"replica {lost.replica} failed in the same way each time: see `slurm-ft logs {lost.replica}`"
-    return f"replica {lost.replica} was given up: raise --restarts-in-place or --restarts-by-step to retry more"
+    has_one_cause = len({incident.cause for incident in same}) == 1
+    if lost.outcome == "stopped" or (has_one_cause and (program_error or not any(i.outcome == "healed" for i in same))):
+        target = f" {lost.replica}" if has_several or lost.rank else ""
+        target += f"/{lost.rank}" if lost.rank else ""
+        remedy = "After a fix, submit again with the same --run-dir"
+        return f"{subject} failed in the same way each time: see `slurm-ft logs{target}`. {remedy}"
+    return f"{subject} was given up: raise --restarts-in-place or --restarts-by-step to retry more"
 
 
-def _slow_imports(incidents: tuple[Incident, ...]) -> str:
+def _slow_imports(incidents: Sequence[Incident]) -> str:
     """Returns a suggestion if Python imports took at least half of any recovery."""
     shares = []
     for incident in incidents:
@@ -100,7 +119,8 @@ def _low_goodput(goodput: Goodput, hosts: int, paused: float) -> str:
             "--state-interface, or synchronize less often"
         )
     if largest == goodput.waiting:
-        return f"healthy replicas waited {share}: see `slurm-ft explain` for the timeouts"
+        waited = f"healthy replicas waited {share}: see `slurm-ft explain --policy` for the timeouts"
+        return waited if goodput.basis == "commits" else ""
     commits = "commit more often (with DiLoCo, a smaller sync_steps)"
     return (
         f"{share} was spent on work that was lost: "

@@ -1,4 +1,4 @@
-"""Formats events as the lines of a run's live output.
+"""Describes single events. event_lines.py chooses which of them a run's live output shows.
 
 Messages distinguish job steps (Slurm's), training steps (the program's optimizer steps) and sync steps (torchft's).
 With DiLoCo or LocalSGD, one sync step covers many training steps.
@@ -6,189 +6,37 @@ With DiLoCo or LocalSGD, one sync step covers many training steps.
 
 from __future__ import annotations
 
-import copy
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
-from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
+from slurm_ft.core.events import Kind, get_int, get_number
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
-from slurm_ft.core.reasons import Reason
 from slurm_ft.core.saves import NOT_HANDLED
-from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
+from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
-from slurm_ft.observe.lost_updates import LostUpdateCounter, LostUpdates
-from slurm_ft.observe.pace import Pace
-from slurm_ft.observe.text import clean, exit_meaning, hostlist, pad, plural, short, span
+from slurm_ft.observe.lost_updates import LostUpdates
+from slurm_ft.observe.text import exit_meaning, hostlist, plural, short, span
 from slurm_ft.util.units import format_bytes
-
-REPEAT_INTERVAL = 10.0
 
 RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "without using the budget"}
 """Display names of the stored restart levels. `in place` is shown unchanged."""
-
-NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
-"""Events whose message also names the Kubernetes node."""
 
 NO_REASON = "no reason given"
 Data = Mapping[str, Any]
 
 
-class EventFormatter:
-    """Formats events as lines with the seconds since the start, the replica and a message.
-
-    By default only milestones and incidents get a line; `verbose` adds routine events. In both modes, a commit gets a
-    line only if it is the first of an attempt, fails for the first time, or succeeds on a retry.
-    """
-
-    def __init__(self, verbose: bool = False) -> None:
-        self._verbose = verbose
-        self.start: float | None = None
-        self._printed_at: dict[tuple[Kind, int | None], float] = {}
-        self._stopping: set[int | None] = set()
-        self._quorum: Any = None
-        self._nodes: dict[str, str] = {}
-        self._committed: set[tuple[int | None, Any]] = set()
-        self._heals: dict[int | None, tuple[Any, set[str]]] = {}
-        self._pace = Pace()
-        self._lost_updates = LostUpdateCounter()
-        self._has_failed = False
-
-    def resume(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
-        """Starts mid-job, given the job's start time and the (replica, attempt) pairs that are already under way."""
-        self.start = start
-        self._committed.update(committed)
-
-    def count_from(self, lost_updates: LostUpdateCounter) -> None:
-        """Continues the count of lost updates from that of the earlier events."""
-        self._lost_updates = copy.deepcopy(lost_updates)
-
-    def line(self, event: Event) -> str | None:
-        """Returns the line for an event, or None if the event is not shown. A statement of protection may have two."""
-        starts_job = event.kind is Kind.RUN_STARTED and not event.data.get("relaunched")
-        if self.start is None or starts_job:
-            self.start = event.t
-        self._pace.observe(event)
-        self._lost_updates.observe(event)
-        self._has_failed = self._has_failed or event.kind in (Kind.RANK_FAILED, Kind.AGENT_LOST)
-        message = self._message(event)
-        if event.kind is Kind.STEP_ENDING:
-            self._stopping.add(event.replica)
-        elif event.kind is Kind.STEP_LAUNCHED:
-            self._stopping.discard(event.replica)
-        elif event.kind is Kind.HOST_PLACED:
-            self._nodes[str(event.data.get("host"))] = str(event.data.get("node"))
-        elif message and event.kind in NODE_FAULTS:
-            message = with_node_names(message, self._nodes)
-        if not message or (not self._verbose and self._is_routine(event)):
-            return None
-        replica = "-" if event.replica is None else str(event.replica)
-        prefix = f"{pad(f'{event.t - self.start:.1f}s', 8, right=True)} {pad(replica, 3, right=True)}  "
-        parts = lines_of(event.data) if event.kind is Kind.PROTECTION else [message]
-        return "\n".join(prefix + clean(part) for part in parts)
-
-    def _is_routine(self, event: Event) -> bool:
-        """Returns whether an event is neither a milestone nor needed to follow an incident."""
-        data = event.data
-        match event.kind:
-            case Kind.HOST_PLACED | Kind.RANK_DONE | Kind.QUORUM:
-                return True
-            case Kind.LAUNCHER:
-                return bool(event.replica or data.get("index")) or data.get("attempt") != 1 or not data.get("stage")
-            case Kind.STEP_LAUNCHED:
-                return data.get("step") == 1
-            case Kind.STEP_ENDING:  # the run's own lines say why it finished or stopped
-                cut_short = data.get("reason_code") == Reason.PEERS_FINISHED
-                return data.get("then") in (State.DONE, State.STOPPED) and not cut_short
-            case Kind.STEP_EXITED:
-                return event.replica in self._stopping and data.get("code") != EXIT_LAUNCH
-            case Kind.COMMIT:
-                return data.get("attempt") == 1 and bool(data.get("committed")) and not data.get("again")
-            case Kind.PHASE:  # torchft distributes the initial weights by healing
-                return (data.get("attempt") == 1 and data.get("source_step") == 0) or not self._is_new_heal(event)
-            case Kind.NONFINITE:
-                return not self._is_due(event, event.replica)
-            case Kind.TORCHFT_ERROR:  # every surviving rank reports the same failure
-                return not self._is_due(event, None)
-        return False
-
-    def _is_new_heal(self, event: Event) -> bool:
-        """Returns whether this is the first of a replica's ranks to report this attempt, source and step."""
-        attempt = event.data.get("attempt")
-        source = describe_source(event.data)
-        last_attempt, sources = self._heals.get(event.replica, (attempt, set()))
-        shown = sources if attempt == last_attempt else set()
-        self._heals[event.replica] = attempt, shown | {source}
-        return source not in shown
-
-    def _is_due(self, event: Event, replica: int | None) -> bool:
-        """Limits events of one kind to one per REPEAT_INTERVAL, for a replica or (None) for the whole run."""
-        if event.t - self._printed_at.get((event.kind, replica), float("-inf")) < REPEAT_INTERVAL:
-            return False
-        self._printed_at[event.kind, replica] = event.t
-        return True
-
-    def _message(self, event: Event) -> str | None:
-        kind = event.kind
-        data = event.data
-        if kind is Kind.COMMIT:
-            return self._commit(event)
-        if kind is Kind.COMMITS:
-            failed = (
-                _not_committed(replicas, commits) for replicas, commits in from_record(event) if not commits.committed
-            )
-            return "; ".join(failed)
-        if kind is Kind.NONFINITE:
-            node = f"replica {event.replica} on {data.get('host', '?')}"
-            return f"{node} has a non-finite gradient at step {data.get('step', '?')}; it is not applied"
-        if kind is Kind.QUORUM:
-            return self._quorum_change(data)
-        if kind is Kind.PROGRESS:
-            return self._progress(event)
-        return _FORMATTERS[kind](data) if kind in _FORMATTERS else None
-
-    def _commit(self, event: Event) -> str | None:
-        data = event.data
-        step = data.get("step", "?")
-        again = data.get("again") is True
-        if not data.get("committed"):
-            # The work is not lost yet, because it may be retried. Failed retries are not shown.
-            pending = plural(_count(data, "lost"), "training step")
-            return None if again else f"sync step {step} was not committed ({pending})"
-        key = (event.replica, data.get("attempt"))
-        first = key not in self._committed
-        self._committed.add(key)
-        if again:
-            return f"sync step {step} was committed on a retry: no work was lost"
-        if not first:
-            return None
-        training = f" (training step {data['train_step']})" if isinstance(data.get("train_step"), int) else ""
-        return f"committed sync step {step}{training}, the first of attempt {data.get('attempt', '?')}"
-
-    def _quorum_change(self, data: Data) -> str | None:
-        if data.get("quorum_id") == self._quorum:
-            return None
-        self._quorum = data.get("quorum_id")
-        return f"quorum {self._quorum} formed at sync step {data.get('step', '?')}"
-
-    def _progress(self, event: Event) -> str | None:
-        if not self._is_due(event, event.replica if self._verbose else None):
-            return None
-        step = get_int(event.data, "step")
-        total_steps = self._pace.total_steps
-        eta = self._pace.seconds_left(step, total_steps)
-        lost = self._lost_updates.total
-        shown_lost = lost if self._has_failed or lost.at_least else None
-        return describe_progress(step, total_steps, eta, get_float(event.data, "loss"), shown_lost)
-
-
 def describe_progress(
-    step: int | None, total_steps: int | None, eta: float | None, loss: float | None, lost: LostUpdates | None
+    step: int | None,
+    total_steps: int | None,
+    eta: float | None,
+    loss: float | None,
+    lost: LostUpdates | None,
+    loss_step: int | None = None,
 ) -> str:
     """Returns a line such as `training step 20 of 100, ETA 3 min, loss 2.3100`, without the parts that are None."""
     parts = []
@@ -197,18 +45,10 @@ def describe_progress(
     if eta is not None:
         parts.append(f"ETA {span(eta)}")
     if loss is not None:
-        parts.append(f"loss {loss:.4f}")
+        parts.append(f"loss {loss:.4f}" + ("" if loss_step in (None, step) else f" at step {loss_step}"))
     if lost is not None:
         parts.append(lost.describe())
     return ", ".join(parts)
-
-
-def _not_committed(replicas: Sequence[int], commits: Commits) -> str:
-    subject = f"replica {replicas[0]}" if len(replicas) == 1 else f"{len(replicas)} replicas"
-    lost = plural(commits.lost, "training step")
-    return f"sync step {commits.last} was not committed by {subject} ({lost} each)" + (
-        f": {commits.error}" if commits.error else ""
-    )
 
 
 def _count(data: Data, name: str) -> int:
@@ -221,9 +61,9 @@ def _run_started(data: Data) -> str:
     groups = replicas if isinstance(replicas, list) else []
     hosts = sum(len(group) for group in groups if isinstance(group, list))
     job = f" in job {data['job_id']}" if data.get("job_id") else ""
-    size = f"{plural(len(groups), 'replica')} on {plural(hosts, 'node')}"
+    size = f": {len(groups)} replicas on" if len(groups) > 1 else " on"
     verb = "relaunched" if data.get("relaunched") else "started"
-    return f"run {data.get('name', '')}{job} {verb}: {size}"
+    return f"run {data.get('name', '')}{job} {verb}{size} {plural(hosts, 'node')}"
 
 
 def _head_started(data: Data) -> str | None:
@@ -256,6 +96,11 @@ def _rank_failed(data: Data) -> str:
     where += f", GPU {data['gpu']}" if data.get("gpu") else ""
     injected = " (injected)" if data.get("injected") else ""
     return f"{data.get('what', 'a rank failed')}{where}{injected}"
+
+
+def _step_ending(data: Data) -> str:
+    action = "giving up" if data.get("then") == State.FAILED else "stopping the job step"
+    return f"{action}: {data.get('why', NO_REASON)}"
 
 
 def _step_exited(data: Data) -> str:
@@ -303,9 +148,13 @@ def _keeper(data: Data) -> str | None:
 
 
 def _run_ended(data: Data) -> str:
-    code = data.get("code")
-    meaning = exit_meaning(code) if isinstance(code, int) else "unknown"
-    return f"run ended with exit code {code} ({meaning}): {data.get('why', '')}"
+    return f"run ended with {describe_end(get_int(data, 'code'), str(data.get('why', '')))}"
+
+
+def describe_end(code: int | None, why: str) -> str:
+    """Describes the outcome of a run."""
+    meaning = "unknown" if code is None else exit_meaning(code)
+    return f"exit code {code} ({meaning})" + (f": {why}" if why else "")
 
 
 def _time_of_day(t: Any) -> str:
@@ -358,7 +207,7 @@ def jit_caveat(data: Data) -> str:
     return "; it is the last snapshot, so any later steps will be repeated" if data.get("last_snapshot") else ""
 
 
-_FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
+FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.HEAD_STARTED: _head_started,
     Kind.CONTROLLER_STARTED: _controller,
@@ -369,6 +218,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.PROGRESSED: _progressed,
     Kind.TORCHFT_ERROR: lambda data: f"rank {data.get('rank', '?')}: torchft reports {data.get('error', '?')}",
     Kind.RANK_FAILED: _rank_failed,
+    Kind.HANG_LOCATED: lambda data: str(data.get("what", "")),
     Kind.LAUNCHER: lambda data: f"{data.get('name', '?')} sets the ranks per node to {data.get('ranks_per_host', '?')}",
     Kind.RANK_DONE: lambda data: f"rank {data.get('rank', '?')} exited with code 0",
     Kind.AGENT_LOST: lambda data: f"the agent on {data.get('host', '?')} is lost: {data.get('what', NO_REASON)}",
@@ -376,7 +226,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.AGENT_RECONNECTED: lambda data: f"{data.get('host', '?')} has reconnected and keeps its ranks",
     Kind.HOST_REMOVED: lambda data: f"Slurm has removed {data.get('host', '?')} from the job",
     Kind.QUORUM_LOWERED: lambda _: "the remaining replicas may form a quorum to save a checkpoint",
-    Kind.STEP_ENDING: lambda data: f"stopping the job step: {data.get('why', NO_REASON)}",
+    Kind.STEP_ENDING: _step_ending,
     Kind.STEP_EXITED: _step_exited,
     Kind.HOST_REPLACED: lambda data: f"spare node {data.get('spare', '?')} replaces {data.get('bad', '?')}",
     Kind.PARKED: lambda data: f"waiting for {hostlist(data.get('hosts', []))}: {data.get('why', '')}",

@@ -1,4 +1,4 @@
-"""`slurm-ft explain`: why each replica is in its state, and what happens next.
+"""`slurm-ft explain`: what has happened and what to do, then why each replica is in its state.
 
 Reasons come from `state.json`, or else from running the controller's `decide` on the state in the event log.
 """
@@ -14,12 +14,12 @@ from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of
-from slurm_ft.observe import jit, text
+from slurm_ft.observe import jit, story, text
+from slurm_ft.observe.advice import advise
+from slurm_ft.observe.goodput import measure
+from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus, explain_all, note_lines
-from slurm_ft.observe.text import exit_meaning
-
-TRACEBACK_LINES = 40
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ def explain(
     for row in status.replicas:
         replica = states.get(row.id)
         next_action = what_next(now, replica, policy, ledger.state) if replica and not ended else ""
-        first = replica.first_failure if replica else None
+        first = next((incident.failure for incident in story.failures_of(row.id, ledger)), None)
         reason = row.reason or reasons.get(row.id) or "reason unknown"
         explained.append(Explained(row.id, row.state, reason, next_action, first, last_jit.get(row.id)))
     return explained
@@ -77,57 +77,81 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
 
 def _next_restart(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     for level, budget, description in (
-        (IN_PLACE, policy.in_place, "the replica restarts in place"),
-        (BY_STEP, policy.step, "the replica restarts in a new job step"),
+        (IN_PLACE, policy.in_place, "it restarts in place"),
+        (BY_STEP, policy.step, "it restarts in a new job step"),
     ):
         count = used(now, r.restarts, level, budget, r.progressed)
         if count < budget.restarts:
             return f"{description} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
     has_spare = r.ever_joined and any(host not in state.unhealthy for host in state.spares)
-    return f"{'a spare node replaces its node' if has_spare else 'the replica is given up'}: all restarts are used up"
+    return f"{'a spare node replaces its node' if has_spare else 'it is given up'}: all restarts are used up"
 
 
-def failure_lines(replica: int, failure: Failure) -> list[str]:
-    """Formats a replica's first failure, with its node, log path and traceback."""
-    names_its_node = failure.rank is None and failure.host in failure.what.split()
-    where = f" on {failure.host}" if failure.host and not names_its_node else ""
-    when = f", attempt {failure.attempt}" if failure.attempt else ""  # the failure of a node or a launch has none
-    lines = [text.clean(f"first failure of replica {replica}: {failure.what}{where}{when}")]
-    if failure.log:
-        lines.append(f"  log: {text.clean(failure.log)}")
-    traceback = failure.traceback.rstrip().splitlines()
-    if len(traceback) > TRACEBACK_LINES:
-        lines.append(f"  ... {len(traceback) - TRACEBACK_LINES} lines omitted")
-    return lines + ["  " + text.clean(line.replace("\t", "    ")) for line in traceback[-TRACEBACK_LINES:]]
-
-
-def lines(explained: list[Explained], status: RunStatus, alive: bool | None = None, queue: str = "") -> list[str]:
+def lines(
+    explained: list[Explained], status: RunStatus, ledger: Ledger, alive: bool | None = None, queue: str = ""
+) -> list[str]:
     """Formats the explanation below the headline. `queue` describes the Slurm state of a job that has not started."""
-    output = note_lines(status)
-    if status.started is None:
-        output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
-    elif status.ended is None and alive is False:
-        output.append("the run is dead: its job ended, or its head process was killed")
-        output.append("its last known state follows; to resume, submit it again with the same --run-dir")
-    for item in explained:
-        next_action = f"; next: {item.next}" if item.next else ""
-        output.append(text.clean(f"replica {item.replica} is {item.state}: {item.reason}{next_action}"))
-    output += [jit.line(item.jit_checkpoint) for item in explained if item.jit_checkpoint]
-    if status.weights_equal_at is not None:
-        output.append(f"all replicas had the same weights at sync step {status.weights_equal_at}")
-    for item in explained:
-        if item.failure is not None:
-            output += ["", *failure_lines(item.replica, item.failure)]
-    if status.ended is not None:
-        output += ["", f"exit code {status.ended}: {exit_meaning(status.ended)}"]
+    failures = [failure for item in explained for failure in story.notable_failures(item.replica, ledger)]
+    last = story.last(ledger.incidents.all)
+    if last is not None and not failures and (last.failure is None or last not in ledger.incidents.of_job):
+        failures.append((story.heading("last", last, ledger), last))
+    output = _what_happened(status, ledger, alive, queue)
+    for title, incident in failures:
+        output += [*story.failure_lines(title, incident), f"  {_recovery(incident)}"]
+    output += [f"advice: {text.clean(line)}" for line in _what_to_do(status, ledger, alive)]
+
+    has_several = len(ledger.state.replicas) > 1
+    details = [_state_line(item, has_several) for item in explained if has_several or status.ended is None]
+    details += [jit.line(item.jit_checkpoint, has_several) for item in explained if item.jit_checkpoint]
+    if status.weights_equal_at is not None and has_several:
+        details.append(f"all replicas had the same weights at sync step {status.weights_equal_at}")
+    output += ["", *details] if output and details else details
+    for title, incident in failures:
+        if incident.traceback:
+            output += ["", f"output of the {title}:", *story.traceback_lines(incident)]
     return output
 
 
-def lost_host_lines(lost: Mapping[str, LostHost]) -> list[str]:
+def _what_happened(status: RunStatus, ledger: Ledger, alive: bool | None, queue: str) -> list[str]:
+    output = story.outcome_lines(status, ledger) + note_lines(status)
+    if status.started is None:
+        output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
+    elif status.state(alive) == "DEAD":
+        output.append("the run is dead: its job ended, or its head process was killed")
+    elif not ledger.incidents.all and not status.problems and not status.ended:
+        output.append("nothing has failed")
+    return output
+
+
+def _recovery(incident: Incident) -> str:
+    if incident.relaunched_attempt is None:
+        return story.outcome(incident)
+    restart = " ".join(filter(None, ("restarted", incident.restart_description)))
+    source = f", with the state from {incident.source_description}" if incident.source else ""
+    return text.clean(f"{restart}{source}; {story.outcome(incident)}")
+
+
+def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[str]:
+    if status.state(alive) == "DEAD" and not ledger.state.is_mesh:
+        return ["its last known state follows; to resume, submit it again with the same --run-dir"]
+    incidents = ledger.incidents.all
+    advice = advise(ledger, measure(ledger), status)
+    has_recovered = bool(incidents) and all(incident.outcome != "open" for incident in incidents) and not status.ended
+    is_down = any(row.state == State.FAILED for row in status.replicas)
+    return advice or (["nothing to do"] if has_recovered and not is_down and not status.problems else [])
+
+
+def _state_line(item: Explained, names_replica: bool) -> str:
+    subject = f"replica {item.replica}" if names_replica else "the run"
+    next_action = f"; next: {item.next}" if item.next else ""
+    return text.clean(f"{subject} is {item.state}: {item.reason}{next_action}")
+
+
+def lost_host_lines(lost: Mapping[str, LostHost], is_probed: bool = True) -> list[str]:
     return [
         text.clean(
             f"{host} has been out of use since {text.iso(loss.t)}: {loss.why}"
-            + ("; it is probed periodically and becomes a spare node if it recovers" if loss.away else "")
+            + ("; it is probed periodically and becomes a spare node if it recovers" if loss.away and is_probed else "")
         )
         for host, loss in sorted(lost.items())
     ]

@@ -1,8 +1,8 @@
 """Derives incidents, with their recovery timelines, from a run's events.
 
-An incident is a replica failure, a head failover, a divergence of weights or a series of failed commit votes. Ranks
-that were stopped deliberately do not count. Timelines contain only observed stages: a script without torchft joins no
-quorum and has recovered at its first progress.
+An incident is a replica failure, a head failover, a divergence of weights or a series of failed commit votes. Its
+cause comes from core/root_cause.py, and the effects of a stop do not count. Timelines contain only observed stages: a
+script without torchft joins no quorum and has recovered at its first progress.
 """
 
 from __future__ import annotations
@@ -11,16 +11,14 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
-from slurm_ft.core import notes
+from slurm_ft.core import notes, root_cause
 from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.srun_errors import NODE_FAILURE
-from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State, with_node_names
+from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Failure, Replica, RunState, State, with_node_names
 from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
 
 HEAD = -1
@@ -37,8 +35,6 @@ STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "hea
 
 COMM_ABORT = "comm-abort"
 """An injected fault that is an incident by itself, because torchft recovers from it without a restart."""
-REFUSED = "refused"
-"""The cause of an incident in which a rank found that it would not continue the same training."""
 INJECTION_WINDOW = 600.0
 """The first failure within this many seconds of an injected fault is attributed to that fault."""
 
@@ -78,6 +74,8 @@ class Incident:
         survivor_lost: Training steps that each other replica had to discard.
         closed: When the replica committed again, as a Unix time. Infinity if it has not.
         lacked_nodes: Whether the replica was given up because a node was down or faulty, and no spare was left.
+        consequence: The first error that the failure has caused in another rank, if one was reported.
+        failure: The failure of the replica, or None if the incident concerns the whole run.
     """
 
     replica: int
@@ -101,6 +99,8 @@ class Incident:
     survivor_lost: dict[int, int] = field(default_factory=dict)
     closed: float = math.inf
     lacked_nodes: bool = False
+    consequence: str = ""
+    failure: Failure | None = field(default=None, repr=False, compare=False)
     _may_retry: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
@@ -109,6 +109,13 @@ class Incident:
         if self.replica < 0:
             return {HEAD: "head", WEIGHTS: "weights", VOTES: "votes"}[self.replica]
         return str(self.replica) if self.rank is None else f"{self.replica}-{self.rank}"
+
+    @property
+    def short_label(self) -> str:
+        """Like `label`, for a run with one replica: `rank 0`, or '' if the failure is not of one rank."""
+        if self.replica < 0:
+            return self.label
+        return "" if self.rank is None else f"rank {self.rank}"
 
     @property
     def source_description(self) -> str:
@@ -205,6 +212,9 @@ class IncidentTracker:
 
     def __init__(self) -> None:
         self.all: list[Incident] = []
+        self._earlier = 0  # the incidents of earlier jobs
+        self.latest: dict[int, Incident] = {}
+        """The incident of each replica's last failure in the latest job."""
         self._open: dict[int, Incident] = {}
         self._recent: deque[Vote] = deque(maxlen=MAX_RECENT_VOTES)
         self._uses_torchft = False
@@ -213,6 +223,11 @@ class IncidentTracker:
         """Closed incidents that still count votes: recent ones, since commits are logged late, and those of replicas
         that were given up, since the others keep training."""
 
+    @property
+    def of_job(self) -> list[Incident]:
+        """The incidents of the latest job."""
+        return self.all[self._earlier :]
+
     def add(self, before: RunState, event: Event, after: RunState, t: float, votes: Sequence[Vote]) -> None:
         """Applies an event that occurred at `t` and changed the run's state from `before` to `after`."""
         self._uses_torchft = after.uses_torchft
@@ -220,6 +235,8 @@ class IncidentTracker:
         commit = votes[0].commits if votes else None
         if event.kind is Kind.RUN_ENDED:
             self._run_ended(event)
+        elif event.kind is Kind.STOP_REQUESTED and _is_stopped_from_outside(after):
+            self._withdraw_effects_of_stop(event.t)
         self._track_failover(event, t, commit)
         if event.kind is Kind.WEIGHTS:
             self._track_divergence(event, after)
@@ -229,7 +246,6 @@ class IncidentTracker:
             return
         incident = self._open.get(event.replica)
         if incident is not None and incident.cause != COMM_ABORT:
-            _correct_cause(incident, event, after)
             self._advance(incident, event, t, commit)
         if event.kind is Kind.INJECTED and not event.data.get("error"):
             self._injected_at[event.replica] = t
@@ -241,8 +257,8 @@ class IncidentTracker:
         previous = before.replicas[event.replica]
         current = after.replicas[event.replica]
         if current.failure is not None and current.failure is not previous.failure:
-            self._begin(event, current, after)
-        elif current.state in FINAL and previous.state not in FINAL:
+            self._track_failure(event, current, after)
+        if current.state in FINAL and previous.state not in FINAL:
             if incident is not None:
                 incident.lacked_nodes = current.is_given_up and current.reason_code is Reason.NODES_LOST
             self._close(event.replica, *_outcome_of(current))
@@ -320,28 +336,38 @@ class IncidentTracker:
         self._open.pop(WEIGHTS, None)
         for replica in list(self._open):
             self._close(replica, "interrupted", "")
+        self._earlier = len(self.all)
+        self.latest.clear()
         self._recent.clear()
         self._closed.clear()
 
-    def _begin(self, event: Event, replica: Replica, state: RunState) -> None:
-        self._close(replica.id, "failed again", "")
+    def _track_failure(self, event: Event, replica: Replica, state: RunState) -> None:
+        """Opens an incident for a new failure, or updates that of a revised one."""
         failure = replica.failure
         assert failure is not None
+        known = self.latest.get(replica.id)
+        if known is not None and known.failure is not None and known.failure.number == failure.number:
+            if not failure.launch:  # otherwise it has the same cause, and another try has failed
+                _set_cause(known, event, replica, state)
+            return
+        if _is_stopped_from_outside(state) and root_cause.may_follow_stop(failure) and not event.data.get("injected"):
+            return
+        self._close(replica.id, "failed again", "")
         injected = event.t - self._injected_at.pop(replica.id, -math.inf) < INJECTION_WINDOW
-        incident = Incident(
-            replica=replica.id,
-            attempt=replica.attempt,
-            failed=failure.t,
-            what=with_node_names(failure.what, state.nodes),
-            cause="host lost" if state.is_mesh and _lost_host(event) else _cause(event, failure.launch),
-            rank=failure.rank if event.kind is Kind.RANK_FAILED else None,
-            host=_failed_node(event, replica, state),
-            injected=event.data.get("injected") is True or injected,
-            log=failure.log,
-            traceback=failure.traceback,
-        )
+        incident = Incident(replica.id, replica.attempt, failure.t, "", "", injected=injected)
+        _set_cause(incident, event, replica, state)
         incident.record_stage("detected", event.t)
+        self.latest[replica.id] = incident
         self._open_incident(incident)
+
+    def _withdraw_effects_of_stop(self, t: float) -> None:
+        """Slurm's SIGTERM may end job steps and ranks before the head has got its own."""
+        for replica, incident in list(self._open.items()):
+            is_recent = t - incident.failed < root_cause.STOP_WINDOW
+            is_effect = incident.failure is not None and root_cause.may_follow_stop(incident.failure)
+            if is_recent and is_effect and not incident.injected:
+                del self._open[replica], self.latest[replica]
+                self.all = [other for other in self.all if other is not incident]
 
     def _open_incident(self, incident: Incident) -> None:
         """Opens an incident and counts the votes since its failure. Hangs are detected minutes after they begin."""
@@ -402,6 +428,27 @@ class IncidentTracker:
                 self._close(incident.replica, "healed", "")
 
 
+def _is_stopped_from_outside(state: RunState) -> bool:
+    return bool(state.stop) and not state.giving_up
+
+
+def _set_cause(incident: Incident, event: Event, replica: Replica, state: RunState) -> None:
+    failure = replica.failure
+    assert failure is not None
+    incident.consequence = failure.consequence
+    is_same_cause = incident.failure is not None and incident.failure.what == failure.what
+    incident.failure = failure
+    if is_same_cause:
+        return
+    incident.what = with_node_names(failure.what, state.nodes)
+    incident.cause = root_cause.NODE_LOST if state.is_mesh and failure.lost_node else failure.category
+    incident.rank = failure.rank
+    incident.host = _failed_node(event, replica, state)
+    incident.injected = incident.injected or event.data.get("injected") is True
+    incident.log = failure.log
+    incident.traceback = failure.traceback
+
+
 def _failed_node(event: Event, replica: Replica, state: RunState) -> str:
     """Returns the node of a replica's new failure, under the name that an administrator would drain, or ""."""
     assert replica.failure is not None
@@ -413,69 +460,12 @@ def _failed_node(event: Event, replica: Replica, state: RunState) -> str:
     return state.nodes.get(host, host)
 
 
-def _correct_cause(incident: Incident, event: Event, state: RunState) -> None:
-    """Makes a lost node or an eviction the root cause, if a rank on another node failed first because of it."""
-    if incident.rank is None or incident.relaunched_attempt is not None:
-        return
-    if event.data.get("evicted"):
-        incident.rank = None
-        incident.cause = "evicted"
-        incident.host = str(event.data.get("node", ""))
-        incident.what = str(event.data.get("what", ""))
-    elif event.kind is Kind.AGENT_LOST and event.data.get("exited"):
-        incident.rank = None
-        incident.cause = "agent lost"
-        host = str(event.data.get("host", ""))
-        incident.host = state.nodes.get(host, host)
-        incident.what = str(event.data.get("what", ""))
-    elif lost := _lost_host(event):
-        node = state.nodes.get(lost, lost)
-        incident.rank = None
-        incident.host = node
-        incident.cause = "host lost"
-        incident.what = f"{node} was lost"
-
-
-def _lost_host(event: Event) -> str:
-    """Returns the node that the event reports as lost, or ""."""
-    if event.kind is Kind.AGENT_LOST:
-        return str(event.data.get("host", ""))
-    if event.kind is Kind.PARKED:
-        return str(next(iter(event.data.get("hosts", ())), ""))
-    match = NODE_FAILURE.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
-    return match[1] if match else ""
-
-
 def _outcome_of(replica: Replica) -> tuple[str, str]:
     if replica.state is State.FAILED:
         return "given up", replica.why
     if replica.state is State.DONE:
         return "healed", ""
     return ("finished" if replica.reason_code is Reason.PEERS_FINISHED else "stopped"), replica.why
-
-
-def _cause(event: Event, launch: bool) -> str:
-    """Returns the category of a failure. The values appear in JSON and metric labels, and must not change."""
-    data: Any = event.data
-    if event.kind is Kind.AGENT_LOST:
-        return "evicted" if data.get("evicted") else "agent lost"
-    if event.kind is Kind.STEP_EXITED:
-        return "evicted" if data.get("evicted") else "step ended"
-    if event.kind is Kind.STEP_ENDING:
-        return "no start" if launch else "slow host"
-    if data.get("refused"):
-        return REFUSED
-    if data.get("hung"):
-        return "hang"
-    if data.get("nonfinite"):
-        return "non-finite"
-    if data.get("parted"):
-        return "other weights"
-    if data.get("oom"):
-        return "out of memory"
-    if data.get("signal"):
-        return str(data["signal"])
-    return "failed" if data.get("code") is None else f"exit {data['code']}"
 
 
 @dataclass(frozen=True, eq=False)

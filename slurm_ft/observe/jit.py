@@ -13,17 +13,18 @@ from slurm_ft.observe.event_text import describe_jit
 MAX_LINES = 50
 
 
-def line(event: Event) -> str:
-    return text.clean(f"replica {event.replica}, attempt {event.data.get('attempt', '?')}: {describe_jit(event.data)}")
+def line(event: Event, names_replica: bool) -> str:
+    replica = f"replica {event.replica}, " if names_replica else ""
+    return text.clean(f"{replica}attempt {event.data.get('attempt', '?')}: {describe_jit(event.data)}")
 
 
-def lines(events: Sequence[Event]) -> list[str]:
+def lines(events: Sequence[Event], names_replica: bool) -> list[str]:
     """Returns the report's section, with the latest checkpoints."""
     if not events:
         return []
     complete = sum(is_in_storage(event.data) for event in events)
     heading = f"just-in-time checkpoints: {complete} of {len(events)} complete"
-    return [heading, *(f"  {line(event)}" for event in events[-MAX_LINES:])]
+    return [heading, *(f"  {line(event, names_replica)}" for event in events[-MAX_LINES:])]
 
 
 def to_json(event: Event) -> dict[str, Any]:

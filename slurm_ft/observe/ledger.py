@@ -27,6 +27,9 @@ from slurm_ft.observe.transfers import Transfers
 from slurm_ft.run_folder.event_log import Follower, fold_cached
 from slurm_ft.run_folder.paths import RunPaths
 
+MALFORMED = (KeyError, ValueError, TypeError, AttributeError, OverflowError)
+"""What applying a malformed event may raise."""
+
 
 @dataclass
 class Attempt:
@@ -138,7 +141,7 @@ class Ledger:
             if event.kind in Index.KINDS:
                 self.checkpoints.observe(event)
             self.jit.observe(event)
-        except (KeyError, ValueError, TypeError, AttributeError, OverflowError):
+        except MALFORMED:
             return
         self.last = event.t if self.last is None else max(self.last, event.t)
         if event.kind is Kind.RUN_STARTED:

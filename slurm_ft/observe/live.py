@@ -16,9 +16,19 @@ from typing import TextIO
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.spec import Policy
 from slurm_ft.observe import text, training
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
-from slurm_ft.observe.status import COLUMNS, ReplicaRow, RunStatus, color, from_ledger, headline, table, with_newest
+from slurm_ft.observe.status import (
+    COLUMNS,
+    ReplicaRow,
+    RunStatus,
+    color,
+    columns_for,
+    from_ledger,
+    headline,
+    table,
+    with_newest,
+)
 from slurm_ft.run_folder.event_log import Follower, read_before
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -96,23 +106,18 @@ class View:
         self._ledger, source = read(self._paths)
         recent = read_before(self._paths.events, source.position)
         if recent:
-            self._resume(self._ledger, recent[0].t)
+            self._formatter.resume(self._ledger, recent[0].t)
         lines = self._lines(recent)
-        self._formatter.count_from(self._ledger.lost_updates)
+        self._formatter.continue_from(self._ledger, mid_job=True)
         self._print(lines[-history:] if history else [], bool(recent))
         return source
 
     def skip_history(self, mid_job: bool) -> None:
         """Takes over what the events so far mean for later lines, without printing them."""
         ledger, _ = read(self._paths)
-        self._formatter.count_from(ledger.lost_updates)
+        self._formatter.continue_from(ledger, mid_job)
         if mid_job:
-            self._resume(ledger, self._now())
-
-    def _resume(self, ledger: Ledger, t: float) -> None:
-        """Prepares for printing the events from time `t` of the latest job in `ledger`."""
-        if ledger.sessions:
-            self._formatter.resume(ledger.sessions[-1].started, ledger.attempts_before(t))
+            self._formatter.resume(ledger, self._now())
 
     def show(self, events: Sequence[Event]) -> None:
         """Prints events. Redraws the table if there are any, or after REDRAW_SECONDS."""
@@ -153,7 +158,7 @@ class View:
             return [text.fit("waiting for the run to start", columns - 1)]
         summary = training.wrapped_lines(training.summarize(self._ledger, status), columns - 1)
         shown = choose(status, max(1, rows - 5 - len(summary)))
-        lines = table(shown, now, COLUMNS)
+        lines = table(shown, now, columns_for(status, COLUMNS))
         top = text.paint(text.fit(headline(status, now), columns - 1), color(status.state()), self._use_color)
         body = [
             text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._use_color)

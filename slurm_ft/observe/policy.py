@@ -1,4 +1,4 @@
-"""The restart budgets and timeouts in `slurm-ft explain`. The text has only those that apply to the run."""
+"""The restart budgets and timeouts in `slurm-ft explain --policy`. The text has only those that apply to the run."""
 
 from __future__ import annotations
 
@@ -80,7 +80,12 @@ def lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
     if ordered:
         output.append("timeouts that must each be shorter than the next:")
         output += [_timeout_line(timeout.name, timeout.seconds) for timeout in ordered]
-    return output + [f"warning: {warning}" for warning in timeouts.order_warnings(ordered)]
+    return output
+
+
+def warning_lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
+    ordered = ordered_timeouts(policy, ledger) if Feature.TORCHFT in used else []
+    return [f"warning: {warning}" for warning in timeouts.order_warnings(ordered)]
 
 
 def _timeout_line(name: str, seconds: float) -> str:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from slurm_ft.observe import logs
+from slurm_ft.observe.omissions import Omissions
 from slurm_ft.run_folder.paths import RunPaths
 
 MAX_LINE_BYTES = 1 << 14
@@ -41,6 +42,7 @@ class _Lines:
 
     def __init__(self, path: Path, offset: int, now: Callable[[], float]) -> None:
         self.line_start = offset
+        self.omissions = Omissions()
         self._path = path
         self._now = now
         self._position = offset
@@ -108,7 +110,10 @@ class _Lines:
 
 
 class RankOutput:
-    """Reads the new lines of the logs that `target` selects. If it can match several, `labels` names each line's."""
+    """Reads the new lines of the logs that `target` selects. If it can match several, `labels` names each line's.
+
+    With `is_brief`, it leaves out what omissions.py describes.
+    """
 
     def __init__(
         self,
@@ -117,7 +122,9 @@ class RankOutput:
         position: Position,
         labels: bool = True,
         now: Callable[[], float] = time.monotonic,
+        is_brief: bool = False,
     ) -> None:
+        self._is_brief = is_brief
         self.position = position
         self._paths = paths
         self._target = target
@@ -135,9 +142,11 @@ class RankOutput:
             if name not in self._readers:
                 self._readers[name] = _Lines(log.path, self.position.offsets.get(name, 0), self._now)
             has_ended = log.attempt < newest[log.replica]
-            for line in self._readers[name].poll(last or has_ended):
+            reader = self._readers[name]
+            lines = reader.poll(last or has_ended)
+            for line in reader.omissions.apply(lines) if self._is_brief else lines:
                 yield log.label + line if self._labeled else line
-            self.position.offsets[name] = self._readers[name].line_start
+            self.position.offsets[name] = reader.line_start
             if has_ended:
                 del self._readers[name], self.position.offsets[name]
         self.position.attempts.update({str(replica): attempt for replica, attempt in newest.items()})

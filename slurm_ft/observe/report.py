@@ -16,24 +16,45 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import jit, ledger, moves, results, runs, text, training, transfers
+from slurm_ft.observe import jit, ledger, moves, results, runs, story, text, training, transfers
 from slurm_ft.observe.advice import advise
-from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
+from slurm_ft.observe.event_text import describe_end
+from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import COMM_ABORT, OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
-from slurm_ft.observe.status import RIGHT, RunStatus, from_ledger, headline, note_lines, row_json, values, with_newest
-from slurm_ft.observe.text import exit_meaning
+from slurm_ft.observe.status import (
+    RIGHT,
+    RunStatus,
+    columns_for,
+    from_ledger,
+    headline,
+    note_lines,
+    row_json,
+    values,
+    with_newest,
+)
 from slurm_ft.observe.training import Training
 from slurm_ft.observe.transfers import Transfer
 from slurm_ft.run_folder.paths import RunPaths
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "TRAIN_STEP", "LOSS", "COMMITTED", "TOKENS")
-REPLICA_KEYS = ("replica", "state", "hosts", "attempt", "restarts", "step", "loss", "committed", "tokens", "reason")
+REPLICA_KEYS = (
+    "replica",
+    "state",
+    "hosts",
+    "attempt",
+    "restarts",
+    "step",
+    "loss",
+    "loss_step",
+    "committed",
+    "tokens",
+    "reason",
+)
 SHARES = ("useful", "waiting", "lost", "finished", "away")
 TIMES = ("possible", *SHARES, "startup", "shutdown")
-MAX_ADVICE = 3
 
 
 @dataclass(frozen=True)
@@ -77,6 +98,7 @@ class Report:
         jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
         moves: The `move_ended` event of each completed move to a spare node. Planned moves are not incidents.
         training: The step, the remaining time, the loss and the lost updates.
+        failure_lines: The failures of the replicas in `failures`, for display.
     """
 
     snapshot: RunStatus
@@ -100,6 +122,7 @@ class Report:
     jit_checkpoints: tuple[Event, ...] = ()
     moves: tuple[Event, ...] = ()
     training: Training = field(default_factory=Training)
+    failure_lines: tuple[str, ...] = ()
 
     @property
     def status(self) -> RunStatus:
@@ -148,7 +171,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
     goodput = measure(ledger)
     incidents = tuple(ledger.incidents.all)
     failed = [r for r in ledger.state.replicas if r.state is State.FAILED]
-    advice = advise(incidents, goodput, status, ledger.transfers.all, ledger.training.warnings)
+    firsts = [first for replica in failed for first in story.failures_of(replica.id, ledger)[:1]]
     return Report(
         snapshot=status,
         sessions=len(ledger.sessions),
@@ -157,9 +180,10 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         tokens=sum(ledger.tokens.values()),
         steps=_steps(ledger.sessions),
         skipped=count_skipped(ledger.sessions),
-        failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
+        failures=tuple((first.replica, first.failure) for first in firsts if first.failure),
+        failure_lines=tuple(line for replica in failed for line in story.given_up_lines(replica.id, ledger)),
         end_reason=ledger.end_reason,
-        advice=() if ledger.state.is_mesh else tuple(advice[:MAX_ADVICE]),  # it names options of `slurm-ft run`
+        advice=tuple(advise(ledger, goodput, status)),
         out_of_sync=bool(sync_warnings(ledger.state)),
         nonfinite=tuple(ledger.state.nonfinite.values()),
         unfit=ledger.state.unhealthy_nodes,
@@ -205,28 +229,28 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     now = status.t or 0.0
     output = [headline(status, now, alive), *training.lines(_training(report, alive))]
     if status.ended is not None:
-        why = f": {report.end_reason}" if report.end_reason else ""
-        output.append(text.clean(f"exit code {status.ended}, {exit_meaning(status.ended)}{why}"))
+        output.append(text.clean(describe_end(status.ended, report.end_reason)))
     output += results.lines(report.checkpoints)
     output += note_lines(status)
     output += [f"straggler: {text.clean(message)}" for message in report.past_stragglers]
     output += [text.clean(node.description) for node in report.nonfinite if node.description not in status.notes]
-    rows = [text.cells(COLUMNS, values(row, now)) for row in status.replicas]
-    output += ["", *text.table(COLUMNS, rows, RIGHT), ""]
+    columns = columns_for(status, COLUMNS)
+    rows = [text.cells(columns, values(row, now)) for row in status.replicas]
+    output += ["", *text.table(columns, rows, RIGHT), ""]
     for job_id, notes in report.resumes:
         output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
     output.append(f"incidents: {len(report.incidents)}")
+    has_several = len(status.replicas) > 1
+    synchronized = has_several and report.goodput.basis == "commits"
     for incident in report.incidents:
-        synchronized = len(status.replicas) > 1 and report.goodput.basis == "commits"
-        output += incident_lines(incident, synchronized and incident.replica >= 0)
+        output += incident_lines(incident, synchronized and incident.replica >= 0, has_several)
     output += moves.lines(report.moves)
     output += transfers.lines(report.transfers)
-    output += jit.lines(report.jit_checkpoints)
+    output += jit.lines(report.jit_checkpoints, has_several)
     output += filter(None, [_goodput_line(report), *_time_lines(report)])
     if report.skipped and report.skipped.total:
         output.append(report.skipped.describe())
-    for replica, failure in report.failures:
-        output += ["", *failure_lines(replica, failure)]
+    output += report.failure_lines
     output += unhealthy_node_lines(report.unhealthy, report.status.cluster)
     if report.damaged:
         output += [
@@ -242,21 +266,22 @@ def _training(report: Report, alive: bool | None) -> Training:
     return training.of_dead_run(report.training) if report.status.state(alive) == "DEAD" else report.training
 
 
-def incident_lines(incident: Incident, survivors: bool) -> list[str]:
+def incident_lines(incident: Incident, survivors: bool, has_several: bool = True) -> list[str]:
     """Formats an incident's timeline. With `survivors`, adds what the other replicas committed and lost meanwhile."""
     commits = incident.stages.keys() & {"joined", "committed"}
     names = [name for name in STAGES if name in incident.stages and not (name == "progressed" and commits)]
     stages = [f"{name} {text.short(incident.stages[name])}" for name in names]
-    line = "  ".join([f"{incident.label} {incident.cause_description}", *stages])
+    label = incident.label if has_several else incident.short_label
+    line = "  ".join([f"{label} {incident.cause_description}".lstrip(), *stages])
     line += f"  ({incident.restart_description})" if incident.restart_level else ""
     if incident.outcome != "healed":
-        line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why else "")
+        line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why not in incident.what else "")
     line = f"  {text.clean(line)}"
-    state = [f"      state from: {text.clean(incident.source_description)}"] if incident.source else []
+    source = incident.source and f"state from: {incident.source_description}"
+    details = filter(None, (story.cause(incident), story.consequence(incident), source))
+    state = [f"      {text.clean(detail)}" for detail in details]
     if incident.replica == VOTES or incident.cause == COMM_ABORT:
-        return [line, f"      {text.clean(incident.what)}"]
-    if incident.host and incident.rank is None:
-        state.insert(0, f"      node: {text.clean(incident.host)}")
+        return [line, *state]
     if not survivors:
         return [line, *state]
     lost = f"up to {text.plural(incident.lost, 'training step')} each" if incident.lost else "0 training steps"
@@ -291,7 +316,8 @@ def _time_lines(report: Report) -> list[str]:
     ]
     if report.sessions > 1:
         overheads.append(f"sessions {report.sessions}")
-    return [f"replica-seconds: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
+    unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
+    return [f"{unit}: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
@@ -320,7 +346,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             | {"first_failure": failure_json(dict(report.failures).get(row["replica"]))}
             for row in map(row_json, status.replicas)
         ],
-        "incidents": [incident_json(incident) for incident in report.incidents],
+        "incidents": [story.incident_json(incident) for incident in report.incidents],
         "moves": [moves.to_json(move) for move in report.moves],
         "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
         **({"jit_checkpoints": list(map(jit.to_json, report.jit_checkpoints))} if report.jit_checkpoints else {}),
@@ -341,26 +367,4 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         ],
         "slow_before": list(report.past_stragglers),
         "damaged_lines": report.damaged,
-    }
-
-
-def incident_json(incident: Incident) -> dict[str, Any]:
-    return {
-        "replica": None if incident.replica < 0 else incident.replica,
-        "rank": incident.rank,
-        "attempt": incident.attempt,
-        "host": incident.host,
-        "what": incident.what,
-        "cause": incident.cause,
-        "injected": incident.injected,
-        "failed": text.iso(incident.failed),
-        "stages": {name: text.rounded(incident.stages[name]) for name in STAGES if name in incident.stages},
-        "rung": incident.restart_level,
-        "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
-        "outcome": incident.outcome,
-        "why": incident.why,
-        "survivor_commits": incident.survivor_commits,
-        "survivor_lost_steps": incident.lost,
-        "log": incident.log,
-        "traceback": incident.traceback,
     }

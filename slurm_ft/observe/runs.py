@@ -23,6 +23,7 @@ from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
@@ -65,7 +66,7 @@ def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = 
     folder = Path(runs)
     if run and run == environ.get("SLURM_JOB_ID"):  # `slurm-ft submit SCRIPT` may have put this job's run anywhere
         name, _, value = ["", *shlex.split(environ.get(env.OPTIONS, ""))][-1].partition("=")
-        if name == "--run-dir" and is_run(submitted := Path(value.replace("%j", run))):
+        if name == "--run-dir" and is_run(submitted := Path(naming.expand(value, run, environ))):
             return RunPaths(submitted)
     if run:
         return RunPaths(_resolve(run, folder))

@@ -24,7 +24,19 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
-RIGHT = ("REPLICA", "TRAIN_STEP", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "TOKENS", "QUORUM", "TIME")
+RIGHT = (
+    "REPLICA",
+    "TRAIN_STEP",
+    "STEP",
+    "ATTEMPT",
+    "RESTARTS",
+    "COMMITTED",
+    "LOSS",
+    "LOSS_STEP",
+    "TOKENS",
+    "QUORUM",
+    "TIME",
+)
 STALE_SECONDS = 10.0
 """An older status indicates a problem, because a live controller writes `state.json` every second."""
 
@@ -41,12 +53,13 @@ class ReplicaRow:
         attempt: The current attempt, counting from 1. Each start of the replica's ranks is an attempt.
         restarts: The number of restarts.
         committed: The number of sync steps (torchft steps) that it committed in the current job.
-        loss: The last loss that it reported. May be NaN or infinite.
+        loss: The last loss that its current attempt reported. May be NaN or infinite.
         tokens: The number of tokens that it has trained on.
         phase: The phase that rank 0 last reported, such as `train` or `checkpoint`.
         since: When it entered its current state, as a Unix time.
         reason: Why it is in this state, for display.
         quorum_id: The ID of its latest torchft quorum.
+        loss_step: The training step that has produced `loss`.
     """
 
     id: int
@@ -62,6 +75,7 @@ class ReplicaRow:
     since: float | None = None
     reason: str = ""
     quorum_id: int | None = None
+    loss_step: int | None = None
 
 
 @dataclass(frozen=True)
@@ -105,7 +119,10 @@ class RunStatus:
         """One warning if the loss of an active replica is NaN or infinite; otherwise empty."""
         rows = (row for row in self.replicas if row.state not in (State.FAILED, State.PARKED))
         bad = next((row for row in rows if not math.isfinite(row.loss or 0.0)), None)
-        return () if bad is None else (f"the loss of replica {bad.id} is {bad.loss}",)
+        if bad is None:
+            return ()
+        subject = f"the loss of replica {bad.id}" if len(self.replicas) > 1 else "the loss"
+        return (f"{subject} is {bad.loss}",)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -212,6 +229,7 @@ def _row(position: int, value: Any) -> ReplicaRow:
         since=get_number(value, "since"),
         reason=_text(value, "reason"),
         quorum_id=get_int(value, "quorum_id"),
+        loss_step=get_int(value, "loss_step"),
     )
 
 
@@ -250,6 +268,7 @@ def _row_of(replica: Replica, ledger: Ledger, reason: str) -> ReplicaRow:
         since=replica.since,
         reason=reason,
         quorum_id=progress.quorum_id,
+        loss_step=progress.loss_step,
     )
 
 
@@ -268,7 +287,7 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
 def _final_reason(replica: Replica, end_reason: str) -> str:
     if replica.state in FINAL:
         return replica.why or ("all ranks exited with code 0" if replica.state is State.DONE else "stopped")
-    return f"the run ended while the replica was {replica.state}" + (f": {end_reason}" if end_reason else "")
+    return f"the run ended while it was {replica.state}" + (f": {end_reason}" if end_reason else "")
 
 
 def select(status: RunStatus, selector: str | None) -> RunStatus:
@@ -315,12 +334,24 @@ def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
         "RESTARTS": text.number(row.restarts, 0),
         "COMMITTED": text.number(row.committed, 0),
         "LOSS": text.number(row.loss, 4),
+        "LOSS_STEP": text.number(row.loss_step, 0),
         "REASON": row.reason or text.NOTHING,
         "TOKENS": text.number(row.tokens, 0),
         "PHASE": row.phase or text.NOTHING,
         "QUORUM": text.number(row.quorum_id, 0),
         "TIME": text.elapsed(since),
     }
+
+
+def columns_for(status: RunStatus, columns: Sequence[str]) -> list[str]:
+    """Drops the default columns that say nothing about this run, and adds the loss's step if that is an earlier one."""
+    rows = status.replicas
+    unused = {"REPLICA"} if len(rows) == 1 else set()
+    unused |= set() if len(rows) > 1 or any(row.committed for row in rows) else {"COMMITTED"}
+    shown = [name for name in columns if name not in unused]
+    if any(row.loss_step not in (None, row.step) for row in rows):
+        shown.insert(shown.index("LOSS") + 1, "LOSS_STEP")
+    return shown
 
 
 def table(
@@ -377,6 +408,7 @@ def row_json(row: ReplicaRow) -> dict[str, Any]:
         "restarts": row.restarts,
         "committed": row.committed,
         "loss": text.finite(row.loss),
+        "loss_step": row.loss_step,
         "tokens": row.tokens,
         "phase": row.phase,
         "since": text.iso(row.since),
@@ -406,4 +438,4 @@ def with_measured(status: RunStatus, state: RunStatus) -> RunStatus:
 def _newer(row: ReplicaRow, other: ReplicaRow | None) -> ReplicaRow:
     if other is None or other.attempt != row.attempt or other.step is None or other.step < (row.step or 0):
         return row
-    return replace(row, step=other.step, loss=other.loss, tokens=other.tokens)
+    return replace(row, step=other.step, loss=other.loss, loss_step=other.loss_step, tokens=other.tokens)

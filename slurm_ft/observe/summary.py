@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.core.state import State
-from slurm_ft.errors import EXIT_PERMANENT
-from slurm_ft.observe import results
-from slurm_ft.observe.explain import failure_lines
+from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
+from slurm_ft.observe import results, story
+from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -16,7 +16,7 @@ LOG_LINES = 12
 
 
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
-    """Returns the lines to print for a run that exited with `code`: its checkpoints and first failures.
+    """Returns the lines to print for a run that exited with `code`: its checkpoints and failures.
 
     If the run did not record its end, returns the tail of the controller's log instead.
     """
@@ -32,17 +32,16 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
             f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
             *tail,
         ]
-    lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
-    lines += results.lines(ledger.checkpoints.results()) + results.jit_lines(ledger)
+    lines = results.lines(ledger.checkpoints.results()) + results.jit_lines(ledger)
     states = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
-    failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in states and r.first_failure]
-    for replica, failure in failed[:MAX_REPLICAS]:
-        lines += ["", *failure_lines(replica, failure)]
+    failed = [r.id for r in ledger.state.replicas if r.state in states and story.failures_of(r.id, ledger)]
+    for replica in failed[:MAX_REPLICAS]:
+        lines += story.given_up_lines(replica, ledger)
     if len(failed) > MAX_REPLICAS:
         lines.append(f"... and {len(failed) - MAX_REPLICAS} more replicas; see `slurm-ft report`")
     last_failures = [r.failure.what for r in ledger.state.replicas if r.state in states and r.failure]
-    if on_resume := [what for what in last_failures if ADDED_ARGUMENTS in what]:
-        lines += ["", f"last failure: {on_resume[0]}", f"hint: {ARGUMENTS_HINT}"]
-    if code == EXIT_PERMANENT and any(r.refusal for r in ledger.state.replicas):
-        lines += ["", ledger.end_reason]  # the failures above only led to the restart that was refused
+    if any(ADDED_ARGUMENTS in what for what in last_failures):
+        lines += ["", f"hint: {ARGUMENTS_HINT}"]
+    if failed or code not in {EXIT_TRY_AGAIN, *STOP_CODES}:  # tracebacks must not push the outcome out of sight
+        lines += [*([""] if failed else []), f"run ended with {describe_end(code, ledger.end_reason)}"]
     return lines

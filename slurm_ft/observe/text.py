@@ -20,6 +20,7 @@ from slurm_ft.errors import (
     EXIT_PERMANENT,
     EXIT_TRY_AGAIN,
     EXIT_USAGE,
+    STOP_CODES,
     HostlistError,
     UsageError,
 )
@@ -30,12 +31,18 @@ NOTHING = "-"
 ELLIPSIS = "…"
 COLORS = {"good": "\x1b[32m", "warn": "\x1b[33m", "bad": "\x1b[31m", "dim": "\x1b[2m"}
 RESET = "\x1b[0m"
+COLOR_CODE = re.compile(r"\x1b\[[\d;]*m")
 
 
 def clean(text: object) -> str:
-    """Returns `text` on one line, with control characters replaced by `?`."""
-    line = re.sub(r"[\t\r\n]+", " ", str(text))
+    """Returns `text` on one line and without colors, with other control characters replaced by `?`."""
+    line = re.sub(r"[\t\r\n]+", " ", COLOR_CODE.sub("", str(text)))
     return "".join("?" if unicodedata.category(char) in ("Cc", "Cs") else char for char in line)
+
+
+def words(text: str) -> list[str]:
+    """Splits a message into words and node names."""
+    return [word.rstrip(".") for word in re.findall(r"[\w.-]+", text)]
 
 
 def width(text: str) -> int:
@@ -195,11 +202,13 @@ EXIT_MEANINGS = {
 
 
 def exit_meaning(code: int | None) -> str:
-    """Describes the exit code of a run, a rank or a job step."""
+    """Describes the exit code of a run. All views take their word for its outcome from here."""
     if code is None:
         return "still running"
     if code in EXIT_MEANINGS:
         return EXIT_MEANINGS[code]
+    if code in STOP_CODES:
+        return "stopped"
     return f"terminated by {signal_name(code - 128)}" if 128 < code < 193 else "the program's own exit code"
 
 

@@ -11,7 +11,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_progress
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.lost_updates import LostUpdates
-from slurm_ft.observe.status import RunStatus
+from slurm_ft.observe.status import ReplicaRow, RunStatus
 
 NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
 """The outcomes of an incident after which the replica has not trained again."""
@@ -24,11 +24,12 @@ class Training:
     Attributes:
         step: The highest training step of any replica.
         total_steps: The step at which the training ends.
-        loss: The mean loss of the replicas that are at `step`.
+        loss: The mean loss of the replicas that have one for `loss_step`.
         eta: The seconds of training that remain at the recent pace. None unless the run is active.
         lost: The updates that restarts have undone.
         has_failed: Whether the run has had a failure or has lost updates. If not, views show no cost of failures.
         protection: The latest statement of protection (core/protection.py).
+        loss_step: The highest training step with a loss.
     """
 
     step: int | None = None
@@ -38,6 +39,7 @@ class Training:
     lost: LostUpdates = field(default_factory=LostUpdates)
     has_failed: bool = False
     protection: dict[str, Any] | None = None
+    loss_step: int | None = None
 
 
 def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> Training:
@@ -46,8 +48,10 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
     total_steps = ledger.pace.total_steps
     rows = [row for row in status.replicas if row.loss is not None]
     rows = [row for row in rows if row.state not in (State.FAILED, State.PARKED)] or rows
-    newest = max((row.step or 0 for row in rows), default=0)
-    losses = [row.loss for row in rows if row.loss is not None and (row.step or 0) == newest]
+    newest = max(rows, key=_step_of_loss, default=None)
+    losses = [
+        row.loss for row in rows if row.loss is not None and newest and _step_of_loss(row) == _step_of_loss(newest)
+    ]
     lost = ledger.lost_updates.total
     has_lost_job = any(session.ended is None for session in ledger.sessions[:-1])
     has_failed = bool(ledger.incidents.all or lost.at_least or has_lost_job)
@@ -61,8 +65,13 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
         lost=lost,
         has_failed=has_failed,
         protection=ledger.protection,
+        loss_step=newest.loss_step if newest else None,
     )
     return of_dead_run(training) if status.state(alive) == "DEAD" else training
+
+
+def _step_of_loss(row: ReplicaRow) -> int:
+    return row.loss_step or row.step or 0  # earlier releases did not record it
 
 
 def of_dead_run(training: Training) -> Training:
@@ -91,7 +100,9 @@ def _awaits_resume(ledger: Ledger) -> bool:
 def lines(training: Training) -> list[str]:
     """Returns the leading block of `status`, `report`, `top` and the report page."""
     lost = training.lost if training.has_failed else None
-    progress = describe_progress(training.step, training.total_steps, training.eta, training.loss, lost)
+    progress = describe_progress(
+        training.step, training.total_steps, training.eta, training.loss, lost, training.loss_step
+    )
     protection = [text.clean(line) for line in lines_of(training.protection or {})]
     return [progress, *protection] if progress else protection
 
@@ -108,6 +119,7 @@ def to_json(training: Training) -> dict[str, Any]:
         "total_steps": training.total_steps,
         "eta": text.rounded(training.eta),
         "loss": text.finite(training.loss),
+        "loss_step": training.loss_step,
         "updates_lost": training.lost.at_least if training.lost.exact else None,
         "updates_lost_at_least": training.lost.at_least,
         "protection": training.protection,

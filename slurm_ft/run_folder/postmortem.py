@@ -9,6 +9,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_log
 from slurm_ft.util.truncation import truncate
 
+STACKS_FOLLOW = "slurm-ft: the training hangs; the stacks of this rank follow"
 TAIL_BYTES = 4000
 MAX_MESSAGE_LENGTH = 2000
 MAX_ERROR_FILE_BYTES = 64 << 20

@@ -201,6 +201,20 @@ class SlurmClient:
         result = self._commands.execute("scontrol", "show", "job", _validate_id(job_id))
         return not isinstance(result, Unreachable) and "ExpeditedRequeue=Yes" in result.out.split()
 
+    def submit_line(self, job_id: int | str) -> str:
+        """Returns the command line that has submitted a job, or '' if the accounting does not have it."""
+        options = ("--allocations", "--noheader", "--parsable2", "--format=SubmitLine")
+        result = self._commands.execute("sacct", f"--jobs={_validate_id(job_id)}", *options)
+        return "" if isinstance(result, Unreachable) or result.code else result.out.strip().partition("\n")[0]
+
+    def dependencies(self) -> dict[str, str] | Unreachable:
+        """Returns the dependency of each of the user's pending jobs that has one, as squeue shows it."""
+        out = self._commands.output("squeue", "--noheader", "--me", "--states=PENDING", "--format=%A|%E")
+        return out if isinstance(out, Unreachable) else dict(re.findall(r"^(\d+)\|(\w.*)$", out, re.MULTILINE))
+
+    def set_dependency(self, job_id: int | str, dependency: str) -> Done | Unreachable:
+        return self._update(job_id, "update", f"Dependency={dependency}")
+
     def configuration(self) -> dict[str, str] | Unreachable:
         """Returns the settings of slurm.conf and cgroup.conf by name. Those that are not set are ''."""
         result = self._commands.execute("scontrol", "show", "config")

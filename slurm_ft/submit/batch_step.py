@@ -11,7 +11,7 @@ from pathlib import Path
 
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import RunFolderError, SlurmFTError, TryAgain
+from slurm_ft.errors import STOP_CODES, RunFolderError, SlurmFTError, TryAgain
 from slurm_ft.head.requeue import FINISHED
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.srun_command import array_task
@@ -32,6 +32,12 @@ def job_warnings(environ: Mapping[str, str] = os.environ) -> list[str]:
         warnings.append(
             f"job steps are managed by the job's first node, {environ['SLURM_STEPMGR']} (--stepmgr): "
             "losing that node ends the run"
+        )
+    components = environ.get("SLURM_HET_SIZE", "")
+    idle = [environ.get(f"SLURM_JOB_NODELIST_HET_GROUP_{n}", "?") for n in range(1, int(components or 0))]
+    if idle:
+        warnings.append(
+            f"this is a heterogeneous job, and the run uses only its first component: {','.join(idle)} will not train"
         )
     return warnings
 
@@ -62,16 +68,13 @@ def wait_for_first_task(folder: Path) -> None:
         time.sleep(POLL_INTERVAL)
 
 
-STOPPED_EXIT_CODES = frozenset(128 + number for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP))
-
-
 def cancel_job_if_stopped(code: int, environ: Mapping[str, str], proc: Path = procfs.ROOT) -> None:
     """Cancels the job after its run was stopped, so that Slurm shows it as CANCELLED.
 
     This applies only if the batch script used `exec`, so that it has nothing left to do. The resulting SIGTERM is
     ignored to preserve the run's exit code. A job that is already ending is left alone: Slurm may be requeueing it.
     """
-    if code not in STOPPED_EXIT_CODES or not is_batch_script(environ, proc):
+    if code not in STOP_CODES or not is_batch_script(environ, proc):
         return
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(SlurmFTError):

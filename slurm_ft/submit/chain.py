@@ -2,7 +2,8 @@
 
 All links are submitted at once with `--dependency=afterany`. The chain therefore survives any failure of a link,
 including the loss of its head node, and later links are already queued while earlier ones run. A finished run cancels
-the remaining links. One that starts anyway sees that the run has ended, and exits (head/requeue.py).
+the remaining links. One that starts anyway sees that the run has ended, and exits (head/skipping.py).
+Jobs that wait for a link are passed on to the next (head/dependents.py).
 """
 
 from __future__ import annotations

@@ -127,7 +127,8 @@ class _JobLog:
 
     def _select(self, settings: Settings, position: Position) -> None:
         self._settings = settings
-        self._ranks = RankOutput(self._paths, LogTarget.parse(settings.ranks or None), position, settings.labels)
+        target = LogTarget.parse(settings.ranks or None)
+        self._ranks = RankOutput(self._paths, target, position, settings.labels, is_brief=not settings.verbose)
 
     @contextlib.contextmanager
     def streaming(self) -> Iterator[None]:

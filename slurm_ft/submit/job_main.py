@@ -10,9 +10,10 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.head.requeue import skip_reason
 from slurm_ft.head.session import open_run, supervise_run
+from slurm_ft.head.skipping import skip_reason
 from slurm_ft.observe.summary import exit_summary
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import cancel_job_if_stopped, job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
@@ -28,7 +29,7 @@ class SuperviseRun:
 
     Attributes:
         spec: The RunSpec as JSON.
-        run_dir: The run folder. `%j` stands for the job ID.
+        run_dir: The run folder. It may have placeholders (run_folder/naming.py).
         signal: The user's own sbatch --signal value, or ''.
         tail: The rank whose output is copied to the job log, or '' for the first.
         verbose: Whether the job log shows all events.
@@ -46,17 +47,19 @@ class SuperviseRun:
             os.environ.setdefault(env.SIGNAL, self.signal or f"B:USR2@{warning_seconds(spec.policy)}")
             placement = allocation_placement(os.environ)
             check_gpus(placement, os.environ)
-            paths = RunPaths(self.run_dir.replace("%j", placement.job_id))
-            reason = skip_reason(paths, os.environ)
-            if reason:
-                print(reason, file=sys.stderr)
+            paths = RunPaths(naming.expand(self.run_dir, placement.job_id, os.environ))
+            if skip := skip_reason(paths, os.environ):
+                print(skip.message, file=sys.stderr)
+                if skip.code:
+                    raise SystemExit(skip.code)
                 return
             open_run(paths, spec)
             for warning in job_warnings():
                 print(f"warning: {warning}", file=sys.stderr)
             with stream_to_job_log(paths, self.tail, self.verbose):
                 code = supervise_run(paths, placement, *time_limit_alarm(spec.policy, placement.job_id), spec=spec)
-            print(*exit_summary(paths, code), sep="\n", file=sys.stderr)
+            for line in exit_summary(paths, code):
+                print(line, file=sys.stderr)
         except SlurmFTError as error:
             error.show()
             code = error.exit_code

@@ -25,6 +25,7 @@ from slurm_ft.errors import LaunchError, SlurmFTError
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
@@ -86,7 +87,7 @@ def main() -> None:
 def new_submission(spec: RunSpec, runs: Path, run_dir: str | None) -> Submitted:
     """Chooses the job ID and the run folder of a local run."""
     job_id = new_job_id(runs, spec.name)
-    return Submitted(job_id, RunPaths(run_dir or runs / f"{spec.name}-{job_id}"))
+    return Submitted(job_id, RunPaths(naming.expand(run_dir, job_id) if run_dir else runs / f"{spec.name}-{job_id}"))
 
 
 if __name__ == "__main__":

@@ -25,10 +25,12 @@ from slurm_ft.control.commands import clear_stop
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.session import open_run
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.slurm.requeue_settings import refuse_expedite
+from slurm_ft.submit import arrays
 from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.job_environ import submission_environment
@@ -57,7 +59,7 @@ class JobRequest:
 
     Attributes:
         spec: The run.
-        run_dir: The run folder. `%j` stands for the job ID.
+        run_dir: The run folder. It may have placeholders (run_folder/naming.py).
         folder: The directory for submitit's pickles and logs.
         options: Extra #SBATCH options.
         setup: Shell lines that run before slurm-ft.
@@ -283,7 +285,7 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
     """
 
     def link(number: int, first: str, dependency: tuple[str, ...]) -> SubmittedJob:
-        run_dir = request.run_dir.replace("%j", first) if first else request.run_dir
+        run_dir = naming.for_chain(request.run_dir, first) if first else request.run_dir
         return submit(replace(request, run_dir=run_dir, options=request.options + dependency, chain=number))
 
     if not shared:
@@ -291,18 +293,24 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
     request = avoiding_bad_nodes(request)
     with reserve_run_folder(request.run_dir, request.spec):
         links = submit_chain(count, link)
-    paths = RunPaths(request.run_dir.replace("%j", links[0].job_id))
+    paths = RunPaths(naming.expand(request.run_dir, links[0].job_id))
+    if arrays.has_separate_runs(options_of(request), request.run_dir):  # each task creates its folder
+        return Submitted(links[0].job_id, paths, links[0].cluster)
     with after_submission(links):
         open_run(paths, request.spec)
         record_chain(paths, links)
     return Submitted(links[0].job_id, paths, links[0].cluster)
 
 
+def options_of(request: JobRequest) -> dict[str, str]:
+    return sbatch_lines.parse_options(arg for option in request.options for arg in option.split())
+
+
 def avoiding_bad_nodes(request: JobRequest) -> JobRequest:
     def with_options(more: tuple[str, ...]) -> JobRequest:
         return replace(request, options=request.options + more)
 
-    options = sbatch_lines.parse_options(arg for option in request.options for arg in option.split())
+    options = options_of(request)
     with submission_environment(request.options):
         return with_options(exclude_options(request.spec.host, options, lambda more: preflight(with_options(more))))
 
@@ -328,7 +336,7 @@ def reserve_run_folder(run_dir: str, spec: RunSpec | None = None) -> Iterator[No
     The spec is not written yet, and a new folder is removed again if Slurm rejects the job. This does nothing if the
     folder's name depends on the job ID.
     """
-    if "%j" in run_dir:
+    if not naming.is_fixed(run_dir):
         yield
         return
     paths = RunPaths(run_dir)

@@ -85,6 +85,7 @@ class Commit(_RankReport):
     quorum_id: int | None
     train_step: int | None
     loss: float | None
+    loss_step: NotRequired[int]
     tokens: int | None
     lost: int  # training steps that are lost if the vote fails
     again: NotRequired[bool]  # the vote retries the work of the previous one
@@ -99,6 +100,7 @@ class CommitRange(_Report):
     train: NotRequired[Sequence[int]]  # the first and the last training step
     lost: NotRequired[int]
     loss: NotRequired[float]
+    last_loss: NotRequired[Sequence[float]]  # its training step and its value
     tokens: NotRequired[int]
     waited: NotRequired[float]
     error: NotRequired[str]
@@ -216,6 +218,15 @@ class RankFailed(_RankReport):
     job_oom: NotRequired[bool]  # as in `Cleared`; the kill behind `oom` may have hit another job
     injected: NotRequired[bool]
     refused: NotRequired[bool]  # see train/runtime/refusal.py; the rank waits to be killed
+    behind_wrapper: NotRequired[bool]  # its wrapper still runs, so there is no code
+
+
+class Positions(_Report):
+    """Where a node's ranks are in an attempt that hangs. See `core.hang_suspects.Position`."""
+
+    type: Literal["positions"]
+    attempt: int
+    ranks: Sequence[tuple[int, int | None, str, bool]]
 
 
 class Cleared(_Report):
@@ -310,7 +321,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | Note | Unfinished | NonFiniteGradient | DataMode | JitReport
+    | PatchWarning | Note | Unfinished | NonFiniteGradient | DataMode | JitReport | Positions
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -406,6 +417,7 @@ class Progress(_Message):
     step: int | None
     loss: float | None
     tokens: int | None
+    loss_step: NotRequired[int]  # the step that has produced the loss, if that is not `step`
     total_steps: NotRequired[int]
     first_step: NotRequired[int]  # the first step that the rank has reported in this attempt
     stride: NotRequired[int]  # steps between its last two reports
@@ -476,6 +488,7 @@ class Ack(_Message):
     type: Literal["alive"]
     got: NotRequired[int]  # reports up to this sequence number are on disk
     layout_settled: NotRequired[bool]  # the run will not be relaunched
+    has_donor: NotRequired[bool]  # only while the replica does not train: another one could heal it
 
 
 class Identify(_Message):
@@ -649,6 +662,13 @@ class RankKeeper(TypedDict):
     path: str
 
 
+class RankDonor(TypedDict):
+    """The reply to a rank that asks whether another replica could heal its own."""
+
+    type: Literal["donor"]
+    exists: bool
+
+
 class RankProceed(TypedDict):
     """Releases a rank that waits for the decision about the layout."""
 
@@ -677,6 +697,7 @@ RankCommand = (
     | RankConfirmed
     | RankFault
     | RankKeeper
+    | RankDonor
     | WriteJit
     | WriteJitEarly
     | RankPause

@@ -106,6 +106,12 @@ class KeeperRequest(_Packet):
     handed_over: NotRequired[bool]  # no request: the keeper has been given a checkpoint
 
 
+class DonorRequest(_Packet):
+    """Asks for a `protocol.RankDonor`."""
+
+    type: Literal["donor"]
+
+
 # --- Training ---------------------------------------------------------------------------------------------------------
 
 

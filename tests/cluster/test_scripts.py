@@ -180,10 +180,10 @@ def test_consecutive_commands_in_a_script_are_separate_runs(devcluster: DevClust
     (tmp_path / "job.sbatch").write_text(
         "#!/bin/bash\n#SBATCH -N 1 --no-kill\nfor steps in 2 3; do\n  slurm-ft run -- python train.py $steps\ndone\n"
     )
-    assert "1 of 1 replicas finished" in folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
+    assert "the program has finished" in folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
     wait_until(lambda: list(tmp_path.glob("runs/job-*.2/events.jsonl")), 30)
     second = next(tmp_path.glob("runs/job-*.2"))
-    assert "1 of 1 replicas finished" in folder.call(SLURM_FT, "status", str(second), "--follow")
+    assert "the program has finished" in folder.call(SLURM_FT, "status", str(second), "--follow")
 
 
 def test_each_array_task_is_a_separate_run_with_its_task_id(devcluster: DevCluster, tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ def test_each_array_task_is_a_separate_run_with_its_task_id(devcluster: DevClust
     assert number, out
     wait_until(lambda: len(list(tmp_path.glob("runs/*/session.json"))) == 2, 30)
     for task in (2, 3):
-        assert "1 of 1 replicas finished" in folder.call(SLURM_FT, "status", f"{number[1]}_{task}", "--follow")
+        assert "the program has finished" in folder.call(SLURM_FT, "status", f"{number[1]}_{task}", "--follow")
         assert (tmp_path / f"seen-{task}").read_text() == f"mine {tmp_path}\n"
 
 

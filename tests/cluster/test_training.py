@@ -253,6 +253,6 @@ def test_run_in_a_batch_script_defaults_to_one_replica_on_all_nodes(devcluster: 
     events = list(event_log.read(tmp_path / "run" / "events.jsonl"))
     ended = [event for event in events if event.kind is Kind.RUN_ENDED]
     assert ended[-1].data["code"] == 0
-    assert "1 of 1 replicas" in ended[-1].data["why"]
+    assert "the program has finished" in ended[-1].data["why"]
     (started,) = [event for event in events if event.kind is Kind.RUN_STARTED]
     assert [len(hosts) for hosts in started.data["replicas"]] == [3]

@@ -64,7 +64,7 @@ def test_node_after_the_last_spare():
     world.up(0)
     lose(world, 0, 1)
     assert ending(world) == lost("spare0")
-    assert "with --spares, it would have continued in the same job" in report.compute(Ledger(world.recorded)).advice[0]
+    assert "--spares, it would have continued in the same job" in report.compute(Ledger(world.recorded)).advice[0]
 
 
 def test_survivors_save_first():

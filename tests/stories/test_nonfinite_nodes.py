@@ -6,7 +6,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.core import nonfinite
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from tests.stories.test_restart_policy import recover, training
 

@@ -5,7 +5,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from tests.stories.test_restart_policy import BUG, ECC, EIO, fail, recover, traceback
 from tests.world import World
 

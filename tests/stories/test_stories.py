@@ -15,6 +15,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
+from slurm_ft.observe.ledger import Ledger
 from tests.world import World
 
 QUICK = Policy(in_place=Budget(1, 600.0), step=Budget(1, 1800.0), backoff=0.0)
@@ -139,7 +140,7 @@ STORIES = {
         history="up 0; fail 0; cleared 0; exit 0",
         effects="launch 0.1; start 0.1; clear 0.1; end 0.1 grace 5",
         ends=1,
-        because="1 of 1 replicas failed",
+        because="restart budget exhausted",
     ),
     "the backoff grows without progress": Story(
         policy=Policy(in_place=Budget(9, 600.0), backoff=1.0),
@@ -154,7 +155,7 @@ STORIES = {
         history="up 0; exit 0; away 0; wait 1.9; wait 0.2; away 0; wait 3.9; wait 0.2; restart; up 0; exit 0",
         effects="launch 0.1; start 0.1; launch 0.2; launch 0.3; launch 0.4; start 0.2",
         ends=1,
-        because="1 of 1 replicas failed",
+        because="restart budget exhausted",
     ),
     "a refused launch right after a Slurm outage is free": Story(
         policy=Policy(step=Budget(1, 1800.0), backoff=0.0),
@@ -569,7 +570,7 @@ def test_job_step_restart_is_counted_once() -> None:
 
 def test_first_failure_is_preserved() -> None:
     world = play(STORIES["cascading rank failures count once"])
-    first = world.replica(0).first_failure
+    first = Ledger(world.recorded).incidents.all[0]
     last = world.replica(0).failure
     assert first is not None and last is not None
     assert (first.what, first.rank, last.what) == (SEGV, 1, "rank 0 was killed by SIGKILL")

@@ -176,6 +176,7 @@ def test_torn_state_is_not_committed(keeper: Keeper) -> None:
     manager._checkpoint_transport.torn = True
     manager._checkpoint_transport.recv_checkpoint()
     kept.commit(3, snapshot=True)
+    kept._snapshots._slots.finish()
     assert started("both", manager=Manager())[2].restore()[:2] == ("snapshot", 2)
     manager._checkpoint_transport.torn = False
     kept.commit(4)

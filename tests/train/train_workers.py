@@ -805,6 +805,13 @@ def starts() -> None:
     alive = start(lambda: now - 0.03)
     assert alive[0] == ("late", 3) and alive[1] <= titan_trainer.POLL_SECONDS
     assert start(lambda: -5.0) == (("together", 0), 0.0)
+    # A peer that has restarted too has the ID and the heartbeat of one that trains.
+    titan_trainer.donors = SimpleNamespace(may_exist=lambda: False)
+    assert start(lambda: now - 0.03) == (("together", 0), 0.0)
+    # So has this replica itself, also where no controller can tell.
+    titan_trainer.donors = SimpleNamespace(may_exist=lambda: True)
+    info = RankInfo.from_environ({"REPLICA_GROUP_ID": "1", "NUM_REPLICA_GROUPS": "2"})
+    assert start(lambda: now - 0.03) == (("together", 0), 0.0)
 
 
 def curves(folder: Path) -> None:

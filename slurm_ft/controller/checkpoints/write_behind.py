@@ -15,6 +15,7 @@ from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, survey
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
+from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.spec import Policy
@@ -167,8 +168,11 @@ class WriteBehind:
         if write.place is not None:
             # The job may be killed before the last write can say so.
             is_fallback = self._is_hurried and not write.is_last_chance and self._lacks_last_steps(write.manifest)
-            caveat = "; unless the ranks still save, any later steps will be repeated" if is_fallback else ""
-            self._supervisor.note(f"the keepers have written {state} to {write.place}{caveat}")
+            written = f"the keepers have written {state} to {write.place}"
+            if is_fallback:
+                self._supervisor.note(f"{written}; unless the ranks still save, any later steps will be repeated")
+            else:
+                self._supervisor.record(Kind.NOTE, **notes.routine(written))
             self._record_stored(write.manifest)
             self.request()
         elif write.error and not self.is_last_chance:

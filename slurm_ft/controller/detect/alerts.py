@@ -108,7 +108,9 @@ class Alerts:
             self._bad_loss = True
             self._loss_noted = now
             progress = training.of(bad)
-            self._note(bad, **notes.bad_loss(f"the loss of replica {bad} is {progress.loss} at step {progress.step}"))
+            subject = f"the loss of replica {bad}" if len(training.replicas) > 1 else "the loss"
+            step = progress.loss_step or progress.step
+            self._note(bad, **notes.bad_loss(f"{subject} is {progress.loss} at step {step}"))
 
 
 def _count(progress: ReplicaProgress) -> int:

@@ -15,6 +15,7 @@ from slurm_ft.core import nonfinite
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
+from slurm_ft.core.hang_suspects import Position, locate
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, State
@@ -51,6 +52,7 @@ class FailureDetector:
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
         self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
+        self._positions: dict[int, dict[int, list[Position]]] = {}  # of the replicas that hang, by node
         self.votes = FailedVotes()
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
 
@@ -82,7 +84,8 @@ class FailureDetector:
         if startup and startup["slow"] and self._slow_attempts.get(replica.id) != replica.attempt:
             self._slow_attempts[replica.id] = replica.attempt
             seconds = self._clock() - replica.since
-            text = f"replica {replica.id} has not started to train after {seconds:.0f} s"
+            subject = f"replica {replica.id}" if len(self._supervisor.state.replicas) > 1 else "the program"
+            text = f"{subject} has not started to train after {seconds:.0f} s"
             if startup["idle"] is not None:
                 logs = self._paths.rank_log(replica.id, replica.attempt, 0).parent
                 text += f"; the stacks of its ranks are in {logs}"
@@ -126,14 +129,38 @@ class FailureDetector:
                 continue
             path = str(self._paths.rank_log(replica_id, replica.attempt, 0))
             extra = {} if step is None else {"train_step": step}
-            self._record_failure(replica, 0, message, hung=True, age=seconds, log=path, **extra)
+            rank = 0 if replica.ranks == 1 else None  # until the stacks show more
+            self._positions[replica_id] = {}
+            self._record_failure(replica, rank, message, hung=True, age=seconds, log=path, **extra)
+
+    def on_positions(self, peer: Peer, report: protocol.Positions) -> None:
+        """Names the suspects of a hang, once all nodes of the replica have said where their ranks are."""
+        replica = self._supervisor.state.replicas[peer.replica]
+        by_node = self._positions.get(replica.id)
+        if by_node is None or report["attempt"] != replica.attempt:
+            return
+        by_node[peer.index] = [Position(*item, peer.host) for item in report["ranks"]]
+        if len(by_node) < len(replica.hosts):
+            return
+        del self._positions[replica.id]
+        finding = locate([position for positions in by_node.values() for position in positions])
+        if finding is None:
+            return
+        suspects = finding.suspects if replica.ranks > 1 else [0]
+        hosts = {replica.hosts[rank // replica.ranks_per_host] for rank in suspects}
+        found: dict[str, Any] = {"host": hosts.pop()} if len(hosts) == 1 else {}
+        if suspects:
+            found |= {"rank": suspects[0], "log": str(self._paths.rank_log(replica.id, replica.attempt, suspects[0]))}
+        self._supervisor.record(Kind.HANG_LOCATED, replica.id, attempt=replica.attempt, what=finding.what, **found)
 
     def _check_missing_ranks(self, now: float) -> None:
         for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._peers.positions, now):
             host = replica.hosts[rank // replica.ranks_per_host]
             self._record_failure(replica, rank, f"rank {rank} has no process on {host}, and no exit was reported")
 
-    def _record_failure(self, replica: Replica, rank: int, message: str, **extra: Any) -> None:
+    def _record_failure(self, replica: Replica, rank: int | None, message: str, **extra: Any) -> None:
         self._training.sample(replica.id, last=True)
-        origin = {"attempt": replica.attempt, "rank": rank, "host": replica.hosts[rank // replica.ranks_per_host]}
+        knows_node = rank is not None or len(replica.hosts) == 1
+        host = replica.hosts[(rank or 0) // replica.ranks_per_host] if knows_node else ""
+        origin = {"attempt": replica.attempt, "rank": rank, "host": host}
         self._supervisor.record(Kind.RANK_FAILED, replica.id, **origin, what=message, **extra)

@@ -180,15 +180,16 @@ def _import_yaml() -> Any:
 def package_archive() -> bytes:
     """Returns this slurm-ft package as a tar.bz2.
 
-    Native libraries are omitted, since the image's platform may differ. So are the test clusters and the manual,
-    because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
+    Native libraries are omitted, since the image's platform may differ. So are the test clusters, the manual and what
+    only Slurm needs, because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
     """
+    omitted = re.compile(r"__pycache__|\.so$|^slurm_ft/(testing|docs|sbatch_templates|submitit_plugin|monarch)\b")
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:
         archive.add(
             Path(slurm_ft.__file__).parent,
             "slurm_ft",
-            filter=lambda item: None if re.search(r"__pycache__|\.so$|^slurm_ft/(testing|docs)", item.name) else item,
+            filter=lambda item: None if omitted.search(item.name) else item,
         )
     return packed.getvalue()
 

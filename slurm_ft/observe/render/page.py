@@ -160,6 +160,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
     return {
         "report": data,
         "status": status,
+        "has_several": len(status.replicas) > 1,
         "state": status.state(alive),
         "about": _subtitle(status, now, alive),
         "results": results.lines(data.checkpoints),
@@ -189,7 +190,8 @@ def _subtitle(status: RunStatus, now: float, alive: bool | None) -> str:
     hosts = len({host for row in status.replicas for host in row.hosts})
     parts = [f"job {status.job_id}" if status.job_id else ""]
     if status.replicas:
-        parts.append(f"{text.plural(len(status.replicas), 'replica')} on {text.plural(hosts, 'node')}")
+        replicas = f"{len(status.replicas)} replicas on " if len(status.replicas) > 1 else ""
+        parts.append(replicas + text.plural(hosts, "node"))
     if status.started is not None:
         parts += [f"started {utc_time(status.started)}", f"elapsed {span(status.elapsed(now, alive) or 0.0)}"]
     return " · ".join(filter(None, parts))

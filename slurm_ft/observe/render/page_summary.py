@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.observe import report, text
-from slurm_ft.observe.incidents import OUTCOMES, Incident
+from slurm_ft.errors import EXIT_TRY_AGAIN, STOP_CODES
+from slurm_ft.observe import report, story, text
+from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import STALE_SECONDS
 from slurm_ft.observe.text import span, utc_time
 
-MAX_HEADLINE_WIDTH = 200
+MAX_HEADLINE_WIDTH = 300
 
 
 @dataclass(frozen=True)
@@ -41,11 +41,13 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     if status.bad_loss and not status.ended:
         return answer("bad", "No, its loss is not a number", status.bad_loss[0])
     if status.ended is not None:
-        detail = f"exit code {status.ended}, {text.exit_meaning(status.ended)}" + (f": {why}" if why else "")
+        detail = describe_end(status.ended, why)
         if status.ended == 0:
             return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
         if status.ended == EXIT_TRY_AGAIN:
             return answer("warn", "It has ended and can be resumed", detail)
+        if state == "STOPPED" or status.ended in STOP_CODES:
+            return answer("", "It was stopped", detail)
         return answer("bad", "No, it has failed", detail)
     if status.stalls:
         return answer("bad", "No, it is stalled", status.stalls[0])
@@ -63,11 +65,13 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         return answer(
             "good", f"Yes, {'it is training' if len(rows) == 1 else f'all {len(rows)} replicas are training'}"
         )
-    reason = f"replica {down[0].id}: {down[0].reason or down[0].state}"
+    reason = (f"replica {down[0].id}: " if len(rows) > 1 else "") + (down[0].reason or down[0].state)
     if len(down) < len(rows):
         return answer("warn", f"{len(rows) - len(down)} of {len(rows)} replicas are training", reason)
     starting = not data.incidents and all(row.state != "FAILED" for row in rows)
-    return answer("warn" if starting else "bad", "It is starting" if starting else "No replica is training", reason)
+    if starting:
+        return answer("warn", "It is starting", reason)
+    return answer("bad", "No replica is training" if len(rows) > 1 else "No, it is not training", reason)
 
 
 def last_failure(data: Report, alive: bool | None) -> Answer:
@@ -76,24 +80,15 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
         return Answer(
             question, "The run's controller", "it was killed or lost its node, and no other node took over", "bad"
         )
-    if not data.incidents:
+    last = story.last(data.incidents)
+    if last is None:
         return Answer(
             question, "An earlier job", "it ended without saving its last updates, or without a record of its end"
         )
-    last = max(data.incidents, key=lambda incident: incident.failed)
-    prefix = "" if last.replica < 0 else f"Replica {last.replica}: "
-    where = f"on {last.host}, " if last.host and last.host not in last.what else ""
-    injected = ", injected as a test" if last.injected else ""
-    detail = f"{where}{utc_time(last.failed)}{injected}: {_outcome(last)}"
+    prefix = f"Replica {last.replica}: " if last.replica >= 0 and len(data.status.replicas) > 1 else ""
+    detail = "; ".join(filter(None, (f"{utc_time(last.failed)}: {story.outcome(last)}", story.consequence(last))))
     level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "bad")
-    return Answer(question, text.fit(prefix + last.what, MAX_HEADLINE_WIDTH), detail, level)
-
-
-def _outcome(incident: Incident) -> str:
-    seconds = incident.recovery_seconds
-    if incident.outcome == "healed" and seconds is not None:
-        return f"recovered in {span(seconds)}"
-    return OUTCOMES[incident.outcome]
+    return Answer(question, text.fit(prefix + story.cause(last), MAX_HEADLINE_WIDTH), detail, level)
 
 
 def failure_cost(data: Report) -> Answer:
@@ -106,18 +101,15 @@ def failure_cost(data: Report) -> Answer:
     total = sum(lost.values())
     largest = max(lost, key=lost.__getitem__)
     headline = f"{cost:.1f} % of the training time" if cost >= 0.05 else "Almost nothing"
-    detail = (
-        f"{span(total)}, summed over all replicas; most of it: {PARTS[largest]}"
-        if total >= 0.001
-        else "goodput is 100 %"
-    )
+    summed = ", summed over all replicas" if len(data.status.replicas) > 1 else ""
+    detail = f"{span(total)}{summed}; most of it: {PARTS[largest]}" if total >= 0.001 else "goodput is 100 %"
     return Answer(question, headline, detail)
 
 
 PARTS = {
     "useful": "training steps that were kept",
-    "waiting": "healthy replicas that waited",
+    "waiting": "waiting",
     "lost": "training steps that were lost or repeated",
     "finished": "replicas that had finished and waited for the others",
-    "away": "replicas that were being restarted",
+    "away": "restarts",
 }

@@ -174,4 +174,5 @@ class Watch:
             selected = status.select(run_status, str(replica))
             explained = explain.explain(selected, self._ledger, now, self._policy, alive)
             used = policy.features_of_run(self.paths, self._ledger)
-            return [*explain.lines(explained, selected, alive), "", *policy.lines(self._policy, self._ledger, used)]
+            warnings = policy.warning_lines(self._policy, self._ledger, used)
+            return [*explain.lines(explained, selected, self._ledger, alive), *warnings]

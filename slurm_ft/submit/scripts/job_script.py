@@ -20,19 +20,8 @@ RETRY_DELAYS = (0.0, 2.0, 5.0, 10.0)
 """Seconds to wait before each attempt to fetch the script from Slurm."""
 
 
-def job_script_args(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Returns the arguments on the current job's `# SLURM_FT` lines. Raises TryAgain if Slurm is unreachable."""
-    return tuple(shlex.split({**job_script_environ(environ), **environ}.get(env.LINES, "")))
-
-
-def job_script_environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables that `slurm-ft submit` would have set, for a job submitted with plain sbatch.
-
-    Raises TryAgain if Slurm is unreachable.
-    """
-    if env.LINES in environ:
-        return {}
-    script = fetch_job_script(environ)
+def variables_for(script: Script | None) -> dict[str, str]:
+    """Returns the variables that `slurm-ft submit` would have set, for a job submitted with plain sbatch."""
     if script is None:
         return {env.LINES: ""}
     return {env.LINES: shlex.join(script.run_args), env.SIGNAL: script.options.get("signal", "")}

@@ -23,6 +23,7 @@ UTILITIES = names(
     "mksquashfs ls cat df free env printenv date kill pkill killall module ulimit pip conda git ray tee grep which"
 )
 """Programs that never train."""
+MAX_EDITS = 10
 TRAINING_NAME = re.compile(r"(?i)train|tune|tuning")
 AUXILIARY_NAME = re.compile(r"(?i)prep|tokeniz|download|upload|convert|export|merge|eval|test|check|sync|status")
 
@@ -52,6 +53,10 @@ class Candidate:
     def names(self) -> list[str]:
         """The names of its scripts or modules."""
         return [_program_name(argv) for argv in self.programs]
+
+    @property
+    def has_training_name(self) -> bool:
+        return any(TRAINING_NAME.search(name) for name in self.names)
 
     @property
     def auxiliary(self) -> bool:
@@ -108,13 +113,14 @@ def candidates(text: str) -> list[Candidate]:
 def choose(found: Sequence[Candidate]) -> list[Candidate]:
     """Returns the candidates that train, or [] if that is unclear."""
     found = [item for item in found if not item.auxiliary] or [i for i in found if i.evidence > Evidence.PYTHON]
-    strongest = [item for item in found if item.evidence == max(other.evidence for other in found)]
-    named = [item for item in found if any(TRAINING_NAME.search(name) for name in item.names)]
-    if named and not any(item in named for item in strongest):
+    best = max((item.evidence for item in found), default=None)
+    strongest = [item for item in found if item.evidence is best]
+    named = [item for item in found if item.has_training_name]
+    if named and not any(item.has_training_name for item in strongest):
         return []
-    if len(strongest) > 1 and strongest[0].evidence is Evidence.PYTHON:
+    if len(strongest) > 1 and best is Evidence.PYTHON:
         return named
-    return [item for item in found if item in strongest or (item in named and item.starter)]
+    return [item for item in found if item.evidence is best or (item.has_training_name and item.starter)]
 
 
 def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may_exec: bool) -> str:
@@ -129,7 +135,7 @@ def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may
             return obstacle + _idle_nodes(item, options)
     may_exec = may_exec and not any(command.argv[0] == "trap" for command in shell.commands(text))
     edits = []
-    for item in chosen:
+    for item in chosen[:MAX_EDITS]:
         command = item.command
         # With exec, slurm-ft receives the job's signals itself.
         prefix = ("exec " if may_exec and command.last and not command.prefixes else "") + _prefix(item, options)
@@ -137,6 +143,8 @@ def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may
             f"add the prefix in line {command.line}{_idle_nodes(item, options)}:\n"
             f"{command.before}{prefix} {command.source}"
         )
+    if len(chosen) > MAX_EDITS:
+        edits.append(f"and likewise in {len(chosen) - MAX_EDITS} more commands")
     return "\n".join(edits)
 
 

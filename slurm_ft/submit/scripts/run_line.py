@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import NamedTuple
 
@@ -29,8 +30,9 @@ def is_run(command: Command) -> bool:
     return any(_RUN.search(" ".join(args)) for args in (command.words, command.argv))
 
 
-def run_commands(text: str) -> list[Command]:
-    return [command for command in shell.commands(text) if is_run(command)] if _NAME.search(text) else []
+@functools.lru_cache(1)  # several checks ask about the same script
+def run_commands(text: str) -> tuple[Command, ...]:
+    return tuple(filter(is_run, shell.commands(text))) if _NAME.search(text) else ()
 
 
 def shell_outlives_run(text: str) -> bool:

@@ -17,6 +17,8 @@ from slurm_ft.submit.scripts import run_line, sbatch_lines
 from slurm_ft.submit.scripts.shell import SHELLS
 from slurm_ft.util.text_files import detect_encoding
 
+MAX_SCRIPT_BYTES = 64 << 20
+"""Far more than the 4 MiB that Slurm accepts by default."""
 DASHES = "\u2010-\u2015\u2212"
 """The Unicode dashes that word processors substitute for `-` or `--`."""
 DIRECTIVE = re.compile(r"#[ \t]?SLURM_FT(?:[ \t:]+|$)")
@@ -64,6 +66,7 @@ def find(command: Sequence[str]) -> Script | None:
         return None
     with path.open("rb") as file:
         content = file.read(1 << 20)
+        content += file.read(MAX_SCRIPT_BYTES) if content.startswith(b"#!") else b""
     encoding, _ = detect_encoding(content)
     text = content.decode(encoding, errors="replace")
     if not content:

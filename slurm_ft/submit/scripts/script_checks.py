@@ -1,9 +1,9 @@
-"""Finds mistakes in a user's sbatch script before submission, and suggests corrections."""
+"""Finds mistakes in a user's sbatch script, and suggests corrections."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import NamedTuple
@@ -12,49 +12,53 @@ from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.slurm import job_signals, srun_syntax
 from slurm_ft.submit.scripts import launch_hint, run_line, sbatch_lines, shell, wrappers
-from slurm_ft.submit.scripts.script import DIRECTIVE, Script, is_shell_script, options_with
+from slurm_ft.submit.scripts.script import DIRECTIVE, Script, is_shell_script
+from slurm_ft.submit.time_limit import short_limit_warning
 
 
-def late_signal_warning(script: Script, overrides: Sequence[str], warning: int) -> str:
-    """Returns a message if the job's --signal arrives less than `warning` seconds before the time limit; else ''."""
-    value = options_with(script, overrides).get("signal", "")
+def script_warnings(script: Script, warning: int) -> list[str]:
+    """Returns warnings about what does not work as the user probably expects, before the queue and in the job.
+
+    The script has all of its job's options. The run needs `warning` seconds to save and stop.
+    """
+    value = script.options.get("signal", "")
     job_signal = job_signals.parse_signal(value)
-    if job_signal is None or job_signal.seconds >= warning:
-        return ""
-    when = f"{job_signal.seconds} s before the time limit"
-    return f"--signal={value} warns the run {when}; it needs {warning} s to save and stop, so it will use its own timer"
-
-
-def limit_and_warning(script: Script, overrides: Sequence[str], warning: int) -> tuple[str | None, int]:
-    """Returns the job's --time, and how many seconds before it --signal arrives (`warning` without --signal)."""
-    options = options_with(script, overrides)
-    job_signal = job_signals.parse_signal(options.get("signal", ""))
-    return options.get("time"), warning if job_signal is None else job_signal.seconds
-
-
-def script_warnings(script: Script) -> list[str]:
-    """Returns warnings about directives that do not work as the user probably expects."""
-    warnings = []
-    lines = script.text.split("\n")
-    command = next((number for number, line in enumerate(lines) if sbatch_lines.is_command(line)), len(lines))
-    late = [
-        number
-        for number, line in enumerate(lines[command:], command + 1)
-        if re.match(rf"{sbatch_lines.PREFIX}\s|{DIRECTIVE.pattern}", line)
-    ]
-    if late:
+    warnings = [_ignored_directives(script)]
+    if run_line.run_commands(script.text):
+        warnings.append(_unsupervised_warning(script.text))
+    if job_signal is not None and job_signal.seconds < warning:
         warnings.append(
-            f"{script.path}, line {late[0]}: sbatch stops reading at the first command, `{lines[command].strip()}` in "
-            f"line {command + 1}; move the lines `{lines[late[0] - 1].split()[0]}` above it"
+            f"--signal={value} warns the run {job_signal.seconds} s before the time limit; it needs {warning} s to "
+            "save and stop, so it will use its own timer"
         )
-    warnings += filter(None, (_missing_log_directory(script, name) for name in ("output", "error")))
+    if job_signal is not None:
+        warnings.append(short_limit_warning(script.options.get("time"), job_signal.seconds))
+    return list(filter(None, warnings))
+
+
+def submission_warnings(script: Script) -> list[str]:
+    """Returns the warnings that are of use only before the queue."""
+    warnings = [_missing_log_directory(script, name) for name in ("output", "error")]
     if "wait" in script.options:
         warnings.append(
             f"{script.path} has --wait: output appears only after the job ends; remove it to follow the run"
         )
     if script.components > 1:
         warnings.append(f"{script.path} asks for a heterogeneous job: the run uses only its first component")
-    return warnings
+    return list(filter(None, warnings))
+
+
+def _ignored_directives(script: Script) -> str:
+    lines = script.text.split("\n")
+    command = next((number for number, line in enumerate(lines) if sbatch_lines.is_command(line)), len(lines))
+    directive = re.compile(rf"{sbatch_lines.PREFIX}\s|{DIRECTIVE.pattern}")
+    late = next((number for number, line in enumerate(lines[command:], command + 1) if directive.match(line)), None)
+    if late is None:
+        return ""
+    return (
+        f"{script.path}, line {late}: sbatch stops reading at the first command, `{lines[command].strip()}` in "
+        f"line {command + 1}; move the lines `{lines[late - 1].split()[0]}` above it"
+    )
 
 
 def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
@@ -65,7 +69,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     if not script.text:
         return ""
     if run_line.mentions_slurm_ft(script.text):
-        return _unsupervised_warning(script.text) if run_line.run_commands(script.text) else ""
+        return ""
     if not is_shell_script(script.text):
         return (
             f"Slurm runs {script.path} directly, without fault tolerance: move its #SBATCH lines into a shell script "
@@ -85,7 +89,8 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
             if inner and (any(item.starter for item in trains) or (not chosen and (trains or command.last))):
                 return check_launch(inner, callers)
         chosen = [] if unread else chosen
-    if not chosen or any(call.command == item.command for call in unread for item in chosen):
+    unread_spans = {call.command.span for call in unread}
+    if not chosen or any(item.command.span in unread_spans for item in chosen):
         where = f"; `{unread[-1].path}` may contain it" if unread else ""
         return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs submitting`)"
     first = chosen[0].command

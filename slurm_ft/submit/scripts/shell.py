@@ -1,11 +1,17 @@
-"""Lists the simple commands of a shell script, using tree-sitter's bash grammar. Nothing is executed."""
+"""Lists the simple commands of a shell script, using tree-sitter's bash grammar. Nothing is executed.
+
+The time is linear in the length of the script. So nothing here looks up a node's parent or sibling, which tree-sitter
+finds by a search, and no command gets a copy of the text or the variables before it.
+"""
 
 from __future__ import annotations
 
+import bisect
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from tree_sitter import Node
@@ -19,6 +25,8 @@ _PREFIXES = frozenset({"time", "exec", "nohup", "eval", "env", "command"})
 _LOOPS = frozenset({"for_statement", "c_style_for_statement", "while_statement"})
 _BRANCHES = frozenset({"if_statement", "case_statement", "function_definition"})
 _NOT_STATEMENTS = frozenset({"command_substitution", "process_substitution", "heredoc_body"})
+_SUBSHELLS = frozenset({"subshell", "pipeline"})
+_LINE_END = re.compile(rb"(?<!\\)\n")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:\[[@*]\])?(?::?[-=]([^$`]*))?\})")
 
 
@@ -27,32 +35,97 @@ class Command:
     """A simple command, without leading assignments and prefixes such as `time`.
 
     Attributes:
-        line: The number of the line on which `before` starts.
         words: Its words as written.
         argv: Its arguments, with the variables that the script has assigned so far. Other expansions contain a `$`.
-        before: The source from the start of its line, continuation lines included.
-        source: The source from its first word to the end of its line, likewise.
         prefixes: The words such as `exec` that precede it.
         variables: The script's variables at this point.
         conditional: Whether it is inside an `if`, a `case` or a function.
         in_loop: Whether it is inside a loop.
+        in_subshell: Whether it is inside parentheses or a pipeline.
         background: Whether it runs with `&`.
         has_input: Whether its stdin is a file, a here-document or a pipe.
         last: Whether it is the script's entire last statement.
+        span: The offsets of its start, its first word and its end in `script`.
     """
 
-    line: int
     words: tuple[str, ...]
     argv: tuple[str, ...]
-    before: str
-    source: str
     prefixes: tuple[str, ...]
-    variables: Mapping[str, str]
+    variables: Mapping[str, str] = field(compare=False)
     conditional: bool
     in_loop: bool
+    in_subshell: bool
     background: bool
     has_input: bool
     last: bool
+    span: tuple[int, int, int]
+    script: bytes = field(repr=False, compare=False)
+
+    @property
+    def _line_start(self) -> int:
+        """The start of its line, or of the first of several that backslashes continue."""
+        start = self.script.rfind(b"\n", 0, self.span[0]) + 1
+        while self.script.endswith(b"\\\n", 0, start):
+            previous = self.script.rfind(b"\n", 0, start - 1) + 1
+            if b"#" in self.script[previous:start]:
+                break
+            start = previous
+        return start
+
+    @property
+    def line(self) -> int:
+        """The number of the line on which `before` starts."""
+        return self.script.count(b"\n", 0, self._line_start) + 1
+
+    @property
+    def before(self) -> str:
+        """The source from the start of its line, continuation lines included."""
+        return self.script[self._line_start : self.span[1]].decode(errors="replace")
+
+    @property
+    def source(self) -> str:
+        """The source from its first word to the end of its line, likewise."""
+        line_end = _LINE_END.search(self.script, self.span[2])
+        return self.script[self.span[1] : line_end.start() if line_end else None].decode(errors="replace")
+
+    @property
+    def preceding_text(self) -> str:
+        return self.script[: self.span[0]].decode(errors="replace")
+
+
+class _Variables(Mapping[str, str]):
+    """A script's variables at one point. All points share one history of assignments."""
+
+    def __init__(self, inherited: Mapping[str, str], history: dict[str, list[tuple[int, str]]], count: int = 0) -> None:
+        self._inherited = inherited
+        self._history = history  # the number and the value of each assignment, by name
+        self._count = count  # the assignments so far
+
+    def assigned(self, name: str, value: str) -> _Variables:
+        self._history.setdefault(name, []).append((self._count, value))
+        return _Variables(self._inherited, self._history, self._count + 1)
+
+    def __getitem__(self, name: str) -> str:
+        assignments = self._history.get(name, [])
+        earlier = bisect.bisect_left(assignments, self._count, key=itemgetter(0))
+        return assignments[earlier - 1][1] if earlier else self._inherited[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in {**self._inherited, **self._history} if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+class _Place(NamedTuple):
+    """What a node's ancestors and siblings say about it. The fields are those of `Command`."""
+
+    conditional: bool = False
+    in_loop: bool = False
+    in_subshell: bool = False
+    background: bool = False
+    has_input: bool = False
+    last: bool = False
 
 
 def _parse(source: bytes) -> Node:
@@ -71,30 +144,53 @@ def is_valid(text: str) -> bool:
 def commands(text: str, inherited: Mapping[str, str] | None = None) -> list[Command]:
     """Returns a script's commands in order, except those in command substitutions and here-documents."""
     source = text.encode(errors="replace")
-    variables = dict(inherited or {})
+    variables = _Variables(inherited or {}, {})
     result = []
-    pending = [_parse(source)]
+    pending = [(_parse(source), _Place())]
     while pending:
-        node = pending.pop()
+        node, place = pending.pop()
         if node.type == "variable_assignment":
-            _assign(node, variables)
+            variables = _assign(node, variables)
         elif node.type == "command":
-            if command := _command(node, source, variables):
+            if command := _command(node, place, source, variables):
                 result.append(command)
         elif node.type not in _NOT_STATEMENTS:
-            pending += reversed(node.named_children)
+            pending += reversed(list(_children(node, place)))
     return result
+
+
+def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
+    children = [child for child in node.children if child.type != "comment"]
+    types = ["", *(child.type for child in children), ""]
+    # tree-sitter attaches the redirections of `a && b <file` to the whole list.
+    is_redirected = node.type == "redirected_statement" and _reads_input(node.named_children[1:])
+    end = node.end_byte
+    for index, child in enumerate(children):
+        if not child.is_named:
+            continue
+        inherits_input = place.has_input and child.end_byte == end
+        yield (
+            child,
+            _Place(
+                conditional=place.conditional or node.type in _BRANCHES,
+                in_loop=place.in_loop or node.type in _LOOPS,
+                in_subshell=place.in_subshell or node.type in _SUBSHELLS,
+                background=place.background or types[index + 2] == "&",
+                has_input=inherits_input or is_redirected or types[index] in ("|", "|&"),
+                last=node.type == "program" and index == len(children) - 1,
+            ),
+        )
 
 
 def _text(node: Node) -> str:
     return (node.text or b"").decode(errors="replace")
 
 
-def _assign(node: Node, variables: dict[str, str]) -> None:
+def _assign(node: Node, variables: _Variables) -> _Variables:
     name = _text(node.children[0])
     value = node.child_by_field_name("value")
     previous = variables.get(name, "") if node.children[1].type == "+=" else ""
-    variables[name] = (previous + (_value(value, variables) if value else ""))[:MAX_VALUE_LENGTH]
+    return variables.assigned(name, (previous + (_value(value, variables) if value else ""))[:MAX_VALUE_LENGTH])
 
 
 def _value(node: Node, variables: Mapping[str, str]) -> str:
@@ -120,8 +216,10 @@ def _value(node: Node, variables: Mapping[str, str]) -> str:
 
 
 def _string_value(node: Node, variables: Mapping[str, str]) -> str:
+    text = node.text or b""
+
     def literal(start: int, end: int) -> str:
-        return re.sub(r'\\(?:\n|([$`"\\]))', r"\1", (node.text or b"")[start:end].decode(errors="replace"))
+        return re.sub(r'\\(?:\n|([$`"\\]))', r"\1", text[start:end].decode(errors="replace"))
 
     parts = []
     position = 1
@@ -138,55 +236,22 @@ def _fields(node: Node, variables: Mapping[str, str]) -> list[str]:
     return [value] if re.search("[\"'\\\\]", text) and "[@]" not in text else value.split()
 
 
-def _ancestors(node: Node | None) -> Iterator[Node]:
-    while node is not None:
-        yield node
-        node = node.parent
-
-
-def _has_input(node: Node) -> bool:
-    redirects = node.children_by_field_name("redirect")
-    # tree-sitter attaches the redirections of `a && b <file` to the whole list.
-    for item in _ancestors(node):
-        if item.prev_sibling is not None and item.prev_sibling.type in ("|", "|&"):
-            return True
-        if item.type == "redirected_statement":
-            redirects += item.named_children[1:]
-        if item.end_byte != node.end_byte:
-            break
+def _reads_input(redirects: list[Node]) -> bool:
     return any(re.match(r"0?<(?!\s*/dev/null|&-)", _text(item)) for item in redirects)
 
 
-def _command(node: Node, source: bytes, variables: Mapping[str, str]) -> Command | None:
+def _command(node: Node, place: _Place, source: bytes, variables: Mapping[str, str]) -> Command | None:
     words = [*node.children_by_field_name("name"), *node.children_by_field_name("argument")]
     prefixes = []
     while len(words) > 1 and (_text(words[0]) in _PREFIXES or re.match(r"\w+=", _text(words[0]))):
         if _text(words[1]).startswith("-"):
             break
         prefixes.append(_text(words.pop(0)))
-    argv = tuple(field for word in words for field in _fields(word, variables))
+    argv = tuple(part for word in words for part in _fields(word, variables))
     if "eval" in prefixes:
         argv = tuple(" ".join(argv).split())
     if not argv:
         return None
-    start = source.rfind(b"\n", 0, node.start_byte) + 1
-    end = node.end_byte
-    while source[:start].endswith(b"\\\n") and b"#" not in source[:start].splitlines()[-1]:
-        start = source.rfind(b"\n", 0, start - 1) + 1
-    end += len(re.split(rb"(?<!\\)\n", source[end:], maxsplit=1)[0])
-    ancestors = list(_ancestors(node))
-    statements = [child for child in ancestors[-1].children if child.type != "comment"]
-    return Command(
-        line=source.count(b"\n", 0, start) + 1,
-        words=tuple(map(_text, words)),
-        argv=argv,
-        before=source[start : words[0].start_byte].decode(errors="replace"),
-        source=source[words[0].start_byte : end].decode(errors="replace"),
-        prefixes=tuple(prefixes),
-        variables=dict(variables),
-        conditional=any(item.type in _BRANCHES for item in ancestors),
-        in_loop=any(item.type in _LOOPS for item in ancestors),
-        background=any(item.next_sibling is not None and item.next_sibling.type == "&" for item in ancestors),
-        has_input=_has_input(node),
-        last=statements[-1] == node,
-    )
+    place = place._replace(has_input=place.has_input or _reads_input(node.children_by_field_name("redirect")))
+    span = node.start_byte, words[0].start_byte, node.end_byte
+    return Command(tuple(map(_text, words)), argv, tuple(prefixes), variables, *place, span, source)

@@ -26,7 +26,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.recovery.resume import Recovery
-from slurm_ft.train.replicas import lighthouse
+from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
 from slurm_ft.train.titan.completion import is_finished
@@ -145,13 +145,15 @@ class Trainer(Replica):
             status = lighthouse.fetch_status(lighthouse.configured_url())
             if status is None:
                 return Start.TOGETHER, 0
+            own = f"replica_{self.info.replica}:"
+            peers = {name for name in status.training if not name.startswith(own)} if donors.may_exist() else set()
             # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
-            alive = status.seen_within(min(elapsed, lighthouse.MAX_HEARTBEAT_AGE))
+            alive = peers & status.seen_within(elapsed)
             if alive:
                 return Start.LATE, max(status.members[name] for name in alive)
             all_arrived = len(status.replicas) >= self.info.replicas
             timed_out = elapsed > self.config.fault_tolerance.gather_s
-            if not status.training and (all_arrived or timed_out):
+            if not peers and (all_arrived or timed_out):
                 return Start.TOGETHER, 0
             time.sleep(POLL_SECONDS)
 

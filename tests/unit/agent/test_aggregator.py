@@ -283,6 +283,20 @@ def test_losses_computed_before_healing_are_left_out() -> None:
     assert {message.get("loss") for message in sent} == {None, 2.5}
 
 
+def test_first_loss_after_the_step_of_a_heal_is_kept_with_its_step():
+    aggregator, sent = make_aggregator()
+    for item in (
+        packet("member", id="a"),
+        packet("progress", phase="healed", source="peer", source_step=40),
+        packet("progress", step=41),  # the program has withheld the outdated loss
+        packet("progress", step=50, loss=2.5),
+        packet("progress", step=52),
+    ):
+        aggregator.handle_packet(0, item)
+    aggregator.flush()
+    assert (sent[-1]["step"], sent[-1]["loss"], sent[-1]["loss_step"]) == (52, 2.5, 50)
+
+
 def test_announcements_follow_the_steps_so_far_and_leave_the_phase_as_it_is() -> None:
     aggregator, sent = make_aggregator()
     aggregator.handle_packet(1, packet("progress", phase="eval", step=9))

@@ -7,8 +7,9 @@ import pytest
 
 from slurm_ft.agent.planner import Planner
 from slurm_ft.cli.launch_options import apply_launch_options
-from slurm_ft.cli.run import _ranks_per_node, run_command
+from slurm_ft.cli.run import run_command
 from slurm_ft.cli.spec_options import make_spec
+from slurm_ft.cli.validation import _ranks_per_node
 from slurm_ft.errors import UsageError
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -30,7 +31,7 @@ def spec_of(monkeypatch, tmp_path):
             monkeypatch.setenv(f"SLURM_{name}", str(value))
         with run_command.make_context("run", shlex.split(line)) as context:
             apply_launch_options(context.params, 5)
-            return make_spec(context.params, "slurm", _ranks_per_node(context.params))
+            return make_spec(context.params, "slurm", _ranks_per_node(context.params, os.environ))
 
     return build
 

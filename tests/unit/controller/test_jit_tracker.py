@@ -153,7 +153,7 @@ def test_a_checkpoint_at_a_stop_counts_as_saved():
     assert requeue.summarize_last_session(unsaved + world.recorded, 75).idle == 0
     assert not ledger.checkpoints.results()
     snapshot = status.from_ledger(ledger, world.now)
-    explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot)
+    explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot, ledger)
     for lines in (explained, report.lines(report.compute(ledger))):
         assert "attempt 1: just-in-time checkpoint of training step 7 saved (2.0 MB in 1" in "".join(lines)
 

@@ -23,9 +23,10 @@ from slurm_ft.launch.base import KeeperRequest
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import Allocation
 from slurm_ft.launch.slurm.srun_command import keeper_argv
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.report import incident_json, incident_lines
+from slurm_ft.observe.report import incident_lines
+from slurm_ft.observe.story import incident_json
 from slurm_ft.run_folder.paths import RunPaths
 from tests.histories import History
 

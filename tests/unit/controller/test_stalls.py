@@ -167,7 +167,7 @@ def test_a_loss_that_is_not_finite_is_reported_once(start, loss):
     training.run(1000, loss=loss)
     training.new_controller()
     training.run(1000, loss=loss)
-    assert (training.problems, training.count("bad_loss")) == ([f"the loss of replica 0 is {loss}"], 1)
+    assert (training.problems, training.count("bad_loss")) == ([f"the loss is {loss}"], 1)
     training.run(100, loss=1.0)
     assert training.problems == []
 

@@ -139,14 +139,14 @@ def test_table_covers_all_transitions() -> None:
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("state", State)
-def test_counters_never_decrease_and_first_failure_is_preserved(state: State, kind: Kind) -> None:
+def test_counters_never_decrease(state: State, kind: Kind) -> None:
     if kind is K.RUN_STARTED:
         return
-    before = in_state(state, first_failure=CRASH)
+    before = in_state(state, failures=4)
     now = after(before, kind)
     assert now.attempt >= before.attempt
     assert now.step >= before.step
-    assert now.first_failure == CRASH
+    assert now.failures >= before.failures
 
 
 @pytest.mark.parametrize("kind", [K.PROGRESSED, K.RANK_FAILED, K.RANK_DONE, K.AGENT_CLEARED, K.COMMIT, K.PHASE])

@@ -20,7 +20,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Divergence, RankId, Replica, RunState, State
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import report, runs, status
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
@@ -419,8 +419,8 @@ def weights_event(outliers: list[list[int]], step: int = 8, **more: object) -> d
 
 def test_divergence_is_an_incident_until_weights_are_equal() -> None:
     history = History(3).at(5.0, Kind.WEIGHTS, **weights_event([[1, 0]]))
-    (line,) = [line for line in report.lines(report.compute(Ledger(history.events))) if "weights diverged" in line]
-    assert line.endswith("unresolved: replica 1 on node2 has weights that diverged from the majority at sync step 8")
+    text = "\n".join(report.lines(report.compute(Ledger(history.events))))
+    assert "weights diverged  unresolved\n      replica 1 on node2 has weights that diverged from the majority" in text
     assert report.to_json(report.compute(Ledger(history.events)))["incidents"][0]["replica"] is None
     history.at(9.0, Kind.WEIGHTS, **weights_event([], 16, what="all weights are equal again at sync step 16"))
     (incident,) = Ledger(history.events).incidents.all

@@ -16,6 +16,7 @@ STORED = {
     Topic.RANK_WARNING: (notes.rank_warning("torch", "x"), {"text": "warning: x", "warning": "torch"}),
     Topic.RESUME: (notes.resume("x"), {"text": "x", "resume": True}),
     Topic.PROTECTION_VERIFIED: (notes.protection_verified("x"), {"text": "x", "protection_verified": True}),
+    Topic.ROUTINE: (notes.routine("x"), {"text": "x", "routine": True}),
 }
 
 

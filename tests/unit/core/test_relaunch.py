@@ -8,7 +8,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
 from slurm_ft.head.requeue import summarize_last_session
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 
 POLICY = Policy(min_replicas=2)
 STARTED = Event(0.0, Kind.RUN_STARTED, data={"replicas": [["a"], ["b"]], "ranks_per_host": 1})

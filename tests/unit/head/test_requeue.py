@@ -14,6 +14,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import RequeuePlan, SessionEnding, wait_for_next_job, wait_for_resume
+from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.event_log import EventLog
 from slurm_ft.run_folder.paths import RunPaths
@@ -177,6 +178,9 @@ class Client:
 
     def with_base(self, view: JobView) -> JobView:
         return view
+
+    def dependencies(self):
+        return {}
 
     def cancel(self, job_id: str) -> Done:
         self.done.append(f"cancel {job_id}")
@@ -387,7 +391,7 @@ def test_uncancelled_chain_job_does_not_undo_a_stop(
 ) -> None:
     stop = event(Kind.STOP_REQUESTED, reason_code=why)
     write_events(paths, event(Kind.RUN_STARTED), stop, event(Kind.RUN_ENDED, code=143))
-    assert bool(requeue.skip_reason(paths, environ)) is over
+    assert bool(skip_reason(paths, environ)) is over
 
 
 def test_links_after_returns_the_later_jobs(paths: RunPaths) -> None:
@@ -410,7 +414,7 @@ def test_links_after_returns_the_later_jobs(paths: RunPaths) -> None:
 )
 def test_later_job_skips_a_finished_run(paths: RunPaths, environ: dict[str, str], code: int, over: bool) -> None:
     write_events(paths, event(Kind.RUN_STARTED), event(Kind.RUN_ENDED, code=code))
-    assert bool(requeue.skip_reason(paths, environ)) is over
+    assert bool(skip_reason(paths, environ)) is over
 
 
 def test_chain_jobs_depend_on_afterany() -> None:

@@ -18,7 +18,8 @@ from slurm_ft.head.headless import store_held_states
 from slurm_ft.keeper import respawn
 from slurm_ft.keeper.protocol import TRAINING
 from slurm_ft.observe import report, results
-from slurm_ft.observe.event_text import EventFormatter, describe_jit
+from slurm_ft.observe.event_lines import EventFormatter
+from slurm_ft.observe.event_text import describe_jit
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.event_log import read
@@ -115,7 +116,7 @@ def after_oom_kill(cluster, attempt=1):
     release.check()
     asyncio.run(*tasks)
     assert events[-1].kind is Kind.MEMORY_RELEASED
-    return events[-1].data, "\n".join(filter(None, map(EventFormatter().line, events)))
+    return events[-1].data, "\n".join(filter(None, map(EventFormatter(verbose=True).line, events)))
 
 
 def entries(cluster):

@@ -293,7 +293,7 @@ def test_failed_background_write_is_tried_again_and_reported_once(cluster, full,
 
     asyncio.run(main())
     assert jit_files.is_stored(cluster.places, manifest)
-    assert ["only in memory" in note for note in notes] == [True, False]
+    assert ["only in memory" in note for note in notes] == [True]
 
 
 def test_keeper_outlasts_a_full_disk_while_the_controller_asks_it(cluster, tmp_path_factory, monkeypatch):

@@ -1,5 +1,6 @@
 """Which events the live output shows, and how it names the three kinds of step."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -7,27 +8,24 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
-from slurm_ft.observe.event_text import EventFormatter, describe_source
+from slurm_ft.observe.event_lines import EventFormatter
+from slurm_ft.observe.event_text import describe_source
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.live import INDENT
 from tests.histories import History, failed_run, healed_run, write_run
 
 
 def messages(events, verbose=False):
-    return [line[INDENT:] for line in map(EventFormatter(verbose).line, events) if line]
+    lines = "\n".join(filter(None, map(EventFormatter(verbose).line, events))).splitlines()
+    return [re.sub(r"^ *\S+s( +[\d-]+)?  ", "", line) for line in lines]
 
 
 def test_default_output_has_only_milestones_and_incidents():
     assert messages(healed_run()) == [
         "run titan in job 4711 started: 3 replicas on 3 nodes",
-        *["attempt 1: 1 rank started"] * 3,
-        *["attempt 1 is training"] * 3,
         "injected kill into rank 0",
         "rank 0 was killed by SIGKILL on node3 (injected)",
         "attempt 2: 1 rank started, restarted in place",
-        "healed from a peer",
-        "committed sync step 14 (training step 14), the first of attempt 2",
-        "attempt 2 is training",
+        "training resumed from a peer, 3.7 s after the failure",
         "run ended with exit code 0 (done): 3 of 3 replicas finished",
     ]
 
@@ -46,17 +44,14 @@ def test_rank_exits_need_the_verbose_option(tmp_path, options):
 
 
 def test_giving_up_a_replica_is_shown():
-    assert any(line.startswith("stopping the job step: rank 0") for line in messages(failed_run()))
+    assert any(line.startswith("giving up: rank 0") for line in messages(failed_run()))
 
 
 def test_only_unexpected_job_step_exits_are_shown():
     history = History(1).launch(0.1, 0).at(1, Kind.STEP_ENDING, 0, step=1, then="PENDING", why="no heartbeat")
-    history.at(2, Kind.STEP_EXITED, 0, step=1, code=143).launch(3, 0, step=2).at(4, Kind.STEP_EXITED, 0, step=2, code=0)
-    assert messages(history.events)[1:] == [
-        "stopping the job step: no heartbeat",
-        "job step 2 launched on node1",
-        "job step 2 exited with code 0",
-    ]
+    history.at(2, Kind.STEP_EXITED, 0, step=1, code=143).launch(3, 0, step=2)
+    history.at(4, Kind.STEP_EXITED, 0, step=2, code=0, what="srun exited")
+    assert messages(history.events)[1:] == ["srun exited"]
 
 
 @pytest.mark.parametrize("kind", [Kind.PROGRESS, Kind.TORCHFT_ERROR])
@@ -71,7 +66,9 @@ def test_events_that_every_replica_repeats_are_shown_once(kind):
 
 def test_sync_steps_and_training_steps_are_distinguished():
     history = History(1).commit(1, 0, 2, attempt=2, train_step=30)
-    assert messages(history.events)[-1] == "committed sync step 2 (training step 30), the first of attempt 2"
+    assert (
+        messages(history.events, verbose=True)[-1] == "committed sync step 2 (training step 30), the first of attempt 2"
+    )
     assert describe_source({"source": "peer", "source_step": 2}) == "a peer (sync step 2)"
     assert describe_source({"source": "disk", "source_step": 20}) == "disk (training step 20)"
 
@@ -96,6 +93,7 @@ def test_only_a_verified_state_is_a_resume(phase):
     ]
     is_resume = phase != "restore"
     shown = [message for message in messages(events) if "just-in-time" in message]
-    assert shown == ([f"{phase} from a just-in-time checkpoint (training step 7)"] if is_resume else [])
+    resumed = "training resumed from a just-in-time checkpoint (training step 7), 3.7 s after the failure"
+    assert shown == ([resumed] if is_resume else [])
     (incident,) = Ledger(events).incidents.all
     assert ("healed" in incident.stages, incident.source == "jit") == (is_resume, is_resume)

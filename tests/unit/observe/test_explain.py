@@ -2,10 +2,10 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.events import Event
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.core.state import Failure, State
-from slurm_ft.observe import explain
+from slurm_ft.core.state import State
+from slurm_ft.observe import explain, story
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
 from tests.histories import T0, TRACEBACK, History, failed_run, healed_run
@@ -25,7 +25,7 @@ def training() -> History:
 def test_training_replica_shows_its_next_restart() -> None:
     (result,) = explained(training().sorted())
     assert result.reason == "training for 99 s"
-    assert result.next == "if a rank fails, the replica restarts in place (0 of 3 used in the last 600 s)"
+    assert result.next == "if a rank fails, it restarts in place (0 of 3 used in the last 600 s)"
 
 
 def test_exhausted_budget_escalates_the_restart_level() -> None:
@@ -65,18 +65,17 @@ def test_ended_run_has_reasons_but_no_next_action() -> None:
 def test_first_failure_has_its_log_and_traceback() -> None:
     ledger = Ledger(failed_run())
     snapshot = from_ledger(ledger, T0 + 20)
-    lines = explain.lines(explain.explain(snapshot, ledger, T0 + 20, Policy()), snapshot)
+    lines = explain.lines(explain.explain(snapshot, ledger, T0 + 20, Policy()), snapshot, ledger)
     assert "first failure of replica 1: rank 0 ended with exit code 1 on node2, attempt 1" in lines
     assert "  log: replicas/1/attempt_1/0.log" in lines
     assert [line[2:] for line in lines if line.startswith("  ") and line[2:] in TRACEBACK][-1] == "ValueError: no"
-    assert "exit code 1: the training failed" in lines
+    assert lines[0].startswith("exit code 1 (the training failed): ")
+    assert lines.index("  ValueError: no") > max(n for n, line in enumerate(lines) if line.startswith("advice: "))
 
 
 def test_a_long_traceback_keeps_its_end() -> None:
     h = training().killed(2.0, 0, traceback="".join(f"line {n}\n" for n in range(100)))
-    (result,) = explained(h.sorted())
-    assert result.failure is not None
-    lines = explain.failure_lines(0, result.failure)
+    lines = story.traceback_lines(Ledger(h.sorted()).incidents.all[0])
     assert lines[-1] == "  line 99"
     assert "  ... 60 lines omitted" in lines
 
@@ -86,16 +85,16 @@ def test_dead_run_has_no_next_action() -> None:
     snapshot = from_ledger(ledger, T0 + 20)
     result = explain.explain(snapshot, ledger, T0 + 20, Policy(), alive=False)
     assert [item.next for item in result] == ["", "", ""]
-    assert "the run is dead" in explain.lines(result, snapshot, alive=False)[0]
+    assert "the run is dead" in explain.lines(result, snapshot, ledger, alive=False)[0]
 
 
 def test_pending_run_shows_its_slurm_state() -> None:
     ledger = Ledger()
-    lines = explain.lines([], from_ledger(ledger, T0), None, "its job 12: waiting for nodes (Priority)")
+    lines = explain.lines([], from_ledger(ledger, T0), ledger, None, "its job 12: waiting for nodes (Priority)")
     assert lines[0] == "the run has not started yet: its job 12: waiting for nodes (Priority)"
 
 
 def test_lost_node_is_named_once_and_has_no_attempt():
-    lost = Failure(t=0.0, what="no heartbeat from the agent on node2 for 10 s", host="node2")
-    expected = "first failure of replica 0: no heartbeat from the agent on node2 for 10 s"
-    assert explain.failure_lines(0, lost) == [expected]
+    what = "no heartbeat from the agent on node1 for 10 s"
+    ledger = Ledger(training().at(20, Kind.AGENT_LOST, 0, step=1, host="node1", what=what).events)
+    assert story.failure_lines(*story.notable_failures(0, ledger)[0]) == [f"first failure: {what}"]

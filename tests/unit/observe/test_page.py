@@ -64,10 +64,8 @@ def training(replicas: int = 2, until: int = 20) -> History:
 def test_summary_cards(tmp_path: Path) -> None:
     health, failure, cost = answers(tmp_path / "a", healed_run())
     assert (health.headline, health.level) == ("Yes, it finished successfully", "good")
-    assert failure.headline == "Replica 2: rank 0 was killed by SIGKILL"
-    assert (
-        "node3" in failure.detail and "injected as a test" in failure.detail and "recovered in 3.7 s" in failure.detail
-    )
+    assert failure.headline == "Replica 2: rank 0 was killed by SIGKILL on node3 (injected)"
+    assert "recovered in 3.7 s" in failure.detail
     assert cost.headline == "6.7 % of the training time"
 
     health, failure, cost = answers(tmp_path / "b", failed_run())
@@ -111,7 +109,7 @@ def test_page_renders_with_any_event_missing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("replicas", [0, 1])
 def test_a_run_of_one_replica_or_of_none(tmp_path: Path, replicas: int) -> None:
-    assert f"Replicas: {replicas}" in page_of(tmp_path / "a", training(replicas).ended(30).sorted()) or not replicas
+    assert "Replica" not in page_of(tmp_path / "a", training(replicas).ended(30).sorted())
 
 
 def test_without_torchft_the_loss_and_the_participants_come_from_progress(tmp_path: Path) -> None:
@@ -119,7 +117,7 @@ def test_without_torchft_the_loss_and_the_participants_come_from_progress(tmp_pa
     for step in range(5):
         h.at(1 + 5 * step, Kind.PROGRESS, 0, attempt=1, rank=0, step=step, loss=3.0 - step / 10)
     html = page_of(tmp_path / "a", h.sorted())
-    assert "Training replicas" in html and "Mean loss" in html
+    assert ">Training</h3>" in html and ">Loss</h3>" in html
 
 
 def test_clock_skew_stays_inside_the_charts(tmp_path: Path) -> None:

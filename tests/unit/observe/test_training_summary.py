@@ -4,7 +4,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report, training
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.render import page
 from slurm_ft.observe.status import from_ledger
@@ -116,7 +116,7 @@ def test_relaunch_with_another_layout_is_startup_and_no_failure():
     assert not result.was_interrupted
     assert result.goodput.startup == 40
     job_log = list(map(EventFormatter().line, history.sorted()))
-    assert "   20.0s   -  run titan in job 4711 relaunched: 1 replica on 2 nodes" in job_log
+    assert "   20.0s  run titan in job 4711 relaunched on 2 nodes" in job_log
 
 
 def test_report_of_an_active_run_is_as_recent_as_status(tmp_path):

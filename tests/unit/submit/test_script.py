@@ -17,8 +17,7 @@ from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.settings.config import KEYS
 from slurm_ft.submit.script_submission import _submittable_path, missing_options, required_options
 from slurm_ft.submit.scripts import script
-from slurm_ft.submit.scripts.job_script import job_script_args
-from slurm_ft.submit.scripts.script_checks import limit_and_warning
+from slurm_ft.submit.scripts.job_script import fetch_job_script
 
 ROOT = Path(__file__).resolve().parents[3]
 GOLDEN = ROOT / "tests" / "golden"
@@ -168,10 +167,10 @@ def test_unreachable_slurm_differs_from_a_missing_script(
     monkeypatch.setattr("slurm_ft.submit.scripts.job_script.RETRY_DELAYS", (0.0, 0.0))
     environ = {"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}
     if answered:
-        assert job_script_args(environ) == ()
+        assert fetch_job_script(environ) is None
     else:
         with pytest.raises(TryAgain, match="cannot fetch the script of job 7"):
-            job_script_args(environ)
+            fetch_job_script(environ)
 
 
 PLAIN = "#!/bin/bash\n#SBATCH -N 1\n{line}\nexec slurm-ft run -- true\n"
@@ -187,7 +186,7 @@ def test_default_signal_leaves_time_to_save(folder: Path, line: str, typed: tupl
     (folder / "mine.sbatch").write_text(PLAIN.format(line=line))
     result = call("submit", "--dry-run", *typed, "mine.sbatch")
     assert f"--signal={signal} " in result.stdout
-    assert "warning" not in result.stderr
+    assert "time limit" not in result.stderr
     # The signal would kill a shell that continues after the run, so the run uses its own timer.
     (folder / "mine.sbatch").write_text(PLAIN.replace("exec ", "").format(line=line) + "python evaluate.py\n")
     result = call("submit", "--dry-run", *typed, "mine.sbatch")
@@ -204,7 +203,7 @@ def test_late_signal_causes_a_warning(folder: Path, signal: str, typed: tuple[st
     (folder / "mine.sbatch").write_text(PLAIN.format(line=f"#SBATCH --signal={signal}"))
     result = call("submit", "--dry-run", *typed, "mine.sbatch")
     assert result.exit_code == 0
-    assert ("warning" in result.stderr) is bool(expected) and expected in result.stderr
+    assert ("--signal" in result.stderr) is bool(expected) and expected in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -274,10 +273,3 @@ def test_only_directives_without_a_space_are_rewritten(folder: Path) -> None:
 def test_unmatched_quotes_name_the_line() -> None:
     with pytest.raises(UsageError, match="line 2"):
         script.parse("#!/bin/bash\n#SBATCH --x='\n", Path("s"))
-
-
-def test_limit_and_warning() -> None:
-    parsed = script.parse("#!/bin/bash\n#SBATCH --time=2\n#SBATCH --signal=B:USR2@150\n", Path("s"))
-    assert limit_and_warning(parsed, (), 120) == ("2", 150)
-    assert limit_and_warning(parsed, ("--time=60", "--signal=USR1"), 120) == ("60", 60)
-    assert limit_and_warning(script.parse("#!/bin/bash\n", Path("s")), (), 120) == (None, 120)

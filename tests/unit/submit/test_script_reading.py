@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import Result
@@ -23,7 +24,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def submit(folder: Path, text: str | bytes, *options: str) -> Result:
     (folder / "job.sbatch").write_bytes(text if isinstance(text, bytes) else text.encode())
-    return call("submit", "--dry-run", *options, "job.sbatch")
+    with patch("slurm_ft.cli.submit_script.check_before_queue", return_value=[]):  # the programs do not exist
+        return call("submit", "--dry-run", *options, "job.sbatch")
 
 
 # --- #SBATCH lines ----------------------------------------------------------------------------------------------------

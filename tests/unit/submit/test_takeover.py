@@ -12,7 +12,7 @@ from slurm_ft.errors import TryAgain
 from slurm_ft.head.requeue import RequeuePlan
 from slurm_ft.launch.base import Session
 from slurm_ft.observe import report
-from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.incidents import HEAD
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger

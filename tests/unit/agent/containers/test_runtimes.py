@@ -14,11 +14,11 @@ from slurm_ft.agent.containers.binds import Bind, collect_binds
 from slurm_ft.agent.containers.oci_bundle import adapt_config
 from slurm_ft.agent.containers.runtimes import choose_runtime, prepare_container, pyxis_options
 from slurm_ft.cli import cli
-from slurm_ft.cli.spec_options import check_image
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.submit.program_checks import check_image
 
 BINDS = (Bind("/work", "/work"), Bind("/data", "/mnt", True))
 PACKAGE = str(Path(slurm_ft.__file__).parent)

@@ -1,0 +1,75 @@
+"""The validation of a run's options, which `run` makes at its start, and `submit` before the queue."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import click
+
+from slurm_ft.agent.launchers import check_launcher
+from slurm_ft.cli.common import warn
+from slurm_ft.cli.launch_options import apply_launch_options
+from slurm_ft.cli.spec_options import make_spec, preset_of
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import SlurmFTError, UsageError
+from slurm_ft.submit.scripts.prologue import Surroundings
+
+INDEPENDENT_OPTIONS = frozenset(
+    {"name", "run_dir", "runs", "jit_dir", "environment", "on_event", "health_check", "tail"}
+)
+"""Options whose values cannot make another option valid."""
+
+
+def checked_spec(
+    options: dict[str, Any], given: Collection[str], nodes: int | None, environ: Mapping[str, str]
+) -> RunSpec:
+    """Returns the run for the options of `slurm-ft run`, and completes those. Raises UsageError.
+
+    `given` are the options that the user has set. `nodes` and `environ` are the job's; a local run has no `nodes`.
+    """
+    apply_launch_options(options, nodes, given, environ)
+    spec = make_spec(options, options["cluster"], _ranks_per_node(options, environ))
+    check_launcher(spec.replica)
+    if nodes is not None and nodes < spec.hosts:
+        raise UsageError(
+            f"the run needs {spec.hosts} nodes, but the allocation has {nodes}",
+            "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
+        )
+    return spec
+
+
+def _ranks_per_node(options: Mapping[str, Any], environ: Mapping[str, str]) -> int:
+    """The default is one rank for each of the allocation's GPUs."""
+    if options["ranks_per_node"] is not None:
+        return int(options["ranks_per_node"])
+    gpus = environ.get("SLURM_GPUS_ON_NODE", "")
+    return max(1, int(gpus)) if gpus.isdigit() else 1
+
+
+def check_run_line(
+    run_command: click.Command,
+    given: Mapping[str, Any],
+    program: Sequence[str],
+    nodes: int | None,
+    surroundings: Surroundings,
+) -> None:
+    """Validates a script's `slurm-ft run` before the queue. Raises UsageError if it is certain to fail.
+
+    In `given`, None stands for a value that the shell computes. `nodes` is None if the size of the job is unknown.
+    """
+    known = {name: value for name, value in given.items() if value is not None}
+    with contextlib.chdir(surroundings.directory or os.curdir), run_command.make_context("run", []) as context:
+        options = {**context.params, **known, "command": tuple(program)}
+        try:
+            preset_of(options)
+        except SlurmFTError as error:
+            if surroundings.has_same_environment and surroundings.directory is not None:
+                raise
+            warn(f"{error.message}, unless the job has other settings ({error.hint})")
+            return
+        is_complete = given.keys() - known.keys() <= INDEPENDENT_OPTIONS and nodes is not None and bool(program)
+        if is_complete:
+            checked_spec(options, known, nodes if options["cluster"] == "slurm" else None, {})

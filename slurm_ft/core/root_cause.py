@@ -1,0 +1,163 @@
+"""Derives the cause of each failure, for the restart policy and for all views.
+
+The first report of an attempt is often only a symptom: when a rank dies, its peers get a connection error at once,
+while a lost node is noticed after a timeout, and a training behind a wrapper when that exits. So `revise` replaces the
+cause until the replica restarts. All versions of one failure have the same `Failure.number` and the same time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from slurm_ft.core import known_errors
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
+from slurm_ft.core.state import RANKS_RUN, Failure, Replica, State
+
+NODE_LOST = "host lost"
+OUT_OF_MEMORY = "out of memory"
+REFUSED = "refused"
+TERMINATIONS = frozenset({"SIGTERM", "exit 143", "step ended", "agent lost"})
+"""The categories of the failures that Slurm's own SIGTERM causes when it ends a job."""
+STOP_WINDOW = 10.0
+"""Seconds by which Slurm's signal may reach the job steps before it reaches the head."""
+
+
+def failure_of(event: Event, launch: bool) -> Failure:
+    """Returns the failure that an event reports. `launch` says that the job step has not started."""
+    data = event.data
+    is_of_rank = event.kind is Kind.RANK_FAILED
+    return Failure(
+        t=event.t - float(data.get("age", 0.0)),
+        what=str(data.get("what", "the replica exited")),
+        host=str(data.get("host", died_on(event))),
+        rank=data.get("rank"),
+        attempt=int(data.get("attempt", 0)),
+        log=str(data.get("log", "")),
+        traceback=str(data.get("traceback", "")),
+        launch=launch,
+        hung=data.get("hung") is True,
+        nonfinite=data.get("nonfinite") is True,
+        diverged=data.get("parted") is True,
+        refused=data.get("refused") is True,
+        cause=known_errors.classify(data) if is_of_rank else "",
+        category=_category(event),
+        symptom=_symptom(event) if is_of_rank else "",
+        lost_node=_lost_node(event),
+    )
+
+
+def died_on(event: Event) -> str:
+    """Returns the node that srun blames for the exit of a job step, or ''."""
+    named = AGENT_DIED.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
+    return named.group(1) if named else ""
+
+
+def _category(event: Event) -> str:
+    """The values appear in JSON and metric labels, and must not change."""
+    data = event.data
+    if event.kind is Kind.AGENT_LOST:
+        return "evicted" if data.get("evicted") else "agent lost"
+    if event.kind is Kind.STEP_EXITED:
+        return "evicted" if data.get("evicted") else "step ended"
+    if data.get("refused"):
+        return REFUSED
+    if data.get("hung"):
+        return "hang"
+    if data.get("nonfinite"):
+        return "non-finite"
+    if data.get("parted"):
+        return "other weights"
+    if data.get("oom"):
+        return OUT_OF_MEMORY
+    if data.get("signal"):
+        return str(data["signal"])
+    return "failed" if data.get("code") is None else f"exit {data['code']}"
+
+
+def _symptom(event: Event) -> str:
+    error = known_errors.lost_contact(event.data)
+    return error and f"rank {event.data.get('rank', '?')} lost contact with another rank ({error})"
+
+
+def _lost_node(event: Event) -> str:
+    """Returns the node that the event reports as lost, or ''."""
+    if event.kind is Kind.AGENT_LOST and not event.data.get("exited"):
+        return str(event.data.get("host", ""))
+    if event.kind is Kind.PARKED:
+        return str(next(iter(event.data.get("hosts", ())), ""))
+    named = NODE_FAILURE.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
+    return named[1] if named else ""
+
+
+def revise(before: Replica, after: Replica, event: Event) -> Failure | None:
+    """Returns the replica's failure in the light of an event, or None if that adds nothing.
+
+    `before` and `after` are the replica before and after its state machine has seen the event.
+    """
+    known = before.failure
+    if known is None or after.failure is None or before.state in RANKS_RUN:
+        return None
+    if after.failure.number != known.number:
+        return _failed_launch(known, after.failure, after)
+    has_restarted = known.attempt != before.attempt if known.attempt else not before.streak
+    if known.launch or has_restarted:
+        return None
+
+    if event.kind is Kind.RANK_FAILED:
+        return _other_rank_failed(known, failure_of(event, launch=False))
+    if event.kind is Kind.HANG_LOCATED and known.hung:
+        data = event.data
+        suspect = {"rank": data.get("rank"), "host": data.get("host", known.host), "log": data.get("log", known.log)}
+        return replace(known, what=f"{known.what}; {data['what']}", **suspect)
+    return _node_failed(known, before, event) if _may_follow_node(known) else None
+
+
+def _failed_launch(known: Failure, new: Failure, replica: Replica) -> Failure | None:
+    """A job step that cannot start on a lost node is no further incident."""
+    if not new.launch or new.unhealthy or known.lost_node not in replica.suspects:
+        return None
+    return replace(new, what=known.what, category=known.category, lost_node=known.lost_node, number=known.number)
+
+
+def _other_rank_failed(known: Failure, other: Failure) -> Failure | None:
+    if other.symptom:
+        return None if known.symptom or known.consequence else replace(known, consequence=other.symptom)
+    return _superseded(known, other) if known.symptom and other.rank != known.rank else None
+
+
+def _may_follow_node(failure: Failure) -> bool:
+    """Returns whether it is a failure of the ranks, and has no explanation of its own."""
+    is_of_ranks = failure.rank is not None or failure.hung
+    has_verdict = failure.refused or failure.nonfinite or failure.diverged
+    has_evidence = failure.cause == known_errors.GPU or failure.category == OUT_OF_MEMORY
+    return is_of_ranks and not has_verdict and not has_evidence
+
+
+def _node_failed(known: Failure, replica: Replica, event: Event) -> Failure | None:
+    has_agents = replica.state in (State.BROKEN, State.CLEARING)  # later on, they are meant to exit
+    step_has_died = event.kind is Kind.STEP_EXITED and has_agents and bool(known.symptom)
+    if not (event.kind is Kind.AGENT_LOST or event.data.get("evicted") or _lost_node(event) or step_has_died):
+        return None
+    # The restart policy has started an outage for a network error, and still needs to know of it.
+    cause = replace(failure_of(event, launch=False), cause=known.cause)
+    if cause.lost_node and not event.data.get("evicted"):
+        cause = replace(cause, what=f"{cause.lost_node} was lost", host=cause.lost_node, category=NODE_LOST)
+    return _superseded(known, cause)
+
+
+def _superseded(known: Failure, cause: Failure) -> Failure:
+    return replace(
+        cause,
+        t=known.t,
+        attempt=known.attempt,
+        number=known.number,
+        consequence=known.symptom or known.consequence,
+        jit_resume=known.jit_resume,
+        excused=known.excused,
+    )
+
+
+def may_follow_stop(failure: Failure) -> bool:
+    """Returns whether the failure looks like an effect of scancel, a preemption or the time limit."""
+    return not failure.lost_node and (bool(failure.symptom) or failure.category in TERMINATIONS)

@@ -1,0 +1,35 @@
+"""Lets other jobs wait for a chain with `--dependency=afterok:JOB`.
+
+A job of a chain that does not finish the training fails, so Slurm would never start the jobs that wait for it. Their
+dependency is therefore passed along the chain, until a job succeeds or the run ends for good.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Collection, Sequence
+
+from slurm_ft.errors import SlurmFTError
+from slurm_ft.slurm.client import SlurmClient, Unreachable
+
+STATE = re.compile(r"\(\w+\)|_\*")
+"""What squeue adds to a dependency, as in `afterok:7_*(unfulfilled)`."""
+AFTEROK = re.compile(r"\bafterok:(\d+)(?=$|[,?])")
+
+
+def redirected(dependency: str, earlier: Collection[str], job_id: str) -> str:
+    """Returns a dependency that waits for `job_id` in place of the `earlier` jobs, or '' if it names none."""
+    before = STATE.sub("", dependency)
+    after = AFTEROK.sub(lambda found: f"afterok:{job_id}" if found[1] in earlier else found[0], before)
+    return after if after != before else ""
+
+
+def pass_on(chain: Sequence[str], job_id: str, client: SlurmClient) -> None:
+    """Makes the user's jobs that wait for an earlier job of the chain wait for `job_id`, as far as Slurm responds."""
+    earlier = chain[: chain.index(job_id)] if job_id in chain else ()
+    with contextlib.suppress(SlurmFTError):
+        waiting = client.dependencies() if earlier else {}
+        for job, dependency in () if isinstance(waiting, Unreachable) else waiting.items():
+            if new := redirected(dependency, earlier, job_id):
+                client.set_dependency(job, new)

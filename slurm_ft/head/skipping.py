@@ -1,0 +1,61 @@
+"""Decides whether a job has nothing to do, because the run that it would continue has ended."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from slurm_ft import env
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_DONE, SlurmFTError
+from slurm_ft.head.requeue import FINISHED, is_requeued, summarize_last_session
+from slurm_ft.launch.base import Session
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
+from slurm_ft.run_folder.paths import RunPaths
+
+
+class Skip(NamedTuple):
+    """The job exits with the run's own `code`, so that `afterok` on it means that the training has finished."""
+
+    code: int
+    message: str
+
+
+def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
+    """Returns why a later job of a chain, an array task or a requeued job must not start the program, or None."""
+    is_later_link = environ.get(env.CHAIN, "") not in ("", "1")  # the first job of a chain may restart a finished run
+    other_task = _other_task(paths, environ)
+    if not (is_later_link or other_task or is_requeued(environ)):
+        return None
+    code = None
+    for event in read(paths.events):
+        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
+            code = event.data.get("code")  # None after a new start
+    if not isinstance(code, int):
+        return None
+    if other_task and code == EXIT_DONE:
+        finished = f"task {other_task} has finished the run in {paths.root}, so this task does not start the program"
+        return Skip(code, f"{finished}. Tasks that share a run folder are a chain; {OWN_FOLDER_HINT}")
+    if code in FINISHED and (is_later_link or is_requeued(environ)):
+        return Skip(code, f"the run has ended already, with exit code {code}: nothing is left to do")
+    if is_later_link and summarize_last_session(read(paths.events), code).stopped:  # scancel had failed
+        stopped = f"the run was stopped by the user, with exit code {code}"
+        return Skip(code, f"{stopped}: the rest of its chain has nothing to do")
+    return None
+
+
+def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str:
+    """Returns the array task that has used the folder last, if this job is a task that would continue its run.
+
+    The first task of a new array of several is a new submission, which may train a finished run for more steps.
+    """
+    index = environ.get("SLURM_ARRAY_TASK_ID")
+    previous = ""
+    with contextlib.suppress(SlurmFTError):
+        previous = Session.read(paths).task if index else ""
+    array, _, previous_index = previous.partition("_")
+    is_first = index == environ.get("SLURM_ARRAY_TASK_MIN") != environ.get("SLURM_ARRAY_TASK_MAX")
+    is_new_submission = is_first and array != environ.get("SLURM_ARRAY_JOB_ID")
+    return "" if previous_index == index or is_new_submission else previous

@@ -1,0 +1,126 @@
+"""The words in which all views tell of a failure: its cause, its consequence and how it has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from slurm_ft.core.preset import REHEARSAL
+from slurm_ft.core.root_cause import REFUSED
+from slurm_ft.observe import text
+from slurm_ft.observe.event_text import describe_end
+from slurm_ft.observe.incidents import OUTCOMES, STAGES, Incident
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.status import RunStatus
+
+TRACEBACK_LINES = 40
+
+
+def cause(incident: Incident) -> str:
+    """Returns what has failed, and where."""
+    is_refusal = incident.cause == REFUSED  # its node is not at fault
+    names_node = incident.host in text.words(incident.what)
+    where = f" on {incident.host}" if incident.host and not names_node and not is_refusal else ""
+    return f"{incident.what}{where}{' (injected)' if incident.injected else ''}"
+
+
+def consequence(incident: Incident) -> str:
+    return incident.consequence and f"as a result, {incident.consequence}"
+
+
+def outcome(incident: Incident) -> str:
+    seconds = incident.recovery_seconds
+    if incident.outcome == "healed" and seconds is not None:
+        return f"recovered in {text.span(seconds)}"
+    return OUTCOMES[incident.outcome]
+
+
+def last(incidents: Sequence[Incident]) -> Incident | None:
+    return max(reversed(incidents), key=lambda incident: incident.failed, default=None)
+
+
+def outcome_lines(status: RunStatus, ledger: Ledger) -> list[str]:
+    """Returns one line for the end of the run, or none."""
+    return [] if status.ended is None else [text.clean(describe_end(status.ended, ledger.end_reason))]
+
+
+def last_failure_json(ledger: Ledger) -> dict[str, Any] | None:
+    incident = last(ledger.incidents.all)
+    return None if incident is None else incident_json(incident)
+
+
+def last_failure_lines(ledger: Ledger) -> list[str]:
+    """Returns one line for the run's last incident, or none."""
+    incident = last(ledger.incidents.all)
+    if incident is None:
+        return []
+    return [text.clean(f"{heading('last', incident, ledger)}: {cause(incident)}; {outcome(incident)}")]
+
+
+def heading(ordinal: str, incident: Incident, ledger: Ledger) -> str:
+    names_replica = len(ledger.state.replicas) > 1 and incident.replica >= 0
+    return f"{ordinal} failure" + (f" of replica {incident.replica}" if names_replica else "")
+
+
+def failures_of(replica: int, ledger: Ledger) -> list[Incident]:
+    """Returns the replica's incidents in the latest job, without a rehearsal."""
+    return [
+        incident
+        for incident in ledger.incidents.of_job
+        if incident.replica == replica and incident.failure and not incident.what.startswith(REHEARSAL)
+    ]
+
+
+def notable_failures(replica: int, ledger: Ledger) -> list[tuple[str, Incident]]:
+    """Returns the replica's first failure in the latest job and, if its cause differs, its last, with headings."""
+    failures = failures_of(replica, ledger)
+    notable = [(heading("first", incident, ledger), incident) for incident in failures[:1]]
+    if failures and cause(failures[-1]) != cause(failures[0]):
+        notable.append((heading("last", failures[-1], ledger), failures[-1]))
+    return notable
+
+
+def failure_lines(title: str, incident: Incident) -> list[str]:
+    """Returns the cause of a failure, its consequence and the path of its log."""
+    has_attempt = incident.failure is not None and incident.failure.attempt  # that of a node or a launch has none
+    when = f", attempt {incident.attempt}" if has_attempt else ""
+    details = filter(None, (consequence(incident), incident.log and f"log: {incident.log}"))
+    return [text.clean(f"{title}: {cause(incident)}{when}"), *(f"  {text.clean(line)}" for line in details)]
+
+
+def traceback_lines(incident: Incident) -> list[str]:
+    lines = incident.traceback.rstrip().splitlines()
+    omitted = [f"  ... {len(lines) - TRACEBACK_LINES} lines omitted"] if len(lines) > TRACEBACK_LINES else []
+    return omitted + ["  " + text.clean(line.replace("\t", "    ")) for line in lines[-TRACEBACK_LINES:]]
+
+
+def given_up_lines(replica: int, ledger: Ledger) -> list[str]:
+    """Returns the failures of a replica that has not recovered, with their tracebacks."""
+    lines = []
+    for title, incident in notable_failures(replica, ledger):
+        if incident.cause != REFUSED or incident.what not in ledger.end_reason:
+            lines += ["", *failure_lines(title, incident), *traceback_lines(incident)]
+    return lines
+
+
+def incident_json(incident: Incident) -> dict[str, Any]:
+    return {
+        "replica": None if incident.replica < 0 else incident.replica,
+        "rank": incident.rank,
+        "attempt": incident.attempt,
+        "host": incident.host,
+        "what": incident.what,
+        "cause": incident.cause,
+        "consequence": incident.consequence,
+        "injected": incident.injected,
+        "failed": text.iso(incident.failed),
+        "stages": {name: text.rounded(incident.stages[name]) for name in STAGES if name in incident.stages},
+        "rung": incident.restart_level,
+        "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
+        "outcome": incident.outcome,
+        "why": incident.why,
+        "survivor_commits": incident.survivor_commits,
+        "survivor_lost_steps": incident.lost,
+        "log": incident.log,
+        "traceback": incident.traceback,
+    }

@@ -1,0 +1,33 @@
+"""The placeholders in `--run-dir`, which are those of sbatch's `--output`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+PLACEHOLDER = re.compile(r"%[jAa]")
+NO_TASK = "4294967294"
+"""What Slurm substitutes for `%a` outside a job array."""
+OWN_FOLDER_HINT = "to give each task its own run, put `%a` into --run-dir, as in `--run-dir runs/train-%a`"
+
+
+def expand(pattern: str, job_id: str, environ: Mapping[str, str] | None = None) -> str:
+    """Replaces `%j` by the job's ID, `%A` by that of its array, and `%a` by its index. `environ` is the job's."""
+    array = (environ or {}).get("SLURM_ARRAY_JOB_ID", job_id)
+    task = (environ or {}).get("SLURM_ARRAY_TASK_ID", NO_TASK)
+    values = {"%j": job_id, "%A": array, "%a": task}
+    return PLACEHOLDER.sub(lambda placeholder: values[placeholder[0]], pattern)
+
+
+def for_chain(pattern: str, first_job: str) -> str:
+    """Returns the pattern for the later jobs of a chain, which use the folder of its first."""
+    return re.sub(r"%[jA]", first_job, pattern)
+
+
+def is_fixed(pattern: str) -> bool:
+    """Returns whether the folder is known before the job has an ID."""
+    return PLACEHOLDER.search(pattern) is None
+
+
+def differs_by_task(pattern: str) -> bool:
+    return "%j" in pattern or "%a" in pattern

@@ -1,0 +1,77 @@
+"""Works out how much of a job's surroundings is known before the job, from the commands that precede its run."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from slurm_ft.slurm.sbatch_syntax import names
+from slurm_ft.submit.scripts.shell import Command
+
+INERT = names(
+    ": cd set echo printf true sleep date hostname pwd ls env printenv mkdir ulimit umask trap nvidia-smi rocm-smi"
+)
+"""Commands that change neither the program's files nor the PATH."""
+ENVIRONMENT_MANAGERS = names("module ml conda mamba micromamba spack")
+ACTIVATION = re.compile(r"/(activate|conda\.sh)$")
+KNOWN_DIRECTORY = re.compile(r"\$\{?(HOME|SLURM_SUBMIT_DIR)\b\}?")
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What the run will find when it starts.
+
+    Attributes:
+        directory: Its working directory, or None if only the job can know that.
+        has_same_files: Whether the files there are those of today.
+        has_same_environment: Whether it has the programs and the settings of this process.
+        mentioned: The text of the commands before it, which may create a file that they name.
+    """
+
+    directory: Path | None
+    has_same_files: bool = True
+    has_same_environment: bool = True
+    mentioned: str = ""
+
+
+def of_job(options: Mapping[str, str], has_setup: bool = False) -> Surroundings:
+    """Returns the surroundings at the start of a job with these sbatch options."""
+    waits_for_others = "dependency" in options
+    directory = _existing(Path.cwd() / options.get("chdir", ""))
+    has_same_environment = not has_setup and options.get("export", "ALL").upper().startswith("ALL")
+    return Surroundings(directory, not has_setup and not waits_for_others, has_same_environment)
+
+
+def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command) -> Surroundings:
+    """Returns the surroundings of a script's `run` command, which follows the `earlier` ones."""
+    start = of_job(options)
+    directory = start.directory
+    has_same_files = start.has_same_files and not run.conditional
+    changes_variables = any(name == "PATH" or name.startswith("SLURM_FT_") for name in run.variables)
+    has_same_environment = start.has_same_environment and not changes_variables and not run.conditional
+    for command in earlier:
+        name = command.argv[0]
+        if name in ("cd", "pushd", "popd"):
+            directory = _after_cd(directory, command)
+        activates = name in ("source", ".") and ACTIVATION.search(command.argv[-1]) is not None
+        has_same_files = has_same_files and (name in INERT | ENVIRONMENT_MANAGERS or activates)
+        has_same_environment = has_same_environment and name in INERT
+    mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text)
+    return Surroundings(directory, has_same_files, has_same_environment, mentioned)
+
+
+def _after_cd(directory: Path | None, command: Command) -> Path | None:
+    if command.argv[0] != "cd" or len(command.argv) != 2 or command.conditional or command.in_subshell:
+        return None
+    known = {"HOME": str(Path.home()), "SLURM_SUBMIT_DIR": str(Path.cwd())}
+    target = os.path.expanduser(KNOWN_DIRECTORY.sub(lambda variable: known[variable[1]], command.argv[1]))
+    if "$" in target or (directory is None and not os.path.isabs(target)):
+        return None
+    return _existing((directory or Path("/")) / target)
+
+
+def _existing(directory: Path) -> Path | None:
+    return directory if os.path.isdir(directory) else None

@@ -1,0 +1,87 @@
+"""All views name the same, true cause of a failure. Another job can wait for the success of a chain."""
+
+import html
+import re
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from slurm_ft.cli import cli
+from tests.cluster.test_templates import Folder
+from tests.cluster.test_training import SLURM_FT
+from tests.waiting import wait_until
+
+PAIR = Path(__file__).parent / "programs" / "pair.py"
+WRAPPER = f"sh -c 'python {PAIR} kill || (sleep 3; exit 1)'"
+"""It exits later than the survivor does."""
+HEADER = "#!/bin/bash\n#SBATCH --no-kill --open-mode=append --output=job.log\n"
+STORIES = {
+    "kill": ("", WRAPPER, "rank 1 died behind its wrapper on node2"),
+    "node": ("--spares 1 --timeout agent=3", f"python {PAIR} wait", "node2"),
+    "raise": ("--timeout backoff=0.1", f"python {PAIR} raise", "rank 1 exited with code 1: ValueError: bad batch"),
+    "hang": ("--hang-after 0.5", f"python {PAIR} hang", "rank 1 on node2 is at step 4 in load_batch (pair.py:"),
+    "stop": ("", f"python {PAIR} wait", "(stopped): the user requested a stop"),
+}
+
+
+def is_over(folder, job):
+    return not folder.call("squeue", "--noheader", "--states=PENDING,RUNNING,COMPLETING", f"--jobs={job}").strip()
+
+
+def views(folder):
+    """Returns the job log, `status`, `explain`, `report` and the dashboard's page."""
+
+    def command(*arguments):
+        result = CliRunner().invoke(cli, [*arguments, str(folder / "run")])
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    command("report", "--html", str(folder / "page.html"))
+    page = html.unescape((folder / "page.html").read_text())
+    return [(folder / "job.log").read_text(), command("status"), command("explain"), command("report"), page]
+
+
+@pytest.mark.parametrize("fault", STORIES)
+def test_all_views_name_the_true_cause(devcluster, tmp_path, fault):
+    options, command, cause = STORIES[fault]
+    folder = Folder(devcluster, tmp_path)
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec {SLURM_FT} run --run-dir run {options} -- {command}\n")
+    nodes = "node[1-3]" if fault == "node" else "node[1-2]"
+    job = folder.call("sbatch", "--parsable", f"--nodelist={nodes}", "job.sbatch").strip()
+    wait_until((tmp_path / "struck").exists, 120)
+    try:
+        if fault == "node":
+            devcluster.kill_host("node2")
+        elif fault == "stop":
+            (tmp_path / "run" / "stop").touch()
+        wait_until(lambda: "run ended with" in (tmp_path / "job.log").read_text(), 120)
+    finally:
+        if fault == "node":
+            devcluster.revive_host("node2")
+    wait_until(lambda: is_over(folder, job), 120)
+
+    log, *others = views(tmp_path)
+    for view in (log, *others):
+        assert cause in view
+        assert "rank 0 exited" not in view and "RuntimeError" not in view  # the survivor
+    assert ("it has failed" in others[-1]) is (fault == "raise")
+    if fault == "node":
+        assert all("node2 was lost" in view for view in (log, *others))
+    if fault == "stop":
+        assert "incidents: 0" in others[2]
+    elif fault != "raise":
+        own_lines = re.findall(r"(?m)^(?: *[\d.]+s  (?!training step \d)|slurm-ft|run |warning).*", log)
+        assert "training resumed" in log and len(own_lines) <= 10, log
+        assert "incidents: 1" in others[2] and not re.search("replica |commit|keeper", log + others[0] + others[1])
+
+
+def test_job_that_waits_for_a_chain_starts_after_its_success(devcluster, tmp_path):
+    folder = Folder(devcluster, tmp_path)
+    program = "sh -c 'if [ -e started ]; then touch finished; else touch started; sleep 600; fi'"
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec {SLURM_FT} run --save-within 1 -- {program}\n")
+    job = folder.call(SLURM_FT, "submit", "--chain", "3", "--parsable", "job.sbatch").split()[-1]
+    folder.call("sbatch", f"--dependency=afterok:{job}", "--wrap", "cp finished followed")
+    wait_until((tmp_path / "started").exists, 60)
+    folder.call("scancel", "--batch", "--signal=USR2", job)
+    wait_until((tmp_path / "followed").exists, 120)

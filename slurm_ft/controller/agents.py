@@ -7,6 +7,7 @@ agents should exist, but not their names. It keeps a placeholder for each, which
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import KeysView
 from dataclasses import dataclass
 
@@ -54,6 +55,7 @@ class Peers:
         self._peers: dict[bytes, Peer] = {}
         self._names: dict[int, list[bytes]] = {}  # by replica
         self._expected: set[bytes] = set()  # the names of the placeholders
+        self._departed = Counter[int]()  # the agents of each replica's job step that have exited as they were told to
         self._hello_requests: dict[bytes, float] = {}  # times of recent `Identify` commands
         self._quiet_from = float("-inf")  # lower bound of every `quiet_until`
 
@@ -69,6 +71,7 @@ class Peers:
             if other == name or existing.index == peer.index:
                 self.drop(other)
         self._peers[name] = peer
+        self._departed.pop(peer.replica, None)
         self._quiet_from = min(self._quiet_from, peer.quiet_until)
         self._names.setdefault(peer.replica, []).append(name)
 
@@ -139,9 +142,15 @@ class Peers:
         """Returns whether at most half of the agents have been silent for more than `within` seconds.
 
         Agents on `own_host` count as responsive, because no partition can separate them from the controller.
+        So do those that have left a job step which is ending, or its last silent agent would outvote the head.
         """
         silent = sum(peer.host != own_host for _, peer, _ in self.silent(now, within))
-        return 2 * silent <= len(self._peers)
+        departed = sum(count for replica, count in self._departed.items() if self._names[replica])
+        return 2 * silent <= len(self._peers) + departed
+
+    def mark_departed(self, name: bytes) -> None:
+        self._departed[self._peers[name].replica] += 1
+        self.drop(name)
 
     def drop(self, name: bytes) -> None:
         if peer := self._peers.pop(name, None):

@@ -109,7 +109,7 @@ class Dispatcher:
         if message["type"] == "alive":
             self._on_heartbeat(name, peer, message)
         elif message["type"] == "leaving":
-            self.peers.drop(name)
+            self.peers.mark_departed(name)
             if not self.peers.has_step(peer.replica, peer.step):
                 self.steps.mark_agents_exited(peer.replica, peer.step)
         elif message["type"] == "progress":

@@ -172,3 +172,10 @@ def test_snapshots_stay_on_although_the_new_keeper_starts_slowly():
     crash = Strike("kill keeper", "begins update 3", host="node0")
     slow_start = Strike("freeze keeper", "deletes a file", host="node0", seconds=45.0)
     assert resumes(FSDP_EVERY_STEP, crash, slow_start, Strike("kill rank", "begins update 7")) == [6]
+
+
+def test_agent_that_is_cut_off_during_a_preemption_does_not_depose_the_head():
+    """The head's own agent has exited by then, and the other one gives up before it can start a head."""
+    failover = Strike("kill node", "has made update 2", host="node0")
+    strikes = failover, Strike("preempt", "begins update 8"), Strike("cut", skips=32, host="node2", seconds=15.0)
+    assert resumes(replace(DDP, spares=1), *strikes, seed=1102847) == [2, 8]

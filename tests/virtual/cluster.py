@@ -17,7 +17,7 @@ from slurm_ft.core.relaunch import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head.session import open_run
-from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.event_log import log_size, read
 from slurm_ft.run_folder.paths import RunPaths
 from tests.virtual import invariants, programs
 from tests.virtual.edges import virtual_edges
@@ -149,7 +149,7 @@ class Cluster:
 
     def _read_log(self) -> list[Event]:
         """After the story, when the run folder is gone, it returns the last result."""
-        size = self.paths.events.stat().st_size if self.paths.events.exists() else self._log_size
+        size = log_size(self.paths.events) or self._log_size
         if size != self._log_size:
             self._log_size = size
             self._log = list(commits.expand(read(self.paths.events)))[self._earlier_events :]

@@ -170,7 +170,7 @@ def _either(real: Callable, virtual: Callable) -> Callable:
 def _rebind(replacements: dict[int, object]) -> None:
     """Replaces objects, given by their IDs, in every module of slurm-ft that has imported them by name."""
     for name, module in list(sys.modules.items()):
-        if name.startswith("slurm_ft."):
+        if name.startswith("slurm_ft.") and not replacements.keys().isdisjoint(map(id, vars(module).values())):
             names = vars(module)
             names.update({key: replacements[id(value)] for key, value in names.items() if id(value) in replacements})
 

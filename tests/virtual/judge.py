@@ -209,10 +209,11 @@ class Judge:
             for fault in self.faults:
                 fault.statement = None
             return
-        found = self._find_kept(max)
+        copies = self._copies()
+        found = self._find_kept(max, copies=copies)
         may_overwrite = self._may_overwrite_newest(found)
         if may_overwrite and not self._could_overwrite:
-            self._kept = Kept(*map(min, self._kept, self._find_kept(min)))
+            self._kept = Kept(*map(min, self._kept, self._find_kept(min, copies=copies)))
         self._could_overwrite = may_overwrite
         # A restart drops an older state, while the one that it resumes is yet to be copied or stored.
         is_training = len(self._ranks) == len(self._steps) and all(rank.alive for rank in self._ranks)
@@ -222,7 +223,7 @@ class Judge:
         # While copies fail, ranks keep the last snapshot that is on two nodes, and overwrite the later one.
         doubtful = self._doubtful_hosts()
         if not self._loop.script.has_snapshots:
-            self._kept = self._find_kept(max, doubtful) if doubtful else found
+            self._kept = self._find_kept(max, doubtful, copies) if doubtful else found
         elif not doubtful and not may_overwrite and self._have_copies_recovered():
             self._kept = found
 
@@ -247,9 +248,14 @@ class Judge:
             return set(self._cluster.hosts)
         return {fault.host for fault in self.faults if fault.host and not fault.rank}
 
-    def _find_kept(self, choose: Callable[[list[int]], int], unreachable: Set[str] = frozenset()) -> Kept:
+    def _copies(self) -> Copies:
         # A keeper that was unreachable may have later steps than training has reached again.
-        copies = Copies(self._loop, up_to=max(self._steps.values(), default=0))
+        return Copies(self._loop, up_to=max(self._steps.values(), default=0))
+
+    def _find_kept(
+        self, choose: Callable[[list[int]], int], unreachable: Set[str] = frozenset(), copies: Copies | None = None
+    ) -> Kept:
+        copies = copies or self._copies()
         each_node = [{host} for host in self._cluster.hosts]
         safe = copies.step_after(each_node, choose) if self._loop.script.is_sharded else 0
         return Kept(copies.step_after([unreachable], choose), safe)

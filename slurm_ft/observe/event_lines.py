@@ -160,8 +160,8 @@ class EventFormatter:
         self._stalls -= {None, replica.id}
         is_recovery = incident is not None and incident.relaunched_attempt == replica.attempt
         seconds = incident.recovery_seconds if incident and is_recovery else None
-        parts = ["training resumed", source and f"from {source}"]
-        return " ".join(filter(None, parts)) + ("" if seconds is None else f", {span(seconds)} after the failure")
+        what = f"training resumed from {source}" if source else "training again"
+        return what + ("" if seconds is None else f", {span(seconds)} after the failure")
 
     # Routine events
 

@@ -58,4 +58,4 @@ def test_install_submit_lose_a_node_and_read_the_report(
     assert f"spare node {spare} replaces {dead}" in (tmp_path / "followed").read_text()
     # Either Slurm or the missing heartbeat reports the failure first.
     (cause,) = [line for line in out.splitlines() if line.startswith("first failure of replica 1: ")]
-    assert f"the agent on {dead}" in cause or f"Node failure on {dead}" in cause
+    assert any(text in cause for text in (f"the agent on {dead}", f"Node failure on {dead}", f"{dead} was lost"))

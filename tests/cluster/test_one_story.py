@@ -13,8 +13,8 @@ from tests.cluster.test_training import SLURM_FT
 from tests.waiting import wait_until
 
 PAIR = Path(__file__).parent / "programs" / "pair.py"
-WRAPPER = f"sh -c 'python {PAIR} kill || (sleep 3; exit 1)'"
-"""It exits later than the survivor does."""
+WRAPPER = f"sh -c 'python {PAIR} kill || (sleep $((RANK * 600)); exit 1)'"
+"""That of the killed rank outlasts the survivor's."""
 HEADER = "#!/bin/bash\n#SBATCH --no-kill --open-mode=append --output=job.log\n"
 STORIES = {
     "kill": ("", WRAPPER, "rank 1 died behind its wrapper on node2"),
@@ -72,7 +72,7 @@ def test_all_views_name_the_true_cause(devcluster, tmp_path, fault):
         assert "incidents: 0" in others[2]
     elif fault != "raise":
         own_lines = re.findall(r"(?m)^(?: *[\d.]+s  (?!training step \d)|slurm-ft|run |warning).*", log)
-        assert "training resumed" in log and len(own_lines) <= 10, log
+        assert "training again" in log and len(own_lines) <= 10, log
         assert "incidents: 1" in others[2] and not re.search("replica |commit|keeper", log + others[0] + others[1])
 
 
@@ -80,7 +80,7 @@ def test_job_that_waits_for_a_chain_starts_after_its_success(devcluster, tmp_pat
     folder = Folder(devcluster, tmp_path)
     program = "sh -c 'if [ -e started ]; then touch finished; else touch started; sleep 600; fi'"
     (tmp_path / "job.sbatch").write_text(f"{HEADER}exec {SLURM_FT} run --save-within 1 -- {program}\n")
-    job = folder.call(SLURM_FT, "submit", "--chain", "3", "--parsable", "job.sbatch").split()[-1]
+    job = folder.call(SLURM_FT, "submit", "--local-run-dir", "--chain", "3", "--parsable", "job.sbatch").split()[-1]
     folder.call("sbatch", f"--dependency=afterok:{job}", "--wrap", "cp finished followed")
     wait_until((tmp_path / "started").exists, 60)
     folder.call("scancel", "--batch", "--signal=USR2", job)

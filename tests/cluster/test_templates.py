@@ -77,7 +77,7 @@ def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     assert "2 of 2 replicas finished" in out
     if name == "chain":
         logs = [folder.place / f"slurm-{job}_2.out" for job in _array_jobs(folder)]
-        wait_until(lambda: any("the run is done" in path.read_text() for path in logs if path.exists()), 30)
+        wait_until(lambda: any("does not start the program" in path.read_text() for path in logs if path.exists()), 30)
 
 
 def _array_jobs(folder: Folder) -> set[str]:

@@ -53,7 +53,7 @@ def test_survivors_finish_writing_after_each_kind_of_failure(run):
     assert code == 143
     assert results(run) == [(1, 5), (2, 10), (3, 15), (4, 20), (5, 25)]
     assert [level for _, level in run.attempts(0)] == ["", "in place", "in place", "", ""]
-    assert "just-in-time checkpoint of training step 25 saved (84" in output
+    assert "just-in-time checkpoint (training step 25): to resume" in output
     assert not run.paths.saved.exists() and not run.paths.jit.exists()
 
     run.finish()

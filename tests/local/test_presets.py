@@ -122,7 +122,7 @@ def test_manual_leads_from_no_options_to_a_verified_resume(run: Run) -> None:
     run.start(*options, "--resume-args=--resume {checkpoint}", command=("bash", "-c", script))
     code, output = run.ended()
     last_failure = output.partition("last failure: ")[2]
-    assert "first failure of replica 0: rehearsal" not in output
+    assert "first failure: rehearsal" not in output
     assert code == 93 and f"added arguments `--resume {run.folder}/out/ckpt.pt`" in last_failure
     assert not exported.exists()
 

@@ -107,7 +107,8 @@ def persistent_failure(now: float, state: RunState, policy: Policy) -> str:
     outage = replica.outage
     is_waiting_out_outage = outage and outage.last >= last.t and outage.seconds < policy.outage_timeout
     is_excused = replica.awaits_keepers or (replica.failure and replica.failure.excused)
-    if is_trying_spare or is_waiting_out_outage or is_excused:
+    may_yet_be_located = _hangs_on_unknown_node(replica) and replica.state in (State.BROKEN, State.CLEARING)
+    if is_trying_spare or is_waiting_out_outage or is_excused or may_yet_be_located:
         return ""
     next_remedy, _ = remedy(now, replica, state, policy)
     return "" if next_remedy.level == SPARE else why
@@ -142,7 +143,12 @@ def _points_to_node(replica: Replica, state: RunState) -> bool:
         return False
     has_several_nodes = len(state.replicas) * len(replica.hosts) > 1
     fails_on_one_node = has_several_nodes and bool(_suspect(replica, state).host)
-    return fails_on_one_node or not state.faulty.isdisjoint(replica.hosts)
+    return fails_on_one_node or _hangs_on_unknown_node(replica) or not state.faulty.isdisjoint(replica.hosts)
+
+
+def _hangs_on_unknown_node(replica: Replica) -> bool:
+    """The agents report where the ranks are only when they stop them."""
+    return replica.failure is not None and replica.failure.hung and not replica.failure.host
 
 
 def _enough_replicas_train(replicas: list[Replica], policy: Policy) -> bool:

@@ -40,20 +40,30 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
 
 def revise(state: RunState, before: Replica, failure: Failure, event: Event) -> RunState:
     """Replaces the replica's failure by what root_cause.py has made of it, also in the run's history."""
-    state = state.with_replica(replace(state.replicas[before.id], failure=failure))
+    replica = replace(state.replicas[before.id], failure=failure)
+    if _was_no_outage(before.failure, failure):
+        replica = replace(replica, outage=None)
+    state = state.with_replica(replica)
     last = state.last_failure_of(before.id)
     has_new_cause = before.failure is not None and failure.what != before.failure.what and not failure.launch
     if last is None or last.t < failure.t or not has_new_cause:
         return state
 
     if event.kind is Kind.RANK_FAILED:
-        past = replace(_past_failure(before, event, failure.cause), t=last.t, step=last.step)
+        # Only the first report has found the attempt running, and knows whether it had run for long.
+        signature = last.signature and repeated_failures.signature(event.data)
+        past = replace(last, host=failure.host, signature=signature, cause=failure.cause)
     elif event.kind is Kind.HANG_LOCATED:
         past = replace(last, host=failure.host)
     else:  # the program has not caused it
         past = replace(last, host=failure.host, signature="", resumed=None)
     faulty = state.faulty | {past.host} if past.cause == known_errors.GPU else state.faulty
     return replace(state, failures=tuple(past if each is last else each for each in state.failures), faulty=faulty)
+
+
+def _was_no_outage(known: Failure | None, revised: Failure) -> bool:
+    """Returns whether a network error has turned out to follow from the failure of another rank."""
+    return known is not None and known.cause in known_errors.TRANSIENT and revised.cause not in known_errors.TRANSIENT
 
 
 def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:

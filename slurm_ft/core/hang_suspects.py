@@ -52,17 +52,17 @@ def locate(positions: Sequence[Position]) -> Finding | None:
 
 
 def _suspects(positions: Sequence[Position], has_laggards: bool) -> set[Position]:
-    """Each clue narrows the suspects down, unless it would leave none."""
+    """Each clue narrows the suspects down, unless it would leave none. A wrong suspect may cost a spare node."""
     highest = max(position.step or 0 for position in positions)
     largest = _groups(positions, by_step=False)[0]
-    clues = (
-        {position for position in positions if not position.waits},
-        {position for position in positions if has_laggards and position.step not in (None, highest)},
-        # On GPUs, ranks wait wherever they next read a tensor. Only their number shows that.
-        set(positions) - set(largest) if 2 * len(largest) > len(positions) else set(),
-    )
+    busy = {position for position in positions if not position.waits}
+    behind = {position for position in positions if has_laggards and position.step not in (None, highest)}
+    # On GPUs, ranks wait wherever they next read a tensor. Only their number shows that.
+    minority = set(positions) - set(largest) if 2 * len(largest) > len(positions) else set()
+    if busy and behind and busy.isdisjoint(behind):
+        return set()
     suspects = set(positions)
-    for clue in clues:
+    for clue in (busy, behind, minority):
         suspects = (suspects & clue) or suspects
     return suspects if len(suspects) < len(positions) else set()
 

@@ -70,11 +70,11 @@ PATTERNS = {
 
 PEER_EXIT = re.compile(r"Connection (closed|reset) by peer")
 LOST_CONTACT = re.compile(
-    r"(?:RuntimeError|Dist\w*Error|what\(\)):.*?"
+    r"(?:(?:RuntimeError|what\(\)):(?:\s*|.*?(?:gloo|c10d|NCCL|\.cc:\d).*?)|Dist\w*Error:.*?)"
     r"(Connection (?:closed|reset) by peer|Broken pipe|Timed out waiting \d+ms for \w+ operation|Failed to recv)"
     r"|(ncclRemoteError|remote process exited|Watchdog caught collective operation timeout|(?<=slurm-ft: )NCCL reports)"
 )
-"""The errors of a rank whose peer has exited or does not answer. A ConnectionResetError, as of a download, is none."""
+"""The errors of a rank whose peer has exited or does not answer. The program's own, as of a download, are none."""
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)
 

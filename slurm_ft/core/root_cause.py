@@ -7,6 +7,7 @@ cause until the replica restarts. All versions of one failure have the same `Fai
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from slurm_ft.core import known_errors
@@ -19,6 +20,8 @@ OUT_OF_MEMORY = "out of memory"
 REFUSED = "refused"
 TERMINATIONS = frozenset({"SIGTERM", "exit 143", "step ended", "agent lost"})
 """The categories of the failures that Slurm's own SIGTERM causes when it ends a job."""
+UNEXPLAINED = TERMINATIONS | {"SIGABRT", "failed"}
+"""The categories of ranks that may have been ended because of another failure. NCCL's watchdog aborts its rank."""
 STOP_WINDOW = 10.0
 """Seconds by which Slurm's signal may reach the job steps before it reaches the head."""
 
@@ -90,10 +93,11 @@ def _lost_node(event: Event) -> str:
     return named[1] if named else ""
 
 
-def revise(before: Replica, after: Replica, event: Event) -> Failure | None:
+def revise(before: Replica, after: Replica, event: Event, unhealthy: Collection[str]) -> Failure | None:
     """Returns the replica's failure in the light of an event, or None if that adds nothing.
 
-    `before` and `after` are the replica before and after its state machine has seen the event.
+    `before` and `after` are the replica before and after its state machine has seen the event. The `unhealthy`
+    nodes have failed a health check, so a replica may wait for one that is not lost.
     """
     known = before.failure
     if known is None or after.failure is None or before.state in RANKS_RUN:
@@ -110,7 +114,8 @@ def revise(before: Replica, after: Replica, event: Event) -> Failure | None:
         data = event.data
         suspect = {"rank": data.get("rank"), "host": data.get("host", known.host), "log": data.get("log", known.log)}
         return replace(known, what=f"{known.what}; {data['what']}", **suspect)
-    return _node_failed(known, before, event) if _may_follow_node(known) else None
+    awaits_repair = event.kind is Kind.PARKED and _lost_node(event) in unhealthy
+    return _node_failed(known, before, event) if _may_follow_node(known) and not awaits_repair else None
 
 
 def _failed_launch(known: Failure, new: Failure, replica: Replica) -> Failure | None:
@@ -123,7 +128,8 @@ def _failed_launch(known: Failure, new: Failure, replica: Replica) -> Failure | 
 def _other_rank_failed(known: Failure, other: Failure) -> Failure | None:
     if other.symptom:
         return None if known.symptom or known.consequence else replace(known, consequence=other.symptom)
-    return _superseded(known, other) if known.symptom and other.rank != known.rank else None
+    may_follow_outage = known.cause in known_errors.TRANSIENT and other.category in UNEXPLAINED and not other.cause
+    return _superseded(known, other) if known.symptom and other.rank != known.rank and not may_follow_outage else None
 
 
 def _may_follow_node(failure: Failure) -> bool:
@@ -131,7 +137,9 @@ def _may_follow_node(failure: Failure) -> bool:
     is_of_ranks = failure.rank is not None or failure.hung
     has_verdict = failure.refused or failure.nonfinite or failure.diverged
     has_evidence = failure.cause == known_errors.GPU or failure.category == OUT_OF_MEMORY
-    return is_of_ranks and not has_verdict and not has_evidence
+    has_exit_code = failure.category.startswith("exit ") and failure.category not in TERMINATIONS
+    has_own_error = has_exit_code and not failure.symptom and failure.cause not in known_errors.TRANSIENT
+    return is_of_ranks and not (has_verdict or has_evidence or has_own_error)
 
 
 def _node_failed(known: Failure, replica: Replica, event: Event) -> Failure | None:

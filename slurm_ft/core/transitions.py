@@ -223,7 +223,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
         state = _set_phases(state, [(replica.id, rank, "") for rank in leaving])
     before = state.replicas[replica.id]
     state = _transition(state, before, event)
-    revised = root_cause.revise(before, state.replicas[replica.id], event)
+    revised = root_cause.revise(before, state.replicas[replica.id], event, state.unhealthy)
     return failure_history.revise(state, before, revised, event) if revised else state
 
 

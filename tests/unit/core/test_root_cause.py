@@ -1,14 +1,18 @@
 """Later evidence revises the cause of a failure, for the restart policy and for the incidents."""
 
+from dataclasses import replace
+
 import pytest
 
 from slurm_ft.core import known_errors
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hang_suspects import Position, locate
+from slurm_ft.core.state import State
 from slurm_ft.observe import report, story, training
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
 from tests.histories import T0, TRACEBACK, History
+from tests.world import World
 
 RESET = "RuntimeError: [pair.cc:537] Read error [10.0.0.2]:3767: Connection reset by peer."
 SURVIVOR = {"rank": 0, "host": "node1", "code": 1, "what": f"rank 0 exited with code 1: {RESET}"}
@@ -66,6 +70,25 @@ def test_lost_node_and_the_launches_that_lack_it_are_one_incident():
     assert "--spares" in report.compute(ledger).advice[0]
 
 
+def test_exception_is_not_put_down_to_a_node_that_fails_later():
+    history = failing(RAISED).at(12, Kind.AGENT_LOST, 0, step=1, host="node1", what="no heartbeat")
+    (incident,) = Ledger(history.events).incidents.all
+    assert (incident.what, incident.traceback) == (RAISED["what"], TRACEBACK)
+
+
+@pytest.mark.parametrize(("signal", "is_outage"), [("SIGABRT", True), ("SIGKILL", False)])
+def test_network_error_is_an_outage_unless_another_rank_explains_it(signal, is_outage):
+    timeout = {**SURVIVOR, "what": "RuntimeError: Watchdog caught collective operation timeout"}
+    (replica,) = Ledger(failing(timeout, {**KILLED, "signal": signal}).events).state.replicas
+    assert (replica.outage is not None, replica.failure.cause == known_errors.NETWORK) == (is_outage, is_outage)
+
+
+def test_failure_after_a_long_attempt_stays_no_part_of_a_crash_loop():
+    history = two_nodes().at(7200, Kind.RANK_FAILED, 0, attempt=1, **SURVIVOR)
+    (past,) = Ledger(history.at(7201, Kind.RANK_FAILED, 0, attempt=1, **KILLED).events).state.failures
+    assert (past.host, past.signature) == ("node2", "")
+
+
 def test_excused_failure_is_still_one_incident():
     history = failing({**KILLED, "oom": True}).at(12, Kind.MEMORY_RELEASED, 0, attempt=1, bytes=10)
     assert [incident.cause for incident in Ledger(history.events).incidents.all] == ["out of memory"]
@@ -94,6 +117,7 @@ def test_effects_of_a_cancellation_are_no_incidents(kind, data, incidents, stop_
         ("torch.distributed.DistBackendError: NCCL error\nncclRemoteError: A call failed", True),
         ("terminate called after throwing\n  what():  [pair.cc:534] Connection closed by peer", True),
         ("ConnectionResetError: [Errno 104] Connection reset by peer", False),
+        ("RuntimeError: upload failed: [Errno 32] Broken pipe", False),
         ("RuntimeError: shape mismatch", False),
     ],
 )
@@ -118,6 +142,7 @@ READS = "item", False
         ),
         ([READS, READS, BUSY, READS], [9] * 4, [2], "rank 2 on n1 is in load, while ranks 0-1,3 are in item"),
         ([READS, READS], [9, 8], [1], "rank 1 on n0 is at step 8 in item, while rank 0 is at step 9 in item"),
+        ([READS, WAITS], [9, 8], [], "rank 0 is at step 9 in item, and rank 1 is at step 8 in all_reduce"),
         ([WAITS, WAITS], [9, None], [], "all ranks are in all_reduce"),
         ([READS, BUSY], [9, 9], [], "rank 0 is in item, and rank 1 is in load"),
         ([WAITS, ("", False)], [9, 9], [1], "rank 1 on n0 is without a stack, while rank 0 is in all_reduce"),
@@ -135,6 +160,26 @@ def test_located_hang_is_put_down_to_the_node_of_its_suspect():
     ledger = Ledger(history.at(11, Kind.HANG_LOCATED, 0, attempt=1, what="rank 1 is late", rank=1, host="node2").events)
     (incident,) = ledger.incidents.all
     assert (incident.what, incident.rank, ledger.state.failures[-1].host) == ("hang; rank 1 is late", 1, "node2")
+
+
+@pytest.mark.parametrize("spares", [0, 1])
+def test_node_that_hangs_after_each_resume_costs_no_state_and_is_replaced(spares):
+    world = World(hosts=2, spares=spares)
+    if spares:
+        world.spare("spare0", "healthy")
+    world.supervisor.state = replace(world.supervisor.state, saved_steps={0: 10}, trained=True)
+    world.join(0)
+    for attempt in (1, 2, 3):
+        while world.replica(0).state is not State.RUNNING:
+            world.wait(1)
+        world.take(Kind.PHASE, 0, attempt=attempt, rank=0, phase="", loads="jit", loads_step=50)
+        world.take(Kind.RANK_FAILED, 0, attempt=attempt, rank=None, host="", hung=True, what="hang")
+        world.take(Kind.HANG_LOCATED, 0, attempt=attempt, what="rank 1 is late", rank=1, host="node1")
+        if world.replica(0).state is State.CLEARING:
+            world.cleared(0)
+    assert not [event for event in world.recorded if event.kind is Kind.STATE_GIVEN_UP]
+    replica = world.replica(0)
+    assert (replica.state, replica.then) == (State.ENDING, State.PENDING if spares else State.STOPPED)
 
 
 def test_loss_keeps_its_step_and_ends_with_its_attempt():

@@ -86,7 +86,7 @@ class Judge:
         self._kept = Kept()  # what must not be dropped
         self._could_overwrite = False
         self._quiet_since = -math.inf  # when training went on after the last fault of a node
-        self._log_checked_at = 0.0
+        self._checked_lines: set[tuple[float, str]] = set()
         self.has_lacked_memory = False
         self.is_stop_requested = False
 
@@ -272,9 +272,10 @@ class Judge:
         """Checks the new lines of the job log. Ranks delete a state at the earliest when they have a later one."""
         ends = [*self._cluster.events(Kind.JIT_ENDED), *self._cluster.events(Kind.JIT_STORED)]
         for event in ends:
-            if event.t > self._log_checked_at and " saved (" in (line := describe_jit(event.data)):
+            line = describe_jit(event.data)
+            if " saved (" in line and (event.t, line) not in self._checked_lines:
+                self._checked_lines.add((event.t, line))
                 self._check_stored(event.data["step"], line)
-        self._log_checked_at = max([self._log_checked_at, *(event.t for event in ends)])
 
     def _check_stored(self, step: int, claim: str) -> None:
         stored = Copies(self._loop).newest_stored

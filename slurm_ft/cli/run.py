@@ -36,6 +36,7 @@ from slurm_ft.submit.batch_step import (
     folder_in_job,
     is_secondary_task,
     job_warnings,
+    mark_skipped,
     wait_for_first_task,
 )
 from slurm_ft.submit.job_checks import plain_job_warnings
@@ -139,6 +140,7 @@ def run_command(**options: Any) -> None:
         elif not options["run_dir"]:
             warn_if_name_reused(runs, spec.name)
     if backend_of(spec.cluster).can_requeue and (skip := skip_reason(paths, os.environ)):
+        mark_skipped(paths, location.job_id)
         click.echo(skip.message, err=True)
         sys.exit(skip.code)
     if in_job and is_plain_job:

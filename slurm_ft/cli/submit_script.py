@@ -127,12 +127,14 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
         srun, program = srun_syntax.split(program[1:], unexpanded=True)
     command = program if srun is None or not program else ("srun", *program)
     validation.check_run_line(run.run_command, given, command, _certain_nodes(script), surroundings)
-    is_elsewhere = "image" in given or any("container" in name or name == "chdir" for name in srun or ())
-    if is_elsewhere or config.settings(os.environ, Path.cwd()).defaults().get("image"):
+    is_elsewhere = any("container" in name or name == "chdir" for name in srun or ())
+    has_image = "image" in given or "SLURM_FT_IMAGE" in surroundings.mentioned
+    if is_elsewhere or has_image or config.settings(os.environ, Path.cwd()).defaults().get("image"):
         return []
     # A variable may have been assigned in a branch that the job does not take.
     is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
-    return check_before_queue(program, surroundings, may_refuse and is_literal)
+    has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
+    return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
 
 
 def _certain_nodes(script: Script) -> int | None:

@@ -49,13 +49,13 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
 def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str:
     """Returns the array task that has used the folder last, if this job is a task that would continue its run.
 
-    The first task of a new array of several is a new submission, which may train a finished run for more steps.
+    A new array of several tasks is a new submission, which may train a finished run for more steps.
     """
     index = environ.get("SLURM_ARRAY_TASK_ID")
     previous = ""
     with contextlib.suppress(SlurmFTError):
         previous = Session.read(paths).task if index else ""
     array, _, previous_index = previous.partition("_")
-    is_first = index == environ.get("SLURM_ARRAY_TASK_MIN") != environ.get("SLURM_ARRAY_TASK_MAX")
-    is_new_submission = is_first and array != environ.get("SLURM_ARRAY_JOB_ID")
+    has_several_tasks = environ.get("SLURM_ARRAY_TASK_MIN") != environ.get("SLURM_ARRAY_TASK_MAX")
+    is_new_submission = has_several_tasks and array != environ.get("SLURM_ARRAY_JOB_ID")
     return "" if previous_index == index or is_new_submission else previous

@@ -20,6 +20,7 @@ save                        create this file to request a checkpoint
 chain.json                  the run's chained jobs, written by `submit --chain`
 submitted.json              the job that will start this run, written by `submit SCRIPT`
 again.json                  how the run continues after this job, written by the head
+skipped.json                the last job that found the run ended, written by `slurm-ft run`
 excluded.json               the nodes that the run has excluded from each job, written by the head
 saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
 snapshots_off               why the ranks take no snapshots, written by the controller after an OOM kill
@@ -62,6 +63,7 @@ class RunPaths:
         self.save = self.root / "save"
         self.chain = self.root / "chain.json"
         self.again = self.root / "again.json"
+        self.skipped = self.root / "skipped.json"
         self.excluded = self.root / "excluded.json"
         self.submitted = self.root / "submitted.json"
         self.saved = self.root / "saved.json"

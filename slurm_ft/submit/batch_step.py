@@ -22,7 +22,7 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.time_limit import signal_warning
 from slurm_ft.util import procfs
-from slurm_ft.util.files import read_json
+from slurm_ft.util.files import read_json, write_json
 
 
 def job_warnings(environ: Mapping[str, str] = os.environ) -> list[str]:
@@ -106,6 +106,18 @@ def _was_interrupted(paths: RunPaths, spec: RunSpec) -> bool:
     return interrupted and program_of(previous.replica.command) == program_of(spec.replica.command)
 
 
+def mark_skipped(paths: RunPaths, job_id: str) -> None:
+    """Records that the job has found this run ended, so that the next run of its script takes the next folder."""
+    with contextlib.suppress(OSError, RunFolderError):
+        write_json(paths.skipped, {"job_id": job_id})
+
+
+def _skipped_by(paths: RunPaths) -> str:
+    with contextlib.suppress(RunFolderError, KeyError):
+        return str(read_json(paths.skipped)["job_id"])
+    return ""
+
+
 def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
     """Returns the run folder. Successive runs in one batch script get `train-12`, `train-12.2` and so on.
 
@@ -114,7 +126,8 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
     number = 1
     paths = RunPaths(root)
     while paths.session.exists() and RunSpec.from_json(read_json(paths.spec)) != with_recorded_layout(spec, paths):
-        if Session.read(paths).job_id != job_id or _was_interrupted(paths, spec):
+        is_earlier_stage = Session.read(paths).job_id == job_id and not _was_interrupted(paths, spec)
+        if not is_earlier_stage and _skipped_by(paths) != job_id:
             break  # resume this run; `open_run` checks that it is compatible
         with contextlib.suppress(RunFolderError, KeyError):
             if read_json(paths.again)["job_id"] == job_id:

@@ -15,6 +15,9 @@ INERT = names(
     ": cd set echo printf true sleep date hostname pwd ls env printenv mkdir ulimit umask trap nvidia-smi rocm-smi"
 )
 """Commands that change neither the program's files nor the PATH."""
+QUERIES = INERT | names("scontrol squeue nproc dirname basename realpath which cat expr seq shuf id whoami")
+"""The same, for the output of which a command substitution asks."""
+SUBSTITUTION = re.compile(r"\$\((?!\()\s*([^\s)]*)|`\s*([^\s`]*)[^`]*`")
 ENVIRONMENT_MANAGERS = names("module ml conda mamba micromamba spack")
 ACTIVATION = re.compile(r"/(activate|conda\.sh)$")
 KNOWN_DIRECTORY = re.compile(r"\$\{?(HOME|SLURM_SUBMIT_DIR)\b\}?")
@@ -48,9 +51,13 @@ def of_job(options: Mapping[str, str], has_setup: bool = False) -> Surroundings:
 def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command) -> Surroundings:
     """Returns the surroundings of a script's `run` command, which follows the `earlier` ones."""
     start = of_job(options)
+    if not run.argv[0].endswith("slurm-ft"):  # such as `apptainer exec` or `ssh`, which may start it anywhere
+        return Surroundings(None, has_same_files=False, has_same_environment=False)
     directory = start.directory
-    has_same_files = start.has_same_files and not run.conditional
-    changes_variables = any(name == "PATH" or name.startswith("SLURM_FT_") for name in run.variables)
+    mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text) + run.before
+    substituted = {found[1] or found[2] for found in SUBSTITUTION.finditer(mentioned)}
+    has_same_files = start.has_same_files and not run.conditional and substituted <= QUERIES
+    changes_variables = re.search(r"\b(PATH|SLURM_FT_\w+)\+?=", mentioned) is not None
     has_same_environment = start.has_same_environment and not changes_variables and not run.conditional
     for command in earlier:
         name = command.argv[0]
@@ -59,12 +66,12 @@ def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command)
         activates = name in ("source", ".") and ACTIVATION.search(command.argv[-1]) is not None
         has_same_files = has_same_files and (name in INERT | ENVIRONMENT_MANAGERS or activates)
         has_same_environment = has_same_environment and name in INERT
-    mentioned = re.sub(r"(?<!\S)#.*", "", run.preceding_text)
     return Surroundings(directory, has_same_files, has_same_environment, mentioned)
 
 
 def _after_cd(directory: Path | None, command: Command) -> Path | None:
-    if command.argv[0] != "cd" or len(command.argv) != 2 or command.conditional or command.in_subshell:
+    may_have_no_effect = command.conditional or command.after_operator or command.in_subshell
+    if command.argv[0] != "cd" or len(command.argv) != 2 or may_have_no_effect:
         return None
     known = {"HOME": str(Path.home()), "SLURM_SUBMIT_DIR": str(Path.cwd())}
     target = os.path.expanduser(KNOWN_DIRECTORY.sub(lambda variable: known[variable[1]], command.argv[1]))

@@ -40,6 +40,7 @@ class Command:
         prefixes: The words such as `exec` that precede it.
         variables: The script's variables at this point.
         conditional: Whether it is inside an `if`, a `case` or a function.
+        after_operator: Whether it follows `&&` or `||`.
         in_loop: Whether it is inside a loop.
         in_subshell: Whether it is inside parentheses or a pipeline.
         background: Whether it runs with `&`.
@@ -53,6 +54,7 @@ class Command:
     prefixes: tuple[str, ...]
     variables: Mapping[str, str] = field(compare=False)
     conditional: bool
+    after_operator: bool
     in_loop: bool
     in_subshell: bool
     background: bool
@@ -121,6 +123,7 @@ class _Place(NamedTuple):
     """What a node's ancestors and siblings say about it. The fields are those of `Command`."""
 
     conditional: bool = False
+    after_operator: bool = False
     in_loop: bool = False
     in_subshell: bool = False
     background: bool = False
@@ -173,6 +176,7 @@ def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
             child,
             _Place(
                 conditional=place.conditional or node.type in _BRANCHES,
+                after_operator=place.after_operator or types[index] in ("&&", "||"),
                 in_loop=place.in_loop or node.type in _LOOPS,
                 in_subshell=place.in_subshell or node.type in _SUBSHELLS,
                 background=place.background or types[index + 2] == "&",

@@ -13,7 +13,7 @@ from slurm_ft.errors import LaunchError, TryAgain, UsageError
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.srun_command import allocation_from
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.batch_step import folder_in_job
+from slurm_ft.submit.batch_step import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, head_address, local_placement
 from slurm_ft.util.files import write_json
 
@@ -134,6 +134,8 @@ def test_sequential_programs_get_separate_run_folders(tmp_path: Path) -> None:
     names = " ".join(begin(program).root.name for program in "abcab")
     assert names == "x-7 x-7.2 x-7.3 x-7 x-7.2"
     assert begin("d", job_id="8").root.name == "x-7"  # where that run is refused
+    mark_skipped(begin("a", job_id="9"), "9")  # a later job of a chain
+    assert begin("b", job_id="9").root.name == "x-7.2"
     write_json(begin("a").again, {"after": "7", "job_id": "7", "how": "requeued"})
     with pytest.raises(TryAgain, match="is being requeued"):
         begin("b")

@@ -54,7 +54,15 @@ def submit(tmp_path, monkeypatch):
         ("slurm-ft run --spares 3 -- python train.py", "refused", "needs 4 nodes"),
         ("slurm-ft run --replicas 2 --min-replicas 3 -- python train.py", "refused", "--min-replicas"),
         ("cd sub\nslurm-ft run -- python train.py", "refused", "/sub"),
+        ("A=$(scontrol show hostnames | head -1) B=`date`\nslurm-ft run -- python trian.py", "refused", "no script"),
         # What only the job can know
+        ("[ -d /x ] && cd sub\nslurm-ft run -- python train.py", "queued", ""),
+        ("cd sub || cd /tmp\nslurm-ft run -- python inner.py", "queued", ""),
+        ("uv run --directory sub slurm-ft run -- python inner.py", "queued", ""),
+        ("export SLURM_FT_IMAGE=docker://x\nslurm-ft run -- python other.py", "queued", ""),
+        ("slurm-ft run $OPTIONS -- python other.py", "warned", "no script"),
+        ("X=$(./make.sh)\nslurm-ft run -- python other.py", "warned", "no script"),
+        ("SLURM_FT_CONFIG=x.toml slurm-ft run --preset ours -- python train.py", "warned", "other settings"),
         ("cd $SLURM_SUBMIT_DIR/sub\nslurm-ft run -- python inner.py", "queued", ""),
         ("cd $SCRATCH\nslurm-ft run -- python other.py", "queued", ""),
         ("(cd sub; ls)\nslurm-ft run -- python train.py", "queued", ""),
@@ -128,6 +136,7 @@ def test_placeholders_expand_as_in_sbatch():
         (10, 2, 0, 3, 0, True),
         (10, 2, 0, 3, 75, False),  # the chain goes on
         (20, 0, 0, 3, 0, False),  # submitted again, perhaps with more steps
+        (20, 2, 0, 3, 0, False),  # the earlier tasks of this array have failed before they started the run
         (20, 2, 2, 2, 0, True),  # only the task that was skipped
         (20, 1, 0, 3, 0, False),  # its own folder
     ],

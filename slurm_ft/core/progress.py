@@ -261,7 +261,8 @@ class RunProgress:
             entry.step = batch.train[1]
         if batch.last_loss:
             entry.loss_step, entry.loss = batch.last_loss
-        elif batch.loss is not None and entry.loss_step is None:  # the mean of the batch, which has no step
+        elif batch.loss is not None:  # earlier releases recorded only the mean of the batch, which has no step
+            entry.loss_step = None
             entry.loss = batch.loss
         if batch.tokens is not None:
             entry.tokens = batch.tokens

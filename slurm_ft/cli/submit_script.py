@@ -68,6 +68,8 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     ]
     lines = run.parse_options(script.run_args, f"{script.path}, # SLURM_FT lines")
     own, program = _parse_run_line(script)
+    if run_line.has_alternatives(script.text) and "nodes" in script.options:
+        own = {name: None if name in SIZE_OPTIONS else value for name, value in own.items()}
     effective = lines | own | {name: options[name] for name in typed}
     run_dir = _run_dir(script, options, effective)
     nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS), (lines | own).get("spares") or 0)
@@ -103,8 +105,8 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
     warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
     warn(*warnings, launch, arrays.check(job_options, run_dir, options["chain"]))
-    if "run_dir" in effective and effective["run_dir"] is None:
-        warn(f"the shell computes the script's --run-dir, so {run_dir} is used instead; write a path, with %a or %j")
+    if "run_dir" not in typed:
+        warn(_check_run_dirs(script, own, run_dir))
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
     _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
     if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
@@ -126,7 +128,8 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     if detect_launcher(program) == "srun":
         srun, program = srun_syntax.split(program[1:], unexpanded=True)
     command = program if srun is None or not program else ("srun", *program)
-    validation.check_run_line(run.run_command, given, command, _certain_nodes(script), surroundings)
+    nodes = None if run_line.has_alternatives(script.text) else _certain_nodes(script)
+    validation.check_run_line(run.run_command, given, command, nodes, surroundings)
     is_elsewhere = any("container" in name or name == "chdir" for name in srun or ())
     has_image = "image" in given or "SLURM_FT_IMAGE" in surroundings.mentioned
     if is_elsewhere or has_image or config.settings(os.environ, Path.cwd()).defaults().get("image"):
@@ -135,6 +138,23 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
     has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
     return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
+
+
+def _check_run_dirs(script: Script, own: dict[str, Any], run_dir: str) -> str:
+    """All runs of the job get `run_dir`, so that `submit` can follow them. Returns a warning if the script asks for
+    other folders, and raises UsageError if one training could resume from the state of another."""
+    folders = run_line.run_dirs(script.text)
+    if own.get("run_dir") and run_line.has_alternatives(script.text) and len(set(folders)) > 1:
+        raise UsageError(
+            f"only the job can know which of the run folders in {script.path} it needs",
+            "pass that one to `slurm-ft submit --run-dir`, or submit the script with sbatch",
+        )
+    remedy = "pass --run-dir to `slurm-ft submit`, or submit the script with sbatch"
+    if "run_dir" in own and own["run_dir"] is None:
+        return f"the shell computes the script's --run-dir, so {run_dir} is used instead; {remedy}"
+    if ignored := next((folder for folder in folders[1:] if folder not in ("", folders[0])), ""):
+        return f"the script's runs use {run_dir}, {run_dir}.2 and so on, and not {ignored}; sbatch would keep that"
+    return ""
 
 
 def _certain_nodes(script: Script) -> int | None:

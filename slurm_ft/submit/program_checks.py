@@ -85,6 +85,8 @@ def _missing_executable(command: Sequence[str]) -> Iterator[Problem]:
     name = expand_titan(command, sys.executable)[0]
     if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
         yield Problem("`titan` needs torchtitan, which is not installed", install_hint("torchtitan"), True)
+    elif shutil.which(name) is None and name.endswith(".py") and os.path.isfile(name):
+        yield Problem(f"there is no program `{name}` here", f"write `python {name}`", True)
     elif shutil.which(name) is None:
         yield Problem(f"there is no program `{name}` here", "check its spelling, the PATH and loaded modules", True)
 
@@ -122,7 +124,7 @@ def _syntax_error(command: Sequence[str], is_certain: bool) -> Iterator[Problem]
                 compile(script.read_bytes(), str(script), "exec", dont_inherit=True)
     except SyntaxError as error:
         version = f"{sys.version_info.major}.{sys.version_info.minor}"
-        hint = "correct it" if is_certain or _is_this_python(command) else f"as read by Python {version}"
+        hint = "correct it" if is_certain else f"as read by Python {version}"
         yield Problem(f"{script}, line {error.lineno or 1}, has a syntax error: {error.msg}", hint, is_certain)
     except (OSError, ValueError, RecursionError, MemoryError):
         return

@@ -11,6 +11,7 @@ from slurm_ft.submit.scripts.shell import Command
 
 _NAME = re.compile(r"slurm[-_]ft\b", re.IGNORECASE)
 _RUN = re.compile(r"""slurm[-_]ft["'}]*\s+run\b""", re.IGNORECASE)
+_RUN_DIR = re.compile(r"--run-dir[= ](\S+)")
 
 
 class RunLine(NamedTuple):
@@ -43,9 +44,26 @@ def shell_outlives_run(text: str) -> bool:
 
 def first_run_line(text: str) -> RunLine | None:
     """Returns the first `slurm-ft run OPTIONS -- PROGRAM`, or None if there is none in that form."""
-    for command in run_commands(text)[:1]:
-        for index in range(2, len(command.words)):
-            args = command.words[index:]
-            if command.words[index - 1] == "run" and _NAME.search(command.words[index - 2]) and "--" in args:
-                return RunLine(command, args[: args.index("--")], args[args.index("--") + 1 :])
+    commands = run_commands(text)
+    return as_run_line(commands[0]) if commands else None
+
+
+def as_run_line(command: Command) -> RunLine | None:
+    for index in range(2, len(command.words)):
+        args = command.words[index:]
+        if command.words[index - 1] == "run" and _NAME.search(command.words[index - 2]) and "--" in args:
+            return RunLine(command, args[: args.index("--")], args[args.index("--") + 1 :])
     return None
+
+
+def has_alternatives(text: str) -> bool:
+    """Returns whether the script may take another `slurm-ft run` in place of its first."""
+    commands = run_commands(text)
+    return len(commands) > 1 and (commands[0].conditional or commands[0].after_operator)
+
+
+def run_dirs(text: str) -> list[str]:
+    """Returns the `--run-dir` of each `slurm-ft run` as written, or '' for one without."""
+    lines = filter(None, map(as_run_line, run_commands(text)))
+    matches = (_RUN_DIR.search(" ".join(line.options)) for line in lines)
+    return [found[1].strip("\"'") if found else "" for found in matches]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path, PurePath
@@ -39,6 +41,7 @@ def script_warnings(script: Script, warning: int) -> list[str]:
 def submission_warnings(script: Script) -> list[str]:
     """Returns the warnings that are of use only before the queue."""
     warnings = [_missing_log_directory(script, name) for name in ("output", "error")]
+    warnings += [_syntax_error(script), _broken_continuation(script)]
     if "wait" in script.options:
         warnings.append(
             f"{script.path} has --wait: output appears only after the job ends; remove it to follow the run"
@@ -46,6 +49,25 @@ def submission_warnings(script: Script) -> list[str]:
     if script.components > 1:
         warnings.append(f"{script.path} asks for a heterogeneous job: the run uses only its first component")
     return list(filter(None, warnings))
+
+
+def _syntax_error(script: Script) -> str:
+    """Bash has the last word, because tree-sitter rejects some valid scripts. It runs the commands before the error."""
+    is_bash = re.match(r"#!\S*[/ ](env )?(ba)?sh\b", script.text) is not None
+    if is_bash and not shell.is_valid(script.text):
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            argv = ["bash", "-n", "-O", "extglob", "--", str(script.path)]
+            result = subprocess.run(argv, capture_output=True, text=True, errors="replace", timeout=10, check=False)
+            return result.stderr.partition("\n")[0] if result.returncode else ""
+    return ""
+
+
+def _broken_continuation(script: Script) -> str:
+    broken = (command for command in run_line.run_commands(script.text) if re.search(r"\s\\[ \t]+$", command.source))
+    command = next(broken, None)
+    if command is None:
+        return ""
+    return f"{script.path}, line {command.line}: a space after `\\` ends the `slurm-ft run` command early; remove it"
 
 
 def _ignored_directives(script: Script) -> str:

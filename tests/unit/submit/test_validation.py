@@ -77,6 +77,15 @@ def submit(tmp_path, monkeypatch):
         ("slurm-ft run -- python /local/other.py", "warned", "no script"),
         ("module load python\nslurm-ft run -- python broken.py", "warned", "syntax error"),
         ("module load site\nslurm-ft run --preset ours -- python train.py", "warned", "other settings"),
+        ("case $1 in a) slurm-ft run --replicas 8 -- true;; *) slurm-ft run -- true;; esac", "queued", ""),
+        ("if x; then slurm-ft run --spares 3 -- true; else slurm-ft run -- true; fi", "queued", ""),
+        ("if true; then\nslurm-ft run -- python train.py", "warned", "syntax error"),
+        ("slurm-ft run \\ \n -- python train.py", "warned", "a space after"),
+        ("slurm-ft run -- train.py", "warned", "write `python train.py`"),
+        # Several folders
+        ("if x; then slurm-ft run --run-dir a -- true; else slurm-ft run --run-dir b -- true; fi", "refused", "which"),
+        ("if x; then slurm-ft run --run-dir a -- true; else slurm-ft run --run-dir=a -- false; fi", "queued", ""),
+        ("slurm-ft run --run-dir a -- true\nslurm-ft run --run-dir b -- true", "warned", "and not b"),
         # Arrays
         ("#SBATCH --array=0-3%1\nslurm-ft run --run-dir runs/a -- python train.py", "warned", "they are a chain"),
         ("#SBATCH --array=0-3\nslurm-ft run --run-dir runs/a-%A_%a -- python train.py", "queued", "runs/a-7_<N>"),

@@ -39,7 +39,7 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
 
 def _how_to_resume(status: RunStatus) -> str:
     if status.ended == EXIT_TRY_AGAIN:
-        return "the run can be resumed: requeue it, or submit it again with the same --run-dir"
+        return "the run can be resumed: unless it is in the queue again, submit it again with the same --run-dir"
     return "to resume the run, submit it again with the same --run-dir" if status.ended in STOP_CODES else ""
 
 
@@ -47,15 +47,20 @@ def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str:
     backend = backend_of(status.cluster)
     if backend.is_one_machine or len({host for row in status.replicas for host in row.hosts}) < 2:
         return ""  # no other node to compare with
-    # An error that no restart has cured is more likely the program's, also if only one rank raises it.
-    suspicious = (each for each in incidents if each.outcome == "healed" or not each.cause.startswith("exit "))
-    hosts = Counter(incident.host for incident in suspicious if incident.host and not incident.injected)
+    hosts = Counter(incident.host for incident in incidents if _may_be_due_to_node(incident))
     if len(incidents) < 3 or not hosts:
         return ""
     host, count = hosts.most_common(1)[0]
     if count < 3 or count * 2 <= len(incidents):
         return ""
     return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {backend.exclude_hint(host)}"
+
+
+def _may_be_due_to_node(incident: Incident) -> bool:
+    """An exception is more likely the program's, also if only one rank raises it, unless it is of a known kind."""
+    is_known_error = incident.failure is not None and bool(incident.failure.cause)
+    is_exception = incident.cause.startswith("exit ") and not is_known_error
+    return bool(incident.host) and not incident.injected and not is_exception
 
 
 def _given_up(ledger: Ledger) -> str:

@@ -21,6 +21,8 @@ def cause(incident: Incident) -> str:
     is_refusal = incident.cause == REFUSED  # its node is not at fault
     names_node = incident.host in text.words(incident.what)
     where = f" on {incident.host}" if incident.host and not names_node and not is_refusal else ""
+    if where and ": " in incident.what:  # it would read as a part of the exception's message
+        where = f" ({where.lstrip()})"
     return f"{incident.what}{where}{' (injected)' if incident.injected else ''}"
 
 
@@ -54,7 +56,9 @@ def last_failure_lines(ledger: Ledger) -> list[str]:
     incident = last(ledger.incidents.all)
     if incident is None:
         return []
-    return [text.clean(f"{heading('last', incident, ledger)}: {cause(incident)}; {outcome(incident)}")]
+    has_ended_earlier_job = incident.outcome != "healed" and incident not in ledger.incidents.of_job
+    ending = "in an earlier job" if has_ended_earlier_job else outcome(incident)
+    return [text.clean(f"{heading('last', incident, ledger)}: {cause(incident)}; {ending}")]
 
 
 def heading(ordinal: str, incident: Incident, ledger: Ledger) -> str:

@@ -98,7 +98,7 @@ class LastWrite:
             found = await self._background.start_writes()
             self._found = found or self._found
             if self._writes and self._failing_since is None:
-                self._supervisor.note(f"waiting for the keepers to write {describe(self._writes[0].manifest)}")
+                self._supervisor.note(f"writing {describe(self._writes[0].manifest)}")
             while any(write.is_running for write in self._writes):
                 await asyncio.sleep(POLL_INTERVAL)
             failed = [write for write in self._writes if write.place is None]

@@ -101,7 +101,7 @@ class MemoryRelease:
         if write is None:
             return
         if write.is_running:
-            self.supervisor.note(f"after an OOM kill, waiting for the keepers to write {describe(manifest)}")
+            self.supervisor.note(f"after an OOM kill, writing {describe(manifest)}")
         while write.is_running and not self._has_stalled(write) and not self.supervisor.state.stop:
             await asyncio.sleep(POLL_INTERVAL)
         if self.supervisor.state.stop:

@@ -24,7 +24,12 @@ SNAPSHOT = "since_snapshot"
     [
         (TRAINER, TWO_NODES, ["nothing", "nothing", CHECKPOINT], ""),
         (TRAINER, replace(TWO_NODES, spares=0), ["nothing", "nothing", CHECKPOINT], "--spares 1"),
-        (TRAINER, replace(TWO_NODES, spares=0, requested_spares=2), ["nothing", "nothing", CHECKPOINT], "2 is left"),
+        (
+            TRAINER,
+            replace(TWO_NODES, spares=0, requested_spares=2),
+            ["nothing", "nothing", CHECKPOINT],
+            "no spare node is left",
+        ),
         (TRAINER, replace(TWO_NODES, nodes=1), ["nothing", CHECKPOINT, CHECKPOINT], "the only node"),
         (TRAINER, ONE_RANK, [CHECKPOINT] * 3, "a single rank has no survivor"),
         (NO_SAVES, ONE_RANK, ["everything"] * 3, "--save-every"),

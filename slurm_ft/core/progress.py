@@ -68,8 +68,9 @@ class ReplicaProgress:
     attempt: int = 0
     step: int | None = None
     loss: float | None = None
-    """The last loss of this attempt."""
+    """The last loss of the attempt that has reached `step`."""
     loss_step: int | None = None
+    is_of_earlier_attempt: bool = False
     tokens: int | None = None
     step_facts: dict[str, int] = field(default_factory=dict)
     """The values of STEP_FACTS that this attempt has reported."""
@@ -208,8 +209,7 @@ class RunProgress:
         entry.attempt = attempt
         entry.unrecorded = False
         entry.member = None
-        entry.loss = None
-        entry.loss_step = None
+        entry.is_of_earlier_attempt = True
         entry.optimizer_steps.clear()
         entry.step_facts.clear()
 
@@ -233,6 +233,7 @@ class RunProgress:
         """Records a progress report from time `t` (0 if unknown)."""
         entry = self.of(replica)
         entry.made_at = t
+        _forget_earlier_loss(entry)
         for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
             if (value := read(message, name)) is not None:
                 setattr(entry, name, value)
@@ -257,6 +258,7 @@ class RunProgress:
         """Records a batch of commit votes of the replica's current attempt."""
         entry = self.of(replica)
         entry.votes[entry.attempt] = entry.votes.get(entry.attempt, 0) + len(batch)
+        _forget_earlier_loss(entry)
         if batch.train:
             entry.step = batch.train[1]
         if batch.last_loss:
@@ -283,3 +285,11 @@ class RunProgress:
         if entry.loss_step not in (None, entry.step):
             sample["loss_step"] = entry.loss_step
         return sample | entry.step_facts | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})
+
+
+def _forget_earlier_loss(entry: ReplicaProgress) -> None:
+    """A new attempt has other weights, so its steps must not be shown with the loss of the one before."""
+    if entry.is_of_earlier_attempt:
+        entry.is_of_earlier_attempt = False
+        entry.loss = None
+        entry.loss_step = None

@@ -53,7 +53,7 @@ class ReplicaRow:
         attempt: The current attempt, counting from 1. Each start of the replica's ranks is an attempt.
         restarts: The number of restarts.
         committed: The number of sync steps (torchft steps) that it committed in the current job.
-        loss: The last loss that its current attempt reported. May be NaN or infinite.
+        loss: The last loss of the attempt that has reached `step`. May be NaN or infinite.
         tokens: The number of tokens that it has trained on.
         phase: The phase that rank 0 last reported, such as `train` or `checkpoint`.
         since: When it entered its current state, as a Unix time.

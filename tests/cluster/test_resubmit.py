@@ -21,7 +21,7 @@ def test_script_resumes_right_after_scancel_kill(submit, tmp_path):
     first.wait_until(lambda: last_save(first.run))
     script = tmp_path / "job.sbatch"
     header = f"#!/bin/bash\n#SBATCH --nodes=2 --output={tmp_path}/job.out\n"
-    script.write_text(f"{header}exec slurm-ft run -- python other.py --lr $LR\n")
+    script.write_text(f"{header}exec slurm-ft run -- python {PROGRAMS}/pair.py --lr $LR\n")
     assert "--force-resume" in submit(str(script)).finish(2)
     script.write_text(f"{header}exec slurm-ft run -- python {PROGRAMS}/resumes.py --steps 1\n")
     job_id = first.events(Kind.RUN_STARTED)[0].data["job_id"]

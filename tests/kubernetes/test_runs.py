@@ -120,7 +120,7 @@ def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit
     try:
         failover = job.until(Kind.HEAD_STARTED, None, lambda event: event.data["before"] == node)
         job.until(Kind.COMMIT, None, lambda event: event.t > failover.t)
-        assert f"node: {node}" in job.slurm_ft("report", str(job.folder))
+        assert f"the head on {node} was lost" in job.slurm_ft("report", str(job.folder))
         job.slurm_ft("stop", str(job.folder))
         wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends despite the lost node")
     finally:

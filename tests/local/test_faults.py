@@ -66,7 +66,7 @@ def test_impossible_injections_are_rejected_with_a_reason(run: Run) -> None:
     refused = {
         ("--replica=0", "--kind=srun"): "a local run has no srun",
         ("--replica=0", "--kind=kill", "--rank=7"): "is not running",
-        ("--kind=kill",): "select one with --replica",
+        ("--kind=kill", "--rank=7"): "is not running",
         ("--replica=9", "--kind=hang"): "has no replica 9",
     }
     for options, text in refused.items():

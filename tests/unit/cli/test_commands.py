@@ -183,6 +183,12 @@ def test_inject_rejects_unknown_kinds(folder: Path, kind: str) -> None:
     assert "is not a known fault kind" in result.stderr
 
 
+def test_inject_needs_a_replica_if_there_are_several(folder: Path) -> None:
+    running(folder)
+    result = call(folder, "inject", "live-1", "--kind", "kill")
+    assert (result.exit_code, "select one with --replica" in result.stderr) == (2, True)
+
+
 def test_inject_into_a_run_that_has_ended_fails_with_a_hint(folder: Path) -> None:
     result = call(folder, "inject", "--replica", "2", "--kind", "kill")
     assert result.exit_code == 1

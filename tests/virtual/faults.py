@@ -141,7 +141,6 @@ class Faults:
                 hardware.full_folder = cluster.paths.root.parent if kind == "full-disk" else cluster.paths.jit
                 return [partial(setattr, hardware, "full_folder", None)]
             case ["no-memory"]:
-                self._loop.judge.has_lacked_memory = True
                 hardware.without_memory.add(host)
                 return [partial(hardware.without_memory.discard, host)]
             case ["slurmctld"]:

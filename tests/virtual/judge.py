@@ -63,6 +63,7 @@ class Fault:
     is_active: bool = False
     updates: int = 0  # since its end
     resumed_at: float = math.inf  # the time of the first of those
+    is_past: bool = False  # training had resumed when the next fault struck
 
     @property
     def may_stop_copies(self) -> bool:
@@ -87,7 +88,8 @@ class Judge:
         self._could_overwrite = False
         self._quiet_since = -math.inf  # when training went on after the last fault of a node
         self._checked_lines: set[tuple[float, str]] = set()
-        self.has_lacked_memory = False
+        self._attempt_has_lacked_memory = False
+        self._earlier_lines = 0  # those of the kernel's history before the attempt
         self.is_stop_requested = False
 
     # The ranks
@@ -112,6 +114,8 @@ class Judge:
         self._steps = dict.fromkeys(map(str, range(self._cluster.spec.replica.ranks)), step)
         self._kept = Kept(kept)
         self._ranks = [this_process()]
+        self._attempt_has_lacked_memory = any(fault.kind == "no-memory" for fault in self.faults)
+        self._earlier_lines = len(self._kernel.history)
 
     def updated(self, mark: Mark) -> None:
         if mark.attempt != self._attempt:
@@ -147,11 +151,14 @@ class Judge:
 
     def _check_loss(self, step: int) -> None:
         harmful = [fault for fault in self.faults if fault.host]
+        if len({fault.host for fault in harmful}) > 1:
+            harmful = [fault for fault in harmful if not fault.is_past]
         is_two_nodes = len(harmful) > 1 and any(fault.isolates_head for fault in harmful)
         if not self.faults or is_two_nodes or len({fault.host for fault in harmful}) > 1:
             return
         statement = self._statement_for((harmful or self.faults)[-1])
-        is_withdrawn = any("the final state cannot be saved" in line for line in self._kernel.history)
+        attempt_lines = self._kernel.history[self._earlier_lines :]
+        is_withdrawn = any("the final state cannot be saved" in line for line in attempt_lines)
         if statement is None or is_withdrawn:
             return
         ranks = {fault.rank for fault in harmful}
@@ -173,7 +180,7 @@ class Judge:
 
     def _check_protection(self) -> None:
         statement = self._statement()
-        if statement is None or self.has_lacked_memory:
+        if statement is None or self._attempt_has_lacked_memory:
             return
         advice = "; ".join(statement.data["advice"])
         assert not re.search("are off|is unavailable", advice), f"a fault has ended the protection: {advice}"
@@ -190,7 +197,10 @@ class Judge:
         self.check()
         fault.at = self._cluster.now
         fault.statement = self._statement()
+        for earlier in self.faults:
+            earlier.is_past = earlier.updates > 0
         self.faults.append(fault)
+        self._attempt_has_lacked_memory |= fault.kind == "no-memory"
         yield
         if fault.host:
             self._kept = self._find_kept(min if self._loop.script.has_snapshots else max, self._doubtful_hosts())

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tests.virtual.keep_loop import KeepLoop
 
 UPDATES_AFTER_FAULT = 3
-"""A fault is over once it has ended, and all ranks have made this many updates."""
+"""A fault is over once it has ended, and all ranks have made this many updates under a controller."""
 RECOVERY_SECONDS = 10.0
 """The time of training after which the protection must have recovered from a fault."""
 SIGTERM_PATIENCE = 15.0
@@ -125,7 +125,7 @@ class Judge:
             return
         for fault in self.faults:
             if not fault.is_active:
-                fault.updates += 1
+                fault.updates += self._can_revise_statement()
                 fault.resumed_at = min(fault.resumed_at, self._kernel.now)
             if fault.may_stop_copies and not fault.is_active:
                 self._quiet_since = max(self._quiet_since, fault.resumed_at)
@@ -141,6 +141,12 @@ class Judge:
 
     def _statement(self) -> Event | None:
         return next(reversed(self._cluster.events(Kind.PROTECTION)), None)
+
+    def _can_revise_statement(self) -> bool:
+        """Only a controller logs what the ranks report about the cost of a fault."""
+        newest = self._cluster.events(Kind.CONTROLLER_STARTED)[-1]
+        controller = self._kernel.processes[newest.data["pid"]]
+        return controller.alive and not controller.stopped
 
     def _statement_for(self, fault: Fault) -> Event | None:
         """Ranks do not wait for the controller when they report what an earlier fault has cost."""
@@ -198,7 +204,7 @@ class Judge:
         fault.at = self._cluster.now
         fault.statement = self._statement()
         for earlier in self.faults:
-            earlier.is_past = earlier.updates > 0
+            earlier.is_past = earlier.updates > 1  # the first may have been under way
         self.faults.append(fault)
         self._attempt_has_lacked_memory |= fault.kind == "no-memory"
         yield

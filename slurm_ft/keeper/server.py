@@ -76,6 +76,9 @@ class _StopRequested(Exception):
 
 
 def _raise_stop(*_: object) -> None:
+    """Raises only once: Slurm signals both the keeper and its parent, which passes the signal on."""
+    for number in STOP_SIGNALS:
+        signal.signal(number, lambda *_: None)
     raise _StopRequested
 
 

@@ -7,6 +7,7 @@ libraries do not link to CUDA, ROCm or libfabric.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -21,6 +22,8 @@ PLATFORMS = ("host", "cuda", "rocm")
 ALWAYS = ("host", "fabric")
 OLDEST_HIP = (7, 0)
 TIMEOUT = 300
+REASONS = "not_built.json"
+"""Beside the libraries: why each of the others is missing. pip hides the build's output, so `check -v` shows this."""
 
 # The C++ runtime is linked statically, because torch and conda ship other versions of it.
 FLAGS = ("-std=c++17", "-fPIC", "-fvisibility=hidden", "-Wall", "-Wextra", "-pthread")
@@ -152,14 +155,21 @@ def build(folder: Path, environ: Mapping[str, str], log: Callable[[str], None] =
         (folder / file_name(platform)).unlink(missing_ok=True)
     if mode == "off":
         log("native libraries: off")
+        _record_reasons(folder, dict.fromkeys(SOURCES, "SLURM_FT_NATIVE was off"))
         return []
     try:
         return _build(folder, environ, log, mode == "required")
     except BuildError as error:
+        _record_reasons(folder, dict.fromkeys(SOURCES, str(error)))
         if mode == "required":
             raise
         log(f"native libraries: {error}")
         return []
+
+
+def _record_reasons(folder: Path, reasons: Mapping[str, str]) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / REASONS).write_text(json.dumps(reasons), encoding="utf-8")
 
 
 def _build(folder: Path, environ: Mapping[str, str], log: Callable[[str], None], required: bool) -> list[Path]:
@@ -181,12 +191,16 @@ def _build(folder: Path, environ: Mapping[str, str], log: Callable[[str], None],
     with ThreadPoolExecutor(len(plan)) as pool:
         errors = list(pool.map(attempt, plan))
     paths = []
+    reasons = dict.fromkeys(SOURCES, f"GPU_PLATFORM was {named}")
     for library, error in zip(plan, errors, strict=True):
         if error is None:
+            del reasons[library.platform]
             log(f"native library {library.platform}: built")
             paths.append(folder / file_name(library.platform))
         elif required and (library.platform in ALWAYS or library.platform in named):
             raise error
         else:
             log(f"native library {library.platform}: not built: {error}")
+            reasons[library.platform] = str(error)
+    _record_reasons(folder, reasons)
     return paths

@@ -15,6 +15,7 @@ from slurm_ft import env
 from slurm_ft.cli import common
 from slurm_ft.cli.memory_options import memory_options
 from slurm_ft.core.memory import Workload, gigabytes
+from slurm_ft.core.spec import CONTAINER_RUNTIMES
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
@@ -27,11 +28,15 @@ CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""
 COLLECTIVES_TIMEOUT = 30.0
 """Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
+TRAINING_PARTS = ("ddp", "fsdp1", "fsdp2", "offload", "replicas", "trainer", "zero")
+"""The names in training_check/parts.py. A node's health check must not spend time on importing that."""
+TRAINING_ONLY = {"only", "image", "binds", "container_runtime", "environment", "no_zygote"}
+ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json", "hosts"}
 
 
 @common.command(
     "check",
-    examples=("slurm-ft check --node", "slurm-ft check --all --hosts      (in a job)"),
+    examples=("slurm-ft check --all --hosts      (in a job)", "slurm-ft check --training         (in a job)"),
 )
 @click.option(
     "--node", is_flag=True, help="Check GPUs, /dev/shm, resource limits and leftover processes. This is the default."
@@ -48,13 +53,31 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option(
     "--versions", is_flag=True, help="Print the versions of the Python on PATH and its libraries, and test them."
 )
-@click.option("--python", metavar="PATH", help="Like --versions, for the Python of another environment.")
+@click.option(
+    "--python",
+    metavar="PATH",
+    help="Like --versions, for the Python of another environment. With --training, the Python of the ranks.",
+)
+@click.option(
+    "--training",
+    is_flag=True,
+    help="Train small models on all nodes of this job, or on this machine, with and without slurm-ft. Kill ranks, and "
+    "compare the weights and the speed. Takes about ten minutes.",
+)
+@click.option("--only", type=click.Choice(TRAINING_PARTS), multiple=True,
+              help="With --training: run only this part. Repeatable.")  # fmt: skip
+@click.option("--image", metavar="IMAGE", help="With --training: as for `slurm-ft run`.")
+@click.option("--bind", "binds", multiple=True, metavar="SRC[:DEST[:ro]]", help="With --training: as for `run`.")
+@click.option("--container-runtime", type=click.Choice(CONTAINER_RUNTIMES), help="With --training: as for `run`.")
+@click.option("--env", "environment", multiple=True, metavar="NAME=VALUE", help="With --training: as for `run`.")
+@click.option("--no-zygote", is_flag=True, help="With --training: as for `run`.")
 @click.option("--all", "all_areas", is_flag=True, help="Same as --node, --network and --storage.")
 @click.option(
     "--hosts", is_flag=True, help="Check every node of the current Slurm job and the connections between them."
 )
 @click.option("--gpus", type=click.IntRange(0), metavar="N",
-              help="Expected number of GPUs per node.  [default: from Slurm or the site settings]")  # fmt: skip
+              help="Expected number of GPUs per node, and with --training the number to use.  "
+                   "[default: from Slurm or the site settings]")  # fmt: skip
 @click.option(
     "--state",
     type=SIZE,
@@ -68,7 +91,8 @@ COLLECTIVES_TIMEOUT = 30.0
     "--shared", metavar="DIR", help="Directory that all nodes must share.  [default: the run folder, or RUNS]"
 )
 @click.option("--timeout", "seconds", type=POSITIVE_DURATION, default=CHECK_TIMEOUT, show_default=True,
-              help="Fail a check that takes longer than DURATION.")  # fmt: skip
+              help="Fail a check that takes longer than DURATION. With --training, the default is 5m "
+                   "for each training.")  # fmt: skip
 @click.option(
     "--verbose",
     "-v",
@@ -81,8 +105,13 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
 
     Prints nothing and exits with code 0 if the node is healthy. Otherwise prints one `ERROR: ...` line per problem and
     exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan and,
-    outside a job, about Slurm settings that reduce protection.
+    outside a job, about Slurm settings that reduce protection. --training prints a report.
     """
+    _reject_unused_options(options["training"])
+    if options["training"]:
+        from slurm_ft.cli.check_training import check_training
+
+        sys.exit(check_training(options, seconds if common.is_explicit("seconds") else None, as_json))
     areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
     python = options["python"] or (software.python_on_path() if options["versions"] else None)
     if python and options["hosts"]:
@@ -134,6 +163,17 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         for item in faults:
             click.echo(f"ERROR: {item['host']}: {item['fault']}" if item["host"] else f"ERROR: {item['fault']}")
     sys.exit(1 if faults else 0)
+
+
+def _reject_unused_options(is_training: bool) -> None:
+    for parameter in click.get_current_context().command.params:
+        name = parameter.name or ""
+        if not common.is_explicit(name):
+            continue
+        if name in TRAINING_ONLY and not is_training:
+            raise UsageError(f"{parameter.opts[0]} applies only to the training check", "add --training")
+        if is_training and name not in TRAINING_ONLY | ALSO_FOR_TRAINING:
+            raise UsageError(f"{parameter.opts[0]} does not apply to --training", "run it as a separate command")
 
 
 def _site_warnings() -> list[str]:

@@ -33,7 +33,7 @@ def execute(command: RankFault) -> None:
         while True:
             chunks.append(bytearray(b"x") * CHUNK_BYTES)  # writing makes the pages resident
     elif kind == "comm-abort":
-        _abort_communication()
+        abort_communication()
 
 
 _never = threading.Event()
@@ -47,7 +47,7 @@ def _wait(_: Any) -> int:
 _wait_forever = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait)
 
 
-def _abort_communication() -> None:
+def abort_communication() -> None:
     """Breaks the connections of each torchft Manager's process group, or else aborts torch's default group."""
     survivors = sys.modules.get("slurm_ft.train.replicas.survivors")
     distributed = sys.modules.get("torch.distributed")

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from slurm_ft.native.errors import NativeError
-from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, allowed, built, load
+from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, allowed, built, load, path_of
 from slurm_ft.node.gpus import Gpu, Holder, all_gpus, bus_id, holders
 from slurm_ft.node.nccl_plugins import Plugin, network_plugins
+from slurm_ft.util.installation import native_build_hint
 
 GIB = 1 << 30
 NO_FEATURES = Feature(0)
+BUILD_NEEDS = {
+    "rocm": "g++ and ROCm 7 or newer (`module load rocm`, or set ROCM_PATH)",
+    "cuda": "g++ and the CUDA toolkit (`module load cuda`, or set CUDA_HOME)",
+    "host": "g++",
+}
 
 
 @dataclass(frozen=True)
@@ -135,7 +142,7 @@ def device_info(library: Library, number: int) -> Device:
 
 def _probe_platform(name: str, environ: Mapping[str, str]) -> Platform:
     if name not in built(environ):
-        return Platform(name, "not built")
+        return Platform(name, _why_not_built(name, environ))
     try:
         library = load(name, environ)
         devices = tuple(device_info(library, number) for number in range(library.device_count()))
@@ -144,6 +151,15 @@ def _probe_platform(name: str, environ: Mapping[str, str]) -> Platform:
         return Platform(name, "", library.features, driver, collectives, parts, devices)
     except NativeError as error:
         return Platform(name, error.message.removeprefix(f"{name}: "))
+
+
+def _why_not_built(name: str, environ: Mapping[str, str]) -> str:
+    """Returns the reason that native/build.py has recorded, and the remedy."""
+    try:
+        reason = str(json.loads(path_of(name, environ).with_name("not_built.json").read_text())[name])
+    except (OSError, ValueError, KeyError):
+        reason = "the installation has not recorded why"
+    return f"not built: {' '.join(reason.split())}. It needs {BUILD_NEEDS[name]}. Then, {native_build_hint()}"
 
 
 def _platform_lines(platform: Platform) -> list[str]:

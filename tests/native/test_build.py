@@ -89,7 +89,7 @@ def test_compiler_error_fails_only_when_required(tmp_path: Path) -> None:
     environ = {"CXX": str(compiler), "GPU_PLATFORM": "host", "PATH": os.environ["PATH"]}
     assert build.build(tmp_path / "lib", environ, messages.append) == []
     assert "not built" in messages[0] and "cannot do it" in messages[0]
-    assert list((tmp_path / "lib").iterdir()) == []
+    assert [path.name for path in (tmp_path / "lib").iterdir()] == [build.REASONS]
     with pytest.raises(build.BuildError, match="cannot do it"):
         build.build(tmp_path / "lib", {**environ, "SLURM_FT_NATIVE": "required"}, messages.append)
 
@@ -152,6 +152,7 @@ def test_wheel_without_a_compiler_is_pure_python(tree: Path) -> None:
     with wheel(tree, CXX="no-such-compiler") as archive:
         assert archive.filename is not None and archive.filename.endswith("-py3-none-any.whl")
         assert {"slurm_ft/native/library.py", "slurm_ft/docs/install.md"} <= set(archive.namelist())
+        assert b"no C++ compiler" in archive.read(f"slurm_ft/native/lib/{build.REASONS}")
         assert not [name for name in archive.namelist() if name.endswith(".so")]
 
 

@@ -23,8 +23,23 @@ def test_report_names_each_platform() -> None:
 def test_report_without_libraries(tmp_path: Path) -> None:
     summary = report({"SLURM_FT_NATIVE_LIB": str(tmp_path)})
     assert summary.chosen == ""
-    assert {platform.missing for platform in summary.platforms} == {"not built"}
-    assert "rocm: not built" in summary.lines()
+    assert all(platform.missing.startswith("not built: the installation has not") for platform in summary.platforms)
+
+
+@pytest.mark.parametrize(
+    ("environ", "reason"),
+    [
+        ({"CXX": "no-such-compiler"}, "no C++ compiler"),
+        ({"CXX": "false", "GPU_PLATFORM": "host"}, "GPU_PLATFORM was host"),
+        ({"CXX": "false"}, "no HIP headers"),
+        ({"SLURM_FT_NATIVE": "off"}, "SLURM_FT_NATIVE was off"),
+    ],
+)
+def test_report_says_why_the_rocm_library_was_not_built(environ, reason, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(toolchain.build, "hip_version", lambda include: None)
+    toolchain.build.build(tmp_path, environ, lambda text: None)
+    (line,) = (line for line in report({"SLURM_FT_NATIVE_LIB": str(tmp_path)}).lines() if line.startswith("rocm: "))
+    assert line.startswith(f"rocm: not built: {reason}") and "module load rocm" in line
 
 
 @pytest.mark.parametrize("platform", ["cuda", "rocm"])

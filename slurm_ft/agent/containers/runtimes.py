@@ -42,8 +42,9 @@ REMOTE = "docker://"
 """Prefix of images that are pulled from a registry if the node does not have them."""
 
 FABRIC = "/dev/infiniband"
-GPU_FLAGS = {"rocm": ("--rocm",), "cuda": ("--nv",)}
-"""Apptainer's flags for each GPU platform."""
+GPU_FLAGS = {"cuda": ("--nv",)}
+"""NVIDIA's user-space driver must match the host's. AMD's is part of the image, and the container has the host's /dev:
+`--rocm` would only put the host's libraries before those of the image."""
 
 
 @dataclass(frozen=True)

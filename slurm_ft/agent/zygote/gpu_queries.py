@@ -1,7 +1,8 @@
 """Answers the questions that imports ask about the GPUs, so that the zygote need not initialize them.
 
-Packages such as torchao choose their kernels by the compute capability. A child process looks that up and exits. Any
-other use of a GPU reaches the real driver, and preloader.py then rejects the import.
+Packages such as torchao choose their kernels by the compute capability. A child process looks that up and exits. It
+also counts the GPUs, if torch cannot do that without the driver. Any other use of a GPU reaches the real driver, and
+preloader.py then rejects the import.
 
 Like preloader.py, this module needs only the standard library.
 """
@@ -15,7 +16,7 @@ import json
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -24,6 +25,8 @@ from slurm_ft.train.patches import import_hooks
 MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 IDENTITY = ("uuid", "pci_")
 """Properties that name a single GPU, and so differ between ranks."""
+COUNTERS = ("_device_count_amdsmi", "_device_count_nvml")
+"""With these, `torch.cuda.device_count` avoids the driver. They return -1 if their library is missing or fails."""
 
 
 class _Properties:
@@ -40,27 +43,44 @@ class _Properties:
 
 _handed_out: weakref.WeakSet[_Properties] = weakref.WeakSet()
 _originals: dict[FunctionType, Any] = {}
+_counters: dict[str, Callable[[], int]] = {}
 
 
-@functools.cache
-def _shared_properties() -> dict[str, Any]:
-    """Returns {} if the driver fails."""
+def _ask_in_child(question: Callable[[], Any]) -> Any:
+    """Returns None if the driver fails."""
     reader, writer = os.pipe()
     pid = os.fork()
     if not pid:
         try:
-            os.write(writer, json.dumps(_ask_driver()).encode())
+            _restore()
+            os.write(writer, json.dumps(question()).encode())
         finally:
             os._exit(0)
     os.close(writer)
     with open(reader, "rb") as pipe:
         answer = pipe.read()
     os.waitpid(pid, 0)
-    return dict(json.loads(answer or "{}"))
+    return json.loads(answer or "null")
 
 
-def _ask_driver() -> dict[str, Any]:
-    _restore()
+def _count(counter: Callable[[], int]) -> int:
+    count = counter()
+    return count if count >= 0 else _count_with_masks(*map(os.environ.get, MASKS))
+
+
+@functools.cache
+def _count_with_masks(*masks: str | None) -> int:
+    """The masks are only the key of the cache."""
+    count = _ask_in_child(sys.modules["torch"]._C._cuda_getDeviceCount)
+    return -1 if count is None else int(count)
+
+
+@functools.cache
+def _shared_properties() -> dict[str, Any]:
+    return _ask_in_child(_read_shared_properties) or {}
+
+
+def _read_shared_properties() -> dict[str, Any]:
     for name in MASKS:  # the zygote has the mask of the first rank
         os.environ.pop(name, None)
     cuda = sys.modules["torch.cuda"]
@@ -116,12 +136,18 @@ def _install(torch: ModuleType) -> None:
             original = function.__code__
             function.__code__ = stub.__code__
             _originals.setdefault(function, original)
+    for name in COUNTERS:  # torch looks these up in its module, and nobody else uses them
+        if hasattr(torch.cuda, name) and name not in _counters:
+            _counters[name] = getattr(torch.cuda, name)
+            setattr(torch.cuda, name, functools.partial(_count, _counters[name]))
 
 
 def _restore() -> None:
     while _originals:
         function, code = _originals.popitem()
         function.__code__ = code
+    while _counters:
+        setattr(sys.modules["torch.cuda"], *_counters.popitem())
 
 
 @contextlib.contextmanager

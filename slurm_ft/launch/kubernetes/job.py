@@ -183,7 +183,8 @@ def package_archive() -> bytes:
     Native libraries are omitted, since the image's platform may differ. So are the test clusters, the manual and what
     only Slurm needs, because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
     """
-    omitted = re.compile(r"__pycache__|\.so$|^slurm_ft/(testing|docs|sbatch_templates|submitit_plugin|monarch)\b")
+    packages = "testing|docs|sbatch_templates|submitit_plugin|monarch|training_check"
+    omitted = re.compile(rf"__pycache__|\.so$|^slurm_ft/({packages})\b")
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:
         archive.add(

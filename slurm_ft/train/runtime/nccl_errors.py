@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from slurm_ft.train.events import Event
-from slurm_ft.train.notices import warn
+from slurm_ft.train.notices import log_warning, warn
 from slurm_ft.train.patches import process_groups
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
@@ -81,6 +81,7 @@ def _abort_all(device: Any) -> None:
             group.abort()
 
     _aborted.set()
+    log_warning("the just-in-time checkpoint is slow, perhaps behind a blocked collective, so those are aborted")
     # An abort waits for the whole device, and so for the aborts of the other groups.
     for group in process_groups.nccl_groups():
         threading.Thread(target=abort, args=(group,), name="slurm-ft abort", daemon=True).start()

@@ -11,6 +11,7 @@ lib.resize.restype = c_bool
 lib.resize.argtypes = lib.pin.argtypes = c_void_p, c_long
 lib.replay.argtypes = lib.unpin.argtypes = (c_void_p,)
 lib.set_capacity.argtypes = (c_long,)
+lib.spin.argtypes = (c_double,)
 lib.set_lag.argtypes = c_double, c_double
 
 

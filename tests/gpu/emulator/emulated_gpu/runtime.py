@@ -14,6 +14,7 @@ from emulated_gpu import PERSONALITY
 from emulated_gpu.library import lib
 
 DEVICES = 2
+CLOCK_RATE = 2e9
 MEMORY = int(os.environ.get("EMULATED_GPU_MEMORY", PERSONALITY.memory))
 driver = SimpleNamespace(pid=None, initialized_at="", rng=[bytes(16)] * DEVICES)
 
@@ -149,6 +150,7 @@ def install(_):
         "setDevice": set_device,
         "setStream": set_stream,
         "synchronize": torch.accelerator.synchronize,
+        "sleep": lambda cycles: lib.spin(cycles / CLOCK_RATE),
         "getDefaultStream": lambda device: (0, device, 1),
         "getCurrentStream": lambda device: (torch._C._accelerator_getStream(device).stream_id, device, 1),
         "getCurrentRawStream": lambda device: None,
@@ -162,7 +164,6 @@ def install(_):
         _maybe_exchange_device=distinct(lib.set_device),
         _is_in_bad_fork=in_bad_fork,
         _device_count_nvml=lambda: DEVICES,
-        _device_count_amdsmi=lambda: DEVICES,
         _get_device_properties=device_properties,
         Stream=Stream,
         Event=Event,

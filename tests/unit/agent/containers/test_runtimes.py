@@ -31,7 +31,7 @@ def spec(*command: str, image: str = "docker://rocm/pytorch", runtime: str = "",
 
 def test_apptainer_gets_gpus_and_a_clean_environment() -> None:
     argv = runtimes.apptainer_prefix("apptainer", "/images/a.sif", BINDS, "rocm")
-    assert " ".join(argv) == "apptainer exec --cleanenv --rocm --bind /work:/work --bind /data:/mnt:ro /images/a.sif"
+    assert " ".join(argv) == "apptainer exec --cleanenv --bind /work:/work --bind /data:/mnt:ro /images/a.sif"
     assert "--nv" in runtimes.apptainer_prefix("singularity", "a.sif", BINDS, "cuda")
 
 

@@ -1,0 +1,141 @@
+"""Starts one script of the check with `slurm-ft run`, and reads what its run folder says."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from slurm_ft import env
+from slurm_ft.core import commits
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.errors import RunFailed
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.processes import die_with_parent
+
+PROGRAMS = Path(__file__).with_name("programs")
+RECORD = re.compile(r"^training check: (\{.*\})$", re.MULTILINE)
+"""A line from `record` in programs/workload.py."""
+NOTICE = re.compile(r"^slurm-ft(?:: warning| zygote| agent)?: (?!resuming from )(.+)$", re.MULTILINE)
+"""Ranks, zygotes and agents write such a line when they take a fallback."""
+STOP_TIMEOUT = 120.0
+
+RUN = (sys.executable, "-P", "-c", "from slurm_ft.cli import main; main()", "run")
+# These runs must neither requeue the user's job, nor send the user's notifications.
+OPTIONS = ("--name=check", "--no-requeue", "--on-event=", "--save-every=off", "--save-within=10s")
+PLAIN = ("--no-hooks", "--no-zygote", "--keeper=off", "--restarts-in-place=0", "--restarts-by-step=0")
+"""With these, slurm-ft only starts the ranks, and runs no code in them."""
+
+
+class Record(NamedTuple):
+    """A line that a script has written, and the rank that has written it."""
+
+    replica: int
+    attempt: int
+    rank: int
+    data: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What a run has left. `error` is why it has failed, or ""."""
+
+    error: str
+    events: Sequence[Event] = ()
+    records: Sequence[Record] = ()
+    notices: Sequence[str] = ()
+
+    def recorded(self, kind: str) -> list[Record]:
+        """Returns the records in the order of replicas, attempts and ranks."""
+        return [each for each in self.records if each.data["kind"] == kind]
+
+    def logged(self, kind: Kind) -> list[Event]:
+        return [event for event in self.events if event.kind is kind]
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """Runs scripts in `python`, each within `timeout` seconds. `options` are the user's, for `slurm-ft run`."""
+
+    python: str
+    options: Sequence[str]
+    timeout: float
+
+    def run(self, folder: Path, options: Sequence[str], script: str, *arguments: str) -> Outcome:
+        """Raises RunFailed if the run does not end. Then nothing else may start on its GPUs."""
+        command = [self.python, str(PROGRAMS / script), *arguments]
+        argv = [*RUN, f"--run-dir={folder}", *OPTIONS, *self.options, *options, "--", *command]
+        log = folder.with_name(f"{folder.name}.log")
+        with log.open("w") as output:
+            head = subprocess.Popen(
+                argv,
+                env=_environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,  # Ctrl-C reaches it only through `_stop`
+                preexec_fn=die_with_parent(os.getpid(), signal.SIGINT),
+            )
+        try:
+            code = head.wait(self.timeout)
+        except subprocess.TimeoutExpired:
+            code = None
+        finally:
+            _stop(head)
+        paths = RunPaths(folder)
+        events = list(commits.expand(read(paths.events))) if paths.events.exists() else []
+        error = ""
+        if code is None:
+            error = f"it has not ended within {self.timeout:g} s"
+        elif code:
+            error = _cause(events, log) or f"it has ended with exit code {code}"
+        return Outcome(error, events, _records(paths), _notices(paths))
+
+
+def _environment() -> dict[str, str]:
+    """The options in the job's script are those of the user's own run. And these kills say nothing about the nodes."""
+    environ = {name: value for name, value in os.environ.items() if name not in (env.OPTIONS, env.SIGNAL, env.CHAIN)}
+    return environ | {env.LINES: "", env.SHARE_RECORDS: "no"}
+
+
+def _stop(head: subprocess.Popen[bytes]) -> None:
+    """It sends no SIGKILL: another node would take over the run, and cancel the user's job at its end."""
+    head.send_signal(signal.SIGINT)
+    try:
+        head.wait(STOP_TIMEOUT)
+    except subprocess.TimeoutExpired:
+        raise RunFailed(
+            f"a training of the check has not stopped within {STOP_TIMEOUT:g} s",
+            "a GPU or the file system may hang: end this job",
+        ) from None
+
+
+def _cause(events: Sequence[Event], log: Path) -> str:
+    """Prefers a rank's exception to the kills, which are the check's own."""
+    failures = [event.data for event in events if event.kind is Kind.RANK_FAILED]
+    crashes = [str(each["what"]) for each in failures if each.get("signal") != "SIGKILL"]
+    endings = [str(event.data["why"]) for event in events if event.kind is Kind.RUN_ENDED]
+    refusals = re.findall(r"^error: (.+)$", log.read_text(errors="replace"), re.MULTILINE | re.IGNORECASE)
+    return next(iter(crashes + endings + refusals), "")
+
+
+def _records(paths: RunPaths) -> list[Record]:
+    records = []
+    for log in paths.root.glob("replicas/*/attempt_*/*.log"):
+        if log.stem.isdigit():
+            origin = int(log.parents[1].name), int(log.parent.name.removeprefix("attempt_")), int(log.stem)
+            records += [Record(*origin, json.loads(line)) for line in RECORD.findall(log.read_text(errors="replace"))]
+    return sorted(records, key=lambda each: each[:3])
+
+
+def _notices(paths: RunPaths) -> list[str]:
+    logs = sorted(paths.root.glob("replicas/**/*.log"))
+    return list(dict.fromkeys(line for log in logs for line in NOTICE.findall(log.read_text(errors="replace"))))

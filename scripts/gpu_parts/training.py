@@ -1,18 +1,16 @@
-"""Checks ranks on a GPU: keeper state, forking, state transfer, training, and the node's health check.
+"""Checks ranks on a GPU: live keeper state, state transfer, `titan`, and the node's health check.
 
 If torch has no usable GPU, each part runs on the CPU and reports that, which still tests the part itself.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import importlib.util
 import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -24,7 +22,6 @@ from datetime import timedelta
 from functools import cache, partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
 
 from gpu_parts.common import MIB, Children, Needs, ensure, part, rate
 
@@ -112,71 +109,6 @@ def state_of_a_killed_rank(name: str, size: int) -> str:
     return require_gpu(device, f"killed at step {step} and resumed there with bitwise equal results; {took:.1f} s")
 
 
-# --- ranks from a fork ---------------------------------------------------------------------------------------------
-
-
-async def fork_ranks(folder: Path, device: str) -> str:
-    """Forks a rank that holds the GPU, a concurrent second rank, and a third after killing the first."""
-    from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
-
-    pids: dict[int, int] = {}
-    exit_codes: dict[int, int] = {}
-    changed = asyncio.Event()
-
-    def record(of: dict[int, int], rank: int, value: int, *_: float) -> None:
-        of[rank] = value
-        changed.set()
-
-    async def until(predicate: Any) -> None:
-        while not predicate():
-            changed.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(0.1):
-                    await changed.wait()
-
-    def log(rank: int) -> Path:
-        return folder / f"{rank}.log"
-
-    command = [sys.executable, str(HERE / "forked_rank.py"), device]
-    environ = environment(WORLD_SIZE="1")
-    preloads = [ZygoteSpec([*command, *more], ["torch"], environ) for more in (["stay"], [])]
-    zygotes = [
-        ZygoteClient(each, partial(record, pids), partial(record, exit_codes), lambda: None) for each in preloads
-    ]
-    cpus = sorted(os.sched_getaffinity(0))
-    try:
-        staying, ending = zygotes
-        staying.fork(0, {**environ, "RANK": "0"}, str(log(0)), cpus)
-        await until(lambda: 0 in exit_codes or (log(0).exists() and "computed" in log(0).read_text()))
-        ensure(0 not in exit_codes, f"a forked rank exited with {exit_codes.get(0)}: {last_line(log(0))}")
-        start_time = time.perf_counter()
-        ending.fork(1, {**environ, "RANK": "1"}, str(log(1)), cpus)
-        await until(lambda: 1 in exit_codes)
-        ensure(exit_codes[1] == 0, f"a concurrent rank exited with {exit_codes[1]}: {last_line(log(1))}")
-        took = time.perf_counter() - start_time
-        os.kill(pids[0], signal.SIGKILL)
-        await until(lambda: 0 in exit_codes)
-        ending.fork(2, {**environ, "RANK": "2"}, str(log(2)), cpus)
-        await until(lambda: 2 in exit_codes)
-        ensure(exit_codes[2] == 0, f"the rank forked after a kill exited with {exit_codes[2]}: {last_line(log(2))}")
-    finally:
-        for zygote in zygotes:
-            zygote.close()
-    return f"concurrently and after a kill; {took:.2f} s from fork to exit"
-
-
-def last_line(log: Path) -> str:
-    return log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else "no output"
-
-
-@part
-def forked_ranks(name: str, size: int) -> str:
-    """Forks ranks from a process that has imported torch, as an in-place restart does."""
-    device = torch_device()
-    with tempfile.TemporaryDirectory() as folder:
-        return require_gpu(device, asyncio.run(fork_ranks(Path(folder), device)))
-
-
 # --- a peer's state ------------------------------------------------------------------------------------------------
 
 
@@ -233,8 +165,7 @@ def transport_of_a_state(name: str, size: int) -> str:
 
 
 CLI = "from slurm_ft.cli import main; main()"
-CLI_PACKAGES = ("zmq", "click", "jinja2")
-PACKAGES = ("torchtitan", "torchft", *CLI_PACKAGES)
+PACKAGES = ("torchtitan", "torchft", "zmq", "click", "jinja2")
 
 
 @part
@@ -271,52 +202,6 @@ def titan_with_a_kill(name: str, size: int) -> str:
     if device == "cpu":
         raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
     return details
-
-
-@part
-def ddp_with_kills(name: str, size: int) -> str:
-    """One of two DDP ranks is killed twice. No update is repeated, and weights and buffers equal plain PyTorch's."""
-    if missing := [package for package in CLI_PACKAGES if importlib.util.find_spec(package) is None]:
-        raise Needs(f"not installed: {', '.join(missing)}", missing[0])
-    import torch
-
-    device = "cuda" if torch.cuda.device_count() > 1 else "cpu"
-    program = str(HERE / "ddp_rank.py")
-    with tempfile.TemporaryDirectory() as folder:
-        plain = Path(folder, "plain.jsonl")
-        protected = Path(folder, "protected.jsonl")
-        run_without_slurm_ft(program, str(plain), "plain", device)
-        run = f"{folder}/run"
-        submit = ["submit", "--cluster", "local", "--replicas=1", "--ranks-per-node=2", "--run-dir", run]
-        command = [sys.executable, program, str(protected), "keep", device]
-        with started("-c", CLI, *submit, "--", *command) as process, canceled_on_error(run):
-            _, errors = process.communicate()
-        ensure(process.returncode == 0, f"the run ended with {process.returncode}: {errors.strip()[-300:]}")
-        kills = len(list(Path(folder).glob("killed-*")))
-        ensure(kills == 2, f"rank 0 was killed {kills} times instead of twice")
-        expected = records_of_rank_0(plain)
-        found = records_of_rank_0(protected)
-    ensure(found[:-1] == expected[:-1], f"updates were repeated: {[row['step'] for row in found[:-1]]}")
-    ensure(found[-1] == expected[-1], "the final weights or buffers differ from those of plain PyTorch")
-    details = f"no update lost, and bitwise equal to plain PyTorch {torch.__version__}"
-    if device == "cpu":
-        raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
-    return details
-
-
-def run_without_slurm_ft(*argv: str) -> None:
-    """Runs a program in two ranks."""
-    with socket.create_server(("127.0.0.1", 0)) as reservation:
-        port = str(reservation.getsockname()[1])
-    rank = partial(started, *argv, MASTER_ADDR="127.0.0.1", MASTER_PORT=port, WORLD_SIZE="2")
-    with rank(RANK="0", LOCAL_RANK="0") as first, rank(RANK="1", LOCAL_RANK="1") as second:
-        for process in (first, second):
-            _, errors = process.communicate()
-            ensure(process.returncode == 0, f"plain PyTorch fails: {errors.strip()[-300:]}")
-
-
-def records_of_rank_0(path: Path) -> list[dict[str, Any]]:
-    return [row for row in map(json.loads, path.read_text().splitlines()) if row["rank"] == 0]
 
 
 @contextmanager

@@ -23,13 +23,12 @@ from slurm_ft.health.node import NodeRequirements
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import POSITIVE_DURATION, SIZE
+from slurm_ft.training_check import PART_NAMES
 
 CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""
 COLLECTIVES_TIMEOUT = 30.0
 """Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
-TRAINING_PARTS = ("ddp", "fsdp1", "fsdp2", "offload", "replicas", "trainer", "zero")
-"""The names in training_check/parts.py. A node's health check must not spend time on importing that."""
 TRAINING_ONLY = {"only", "image", "binds", "container_runtime", "environment", "no_zygote"}
 ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json", "hosts"}
 
@@ -64,7 +63,7 @@ ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json
     help="Train small models on all nodes of this job, or on this machine, with and without slurm-ft. Kill ranks, and "
     "compare the weights and the speed. Takes about ten minutes.",
 )
-@click.option("--only", type=click.Choice(TRAINING_PARTS), multiple=True,
+@click.option("--only", type=click.Choice(PART_NAMES), multiple=True,
               help="With --training: run only this part. Repeatable.")  # fmt: skip
 @click.option("--image", metavar="IMAGE", help="With --training: as for `slurm-ft run`.")
 @click.option("--bind", "binds", multiple=True, metavar="SRC[:DEST[:ro]]", help="With --training: as for `run`.")

@@ -60,7 +60,8 @@ def check_training(options: Mapping[str, Any], timeout: float | None, as_json: b
 
 def _request(options: Mapping[str, Any], timeout: float) -> Request:
     settings = config.settings(os.environ, Path.cwd()).defaults()
-    site = settings if "SLURM_JOB_ID" in os.environ else {}  # as in `slurm-ft run`
+    is_in_job = "SLURM_JOB_ID" in os.environ
+    site = settings if is_in_job else {}  # as in `slurm-ft run`
     image = options["image"] or site.get("image", "")
     runtime = options["container_runtime"] or site.get("container_runtime", "")
     run_options = [f"--image={image}", f"--container-runtime={runtime}"] if image else []
@@ -71,6 +72,7 @@ def _request(options: Mapping[str, Any], timeout: float) -> Request:
     return Request(
         launcher=Launcher(python, run_options, timeout),
         parent=Path(options["shared"] or settings.get("runs", "runs")),
+        is_in_job=is_in_job,
         gpus=options["gpus"],
         image=image,
         container_runtime=runtime,

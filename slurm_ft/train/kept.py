@@ -26,7 +26,9 @@ import torch
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.registry import check_version
 from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.recovery.candidate import LIVE, SNAPSHOT
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
@@ -90,6 +92,9 @@ def keep(
     if every is not None and every < 0:
         raise UsageError(f"`every` is {every}", "pass a positive number of steps, or None")
     automatic.note_keep()
+    if has_old_torch():
+        check_version("torch")
+        mode = "off"
     modules = [model] if isinstance(model, torch.nn.Module) else list(model)
     optimizers: list[Any] = list(optimizer) if _is_several(optimizer) else [optimizer]
     sources = _find_sources(modules, optimizers, extra or {}, tensors, manager, sync)
@@ -175,6 +180,8 @@ def _create(
         protection.update(kept.owner, reason=f"snapshots are off: {why}", remedy=MORE_CHECKPOINTS)
     elif jit is not None and wrappers:
         watch_jit(jit, kept.owner)
+    elif has_old_torch():
+        protection.update(kept.owner, reason="this torch is too old for `keep`", remedy="use a newer one")
     elif not modes and not uses_torchft:
         protection.update(kept.owner, reason=NO_KEEPER, remedy=USE_KEEPER)
     return kept

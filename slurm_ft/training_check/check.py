@@ -32,6 +32,7 @@ class Request:
     Attributes:
         launcher: Starts the scripts.
         parent: A directory that all nodes share.
+        is_in_job: Whether to train on the nodes of the current Slurm job, and not on this machine.
         gpus: The number of GPUs to use on each node, or None for all.
         image: The container image, or "".
         container_runtime: Its runtime, or "" for the default.
@@ -39,6 +40,7 @@ class Request:
 
     launcher: Launcher
     parent: Path
+    is_in_job: bool
     gpus: int | None = None
     image: str = ""
     container_runtime: str = ""
@@ -49,11 +51,10 @@ class TrainingCheck:
 
     def __init__(self, request: Request) -> None:
         """Raises SlurmFTError if it cannot run here."""
-        if int(os.environ.get("SLURM_STEP_NUM_TASKS") or 1) > 1:
+        if request.is_in_job and int(os.environ.get("SLURM_STEP_NUM_TASKS") or 1) > 1:
             raise UsageError("--training starts its own job steps on all nodes", "run it once, without srun")
         self._request = request
-        self._is_in_job = "SLURM_JOB_ID" in os.environ
-        self._nodes = len(allocation_placement(os.environ).hosts) if self._is_in_job else 1
+        self._nodes = len(allocation_placement(os.environ).hosts) if self._request.is_in_job else 1
         self._runtime = choose_runtime(request.image, request.container_runtime)[0] if request.image else ""
         self._has_logs = False
         try:
@@ -72,7 +73,7 @@ class TrainingCheck:
 
     def survey(self) -> Site:
         """Raises RunFailed if torch does not run on all nodes, or lacks GPUs that the job has."""
-        cluster = "slurm" if self._is_in_job else "local"
+        cluster = "slurm" if self._request.is_in_job else "local"
         options = (*parts.layout(cluster, 1, self._nodes, 1), *PLAIN)
         outcome = self._request.launcher.run(self.folder / "survey", options, "survey.py")
         names = {each.name for each in dataclasses.fields(Node)}
@@ -85,7 +86,7 @@ class TrainingCheck:
                 "reach the directory of --shared",
             )
         node = min(nodes, key=lambda each: each.gpus)
-        is_on_node = not self._is_in_job or "SLURMD_NODENAME" in os.environ  # salloc may stay on the login node
+        is_on_node = not self._request.is_in_job or "SLURMD_NODENAME" in os.environ  # salloc may stay on the login node
         return Site(
             cluster=cluster,
             nodes=self._nodes,
@@ -110,7 +111,7 @@ class TrainingCheck:
 
     def describe(self, site: Site) -> dict[str, str]:
         try:
-            slurm = "{}.{:02}".format(*SlurmClient().version()) if self._is_in_job else ""
+            slurm = "{}.{:02}".format(*SlurmClient().version()) if self._request.is_in_job else ""
         except SlurmFTError:
             slurm = "unknown"
         return {name: self.redact(text) for name, text in report.describe_site(site, slurm, self._runtime).items()}

@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -121,10 +121,15 @@ def _stop(head: subprocess.Popen[bytes]) -> None:
 def _cause(events: Sequence[Event], log: Path) -> str:
     """Prefers a rank's exception to the kills, which are the check's own."""
     failures = [event.data for event in events if event.kind is Kind.RANK_FAILED]
-    crashes = [str(each["what"]) for each in failures if each.get("signal") != "SIGKILL"]
+    crashes = [_describe_crash(each) for each in failures if each.get("signal") != "SIGKILL"]
     endings = [str(event.data["why"]) for event in events if event.kind is Kind.RUN_ENDED]
     refusals = re.findall(r"^error: (.+)$", log.read_text(errors="replace"), re.MULTILINE | re.IGNORECASE)
     return next(iter(crashes + endings + refusals), "")
+
+
+def _describe_crash(failure: Mapping[str, Any]) -> str:
+    exception = str(failure.get("traceback") or "").strip().rpartition("\n")[2]
+    return ": ".join(filter(None, (failure["what"], re.sub(r"^\[rank\d+\]: ", "", exception))))
 
 
 def _records(paths: RunPaths) -> list[Record]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from slurm_ft.train.patches.versions import is_old_torch
 from slurm_ft.train.recovery.memory.schedule import ASSUMED_BYTES_PER_SECOND, PAUSE_FACTOR
 from slurm_ft.training_check.launch import PLAIN
 
@@ -67,6 +68,7 @@ class Node:
     versions: Mapping[str, str] = field(default_factory=dict)
     system: str = ""
     wrappers: Sequence[str] = ()
+    has_cpu_events: bool = True  # FSDP2 on CPUs needs them, and torch 2.6 has none
     gpus: int = 0
     gpu_name: str = ""
     is_integrated: bool = False
@@ -123,9 +125,12 @@ class Obstacle(NamedTuple):
 
 def obstacle(part: Part, site: Site) -> Obstacle | None:
     """Returns why the part cannot run here."""
+    if is_old_torch(site.node.versions["torch"]):
+        return Obstacle("this torch is too old for slurm-ft to save a state", "see `slurm-ft docs install`")
     if missing := [name for name in part.needs if name not in (*site.node.versions, *site.node.wrappers)]:
         return Obstacle(f"the ranks' Python has no {missing[0]}", "if you use it, run the check in its environment")
-    if part.needs_gpu and not site.gpus:
+    needs_gpu = part.needs_gpu or ("fully_shard" in part.needs and not site.node.has_cpu_events)
+    if needs_gpu and not site.gpus:
         return Obstacle("it needs a GPU", "run the check in a job with GPUs")
     if part.store is not Store.OTHER_REPLICA:
         return None

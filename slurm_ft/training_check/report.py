@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import slurm_ft
+from slurm_ft.observe.text import plural
 from slurm_ft.training_check.parts import Site
 from slurm_ft.training_check.verdict import Result
 from slurm_ft.util.units import format_bytes
@@ -35,7 +36,7 @@ def describe_site(site: Site, slurm_version: str, container: str) -> dict[str, s
     return {
         "versions": ", ".join(f"{name} {version}" for name, version in versions.items() if version),
         "system": node.system + (f", in a container of {container}" if container else ""),
-        "hardware": f"{_count(site.nodes, 'node')} with {devices}; {_count(site.ranks, 'rank')}",
+        "hardware": f"{plural(site.nodes, 'node')} with {devices}; {plural(site.ranks, 'rank')}",
     }
 
 
@@ -62,7 +63,7 @@ def _figure_lines(figures: Mapping[str, Any]) -> Iterator[str]:
     plain = figures["plain_step_seconds"]
     yield f"step time: {1e3 * step:.0f} ms, {step / plain:.2f} times the plain training's {1e3 * plain:.0f} ms"
     for seconds, repeated in zip(figures["recovery_seconds"], figures["repeated_updates"], strict=True):
-        yield f"recovery: {seconds:.1f} s from the kill to the next update; {_count(repeated, 'update')} repeated"
+        yield f"recovery: {seconds:.1f} s from the kill to the next update; {plural(repeated, 'update')} repeated"
     if figures["has_survived_abort"]:
         yield "aborted all-reduce: the step was repeated, without a restart"
     if interval := figures.get("snapshot_interval"):
@@ -78,6 +79,8 @@ def summary(results: Sequence[Result], seconds: float, uses_gpu: bool) -> str:
     counts = f"{verdicts['passed']} passed, {len(failed)} failed, {verdicts['skipped']} skipped in {seconds:.0f} s"
     if failed:
         return f"ERROR: {', '.join(failed)} failed ({counts})"
+    if not verdicts["passed"]:
+        return f"ERROR: no part can run here ({counts})"
     return counts + ("" if uses_gpu else ". No GPU was tested")
 
 
@@ -91,7 +94,3 @@ def result_json(result: Result) -> dict[str, Any]:
         "problems": [problem._asdict() for problem in result.problems],
         "remedy": result.remedy,
     }
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.protection import lines_of
+from slurm_ft.observe.text import plural
 from slurm_ft.training_check.launch import Outcome
 from slurm_ft.training_check.parts import Obstacle, Plan, Store
 
@@ -83,7 +84,7 @@ def _problems(plan: Plan, protected: Outcome, figures: dict[str, Any]) -> Iterat
     replicas = 2 if plan.store is Store.OTHER_REPLICA else 1
     restarts = len(protected.logged(Kind.RANKS_STARTED)) - replicas
     if restarts != kills or len(figures["recovery_seconds"]) != kills:
-        yield Problem("fault", f"{len(figures['recovery_seconds'])} of {kills} kills have led to {restarts} restarts")
+        yield Problem("fault", f"the ranks have restarted {plural(restarts, 'time')} for {plural(kills, 'kill')}")
     if plan.task["abort_step"] and not figures["has_survived_abort"]:
         yield Problem("fault", "the aborted all-reduce has not failed")
     difference = figures["weight_difference"]
@@ -99,7 +100,7 @@ def _problems(plan: Plan, protected: Outcome, figures: dict[str, Any]) -> Iterat
         statements = protected.logged(Kind.PROTECTION)
         causes = [each.data["advice"][0] for each in statements if not each.data["protected"] and each.data["advice"]]
         cause = f": {causes[0]}" if causes else ""
-        yield Problem("loss", f"a kill has cost {repeated} updates, but may cost at most {allowed}{cause}")
+        yield Problem("loss", f"a kill has cost {plural(repeated, 'update')}, but may cost at most {allowed}{cause}")
 
 
 def _detours(plan: Plan, protected: Outcome) -> Iterator[str]:

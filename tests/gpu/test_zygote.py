@@ -66,6 +66,19 @@ def test_frameworks_are_preloaded_without_opening_a_device(tmp_path):
         assert result == {"imported": [], "sum": 3, "ranks": [rank] * 3, "cache": str(tmp_path / "cache")}
 
 
+def test_import_may_count_amd_gpus_without_amdsmi(tmp_path):
+    (tmp_path / "kernels.py").write_text(
+        "import torch\nanswers = [torch.cuda.is_available(), torch.cuda.device_count()]"
+    )
+    source = """
+import json, sys
+preloaded = "kernels" in sys.modules
+import kernels, torch
+print(json.dumps([preloaded, kernels.answers, torch.ones(3, device="cuda").sum().item()]))
+"""
+    assert run_ranks(tmp_path, "rocm", source, ["kernels"]) == [[True, [True, 2], 3]] * 2
+
+
 def test_import_that_starts_the_driver_is_left_to_the_ranks(tmp_path, capfd):
     (tmp_path / "kernels.py").write_text("import torch\ntorch._C._cuda_getDeviceCount()")
     source = """

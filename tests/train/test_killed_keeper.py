@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from slurm_ft.keeper import server
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train.recovery.memory.snapshot_store import Policy, SnapshotStore
@@ -48,3 +49,16 @@ def test_snapshots_go_to_the_new_keeper(tmp_path):
         task.send_signal(signal.SIGHUP)
         assert task.wait(60) == 0
     assert not path.exists()
+
+
+def test_second_stop_signal_does_not_interrupt_the_cleanup():
+    """Slurm signals the keeper and its parent, which passes the signal on."""
+    before = {number: signal.signal(number, server._raise_stop) for number in server.STOP_SIGNALS}
+    try:
+        with pytest.raises(server._StopRequested):
+            signal.raise_signal(signal.SIGHUP)
+        for number in server.STOP_SIGNALS:
+            signal.raise_signal(number)
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

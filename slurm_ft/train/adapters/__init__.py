@@ -12,6 +12,7 @@ from types import ModuleType
 
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.versions import has_old_torch
 from slurm_ft.train.runtime import automatic
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
@@ -27,10 +28,14 @@ def install() -> None:
 
 
 def _place_resume_marker(_: ModuleType) -> None:
+    if has_old_torch():
+        return
     with applying("trainer"):
         importlib.import_module(f"{__name__}.resume_marker").place()
 
 
 def _install(adapter: str, framework: ModuleType) -> None:
+    if has_old_torch():
+        return
     with applying(adapter):
         importlib.import_module(f"{__name__}.{adapter}").install(framework)

@@ -16,6 +16,9 @@ def never_compile(function: Callable[..., Any]) -> None:
     @applying("uncompiled_hooks")
     def exempt(torch: ModuleType) -> None:
         frames = torch._C._dynamo.eval_frame  # `torch.compiler.disable` would import dynamo, which takes seconds
+        if not hasattr(frames, "set_code_exec_strategy"):  # torch 2.6 can exempt only the function itself
+            frames.skip_code(function.__code__)
+            return
         skip = frames._FrameAction.SKIP
         frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 

@@ -59,10 +59,16 @@ class StepCounter:
 counter = StepCounter()
 
 
+def _is_compiling(torch: Any) -> bool:
+    """Looks at each call, because the hooks are installed before torch has imported its `compiler`."""
+    is_public = hasattr(torch, "compiler") and hasattr(torch.compiler, "is_compiling")  # from torch 2.3
+    return bool(torch.compiler.is_compiling() if is_public else torch._utils.is_compiling())
+
+
 @applying("updates")
 def _hook_before_step(module: ModuleType) -> None:
     def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
-        if not module.torch.compiler.is_compiling():  # stay out of torch.compile's trace
+        if not _is_compiling(module.torch):  # stay out of torch.compile's trace
             before_update.emit(optimizer, counter.count(optimizer))
 
     module.register_optimizer_step_pre_hook(hook)
@@ -71,7 +77,7 @@ def _hook_before_step(module: ModuleType) -> None:
 @applying("updates")
 def _hook_after_step(module: ModuleType) -> None:
     def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
-        if not module.torch.compiler.is_compiling():
+        if not _is_compiling(module.torch):
             after_update.emit(counter.steps)
 
     _count_steps()

@@ -14,7 +14,7 @@ from slurm_ft.train.patches.wrapping import require, wrap
 def around_creation(module: Any, create: Callable[[Callable[[], Any]], Any]) -> None:
     """Creates each process group through `create(original)`. `module` is torch.distributed.distributed_c10d."""
     require(module._world, "pg_map")
-    require(sys.modules["torch"]._C._distributed_c10d, "ErrorType")  # without it, nobody would notice an error
+    require(module, "get_backend_config")
 
     def wrapper(original: Any, *args: Any, **kwargs: Any) -> Any:
         return create(lambda: original(*args, **kwargs))
@@ -35,6 +35,11 @@ def nccl_groups() -> list[Any]:
         except (KeyError, RuntimeError, ValueError):  # another thread is creating or destroying it
             continue
     return groups
+
+
+def can_report_errors() -> bool:
+    """Returns whether `error_of` works, which it does from torch 2.7."""
+    return hasattr(sys.modules["torch"]._C._distributed_c10d, "ErrorType")
 
 
 def error_of(group: Any) -> str:

@@ -9,7 +9,7 @@ import re
 import sys
 
 SUPPORTED_VERSIONS = {
-    "torch": ("2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16"),
+    "torch": tuple(f"2.{minor}" for minor in range(6, 17)),
     "torchft": ("0.2.0",),
     "torchtitan": ("0.3.0", "0.4.0"),
     "datasets": ("4.7",),
@@ -21,7 +21,14 @@ SUPPORTED_VERSIONS = {
 }
 """A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7, but not its prereleases.
 
-These decide only what gets a warning. What is protected depends on what a package has, never on its version."""
+These decide only what gets a warning. What is protected depends on what a package has, except for OLDEST_TORCH."""
+
+OLDEST_TORCH = (2, 6)
+"""The code that saves a training state needs this one. In an older one, it would fail only once it uses a GPU."""
+OLD_TORCH_LIMITS = (
+    "slurm-ft restarts and requeues the program, but `keep` and the adapters for Trainer and Lightning are off, so it "
+    "resumes only from checkpoints that it loads itself"
+)
 
 AT_RISK = {
     "torch": "restarts in place and the detection of diverged weights may not work",
@@ -67,8 +74,19 @@ def untested_warning(package: str, version: str | None) -> str:
     patterns = (rf"{re.escape(prefix)}(\.\d+)*(\.post\d+)?(\+.*)?" for prefix in SUPPORTED_VERSIONS[package])
     if version is None or re.fullmatch("|".join(patterns), version):
         return ""
+    if package == "torch" and is_old_torch(version):
+        return f"torch version {version} is older than {SUPPORTED_VERSIONS[package][0]}: {OLD_TORCH_LIMITS}"
     risk = f": {AT_RISK[package]}" if package in AT_RISK else ""
     return f"{package} version {version} is untested (supported: {describe_supported(package)}){risk}"
+
+
+def has_old_torch() -> bool:
+    """Returns whether this process's torch is too old for slurm-ft to save a training state. `check_version` warns."""
+    return is_old_torch(find_version("torch"))
+
+
+def is_old_torch(version: str | None) -> bool:
+    return (_series(version) or OLDEST_TORCH) < OLDEST_TORCH
 
 
 def _series(version: str | None) -> tuple[int, int] | None:

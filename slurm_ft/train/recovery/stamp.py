@@ -13,7 +13,6 @@ import os
 from collections.abc import Iterable, Mapping
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.train.notices import warn
@@ -22,6 +21,7 @@ from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.runtime.collectives import ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import fingerprint
+from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.train.state.fingerprint import Fingerprint
 from slurm_ft.train.world import identity
 

@@ -32,6 +32,10 @@ ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MODES_THAT_END_THE_PROCESS = ("1", "3")
 POLL_INTERVAL = 0.25
 DESCRIPTIONS = {"TIMEOUT": "a collective has timed out"}
+TORCH_HANDLES_ERRORS = (
+    "this torch does not report NCCL errors to slurm-ft, and may end a survivor before it has written its just-in-time "
+    "checkpoint; torch 2.7 and newer do"
+)
 
 failed: Event[Callable[[], None]] = Event()
 """Its subscribers save the rank's state before it ends. They may take any time."""
@@ -80,6 +84,8 @@ def _abort_all(device: Any) -> None:
             sys.modules["torch"].cuda.set_device(device)
             group.abort()
 
+    if not process_groups.can_report_errors():  # torch would take the abort for an error, and end the rank
+        return
     _aborted.set()
     log_warning("the just-in-time checkpoint is slow, perhaps behind a blocked collective, so those are aborted")
     # An abort waits for the whole device, and so for the aborts of the other groups.
@@ -103,6 +109,11 @@ def environment(values: Mapping[str, str]) -> Iterator[None]:
 def _create(original: Callable[[], Any]) -> Any:
     if not _may_take_over():
         return original()
+    if not process_groups.can_report_errors():  # nobody would notice an error, so torch must go on handling them
+        result = original()
+        if process_groups.nccl_groups():
+            warn("nccl_errors", TORCH_HANDLES_ERRORS)
+        return result
     with environment({ERROR_HANDLING: "0"}):
         result = original()
     group = result[0] if isinstance(result, tuple) else result

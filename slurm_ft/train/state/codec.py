@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.torch_internals import dtensor_spec
 from slurm_ft.train.state.chunks import on_gpu
+from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.wire.peer_stream import TransportError
 
 TAG = "~"

@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.ddp import synchronized_parameters
 from slurm_ft.train.patches.torch_internals import ScalerState, fsdp1_replica_groups, trained_parameters
 from slurm_ft.train.runtime import collectives, weights
+from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.train.state.shards import Stateful, local, parameters_of
 from slurm_ft.train.state.tensor_bytes import is_plain
 from slurm_ft.train.state.training_state import TrainingState

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.torch_internals import (
     dtensor_shard,
@@ -18,6 +17,7 @@ from slurm_ft.train.patches.torch_internals import (
     map_tensors,
 )
 from slurm_ft.train.runtime import gpu
+from slurm_ft.train.state.dtensor import DTensor
 
 State = dict[str, Any]
 Stateful = Any

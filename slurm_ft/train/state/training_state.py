@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.deepspeed import partition
 from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards, reshard, trained_parameters
@@ -22,6 +21,7 @@ from slurm_ft.train.runtime import gpu
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.codec import UnsupportedValue
 from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.train.state.module_state import ModuleState
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.shards import State, Stateful, local, local_shard, module_buffers, parameters_of, sharded_like

@@ -31,11 +31,9 @@ def version_of(package: str) -> str | None:
         return "unknown"
 
 
-def has_fsdp(name: str) -> bool:
-    try:
-        return hasattr(importlib.import_module("torch.distributed.fsdp"), name)
-    except ImportError:
-        return False
+def fsdp_wrappers() -> list[str]:
+    fsdp = importlib.import_module("torch.distributed.fsdp")
+    return [name for name in ("FullyShardedDataParallel", "fully_shard") if hasattr(fsdp, name)]
 
 
 def seconds_on_gpu(launch: Any) -> float:
@@ -83,7 +81,8 @@ def main() -> None:
         "node",
         versions={name: version for name, version in versions.items() if version},
         system=f"Linux {platform.release()} on {platform.machine()}",
-        wrappers=[name for name in ("FullyShardedDataParallel", "fully_shard") if has_fsdp(name)],
+        wrappers=fsdp_wrappers(),
+        has_cpu_events=hasattr(getattr(torch.cpu, "Stream", None), "record_event"),
         **(describe_gpu() if has_gpu else {}),
     )
 

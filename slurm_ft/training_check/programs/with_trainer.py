@@ -39,7 +39,9 @@ def main() -> None:
     )
     # Seven steps make an epoch, so that the resume must also find its place in a later one.
     data = [{"inputs": row} for number in range(7 * work.ranks) for row in work.batch(number)]
-    Trainer(model, arguments, train_dataset=data, optimizers=(optimizer, None), callbacks=[StepCounter(work)]).train()
+    counter = StepCounter(work)
+    trainer = Trainer(model, arguments, train_dataset=data, optimizers=(optimizer, None), callbacks=[counter])
+    trainer.train()
     work.finish()
 
 

@@ -131,6 +131,8 @@ class Workload:
     def finish(self) -> None:
         dist.barrier()
         dist.destroy_process_group()
+        if not self.task.is_protected:  # without slurm-ft's patch, freeing a DDP model on gloo can deadlock
+            os._exit(0)
 
 
 def _describe_weights(model: nn.Module) -> dict[str, Any]:

@@ -73,7 +73,7 @@ def test_required_patch_raises_if_its_target_was_renamed(capsys):
 
 
 @pytest.mark.parametrize(
-    ("version", "warnings"), [("2.10.0", 0), ("2.14.1+rocm7.0", 0), ("2.130.0", 1), ("2.8.0", 1), ("2.14.0.dev1", 1)]
+    ("version", "warnings"), [("2.6.0", 0), ("2.14.1+rocm7.0", 0), ("2.130.0", 1), ("2.17.0", 1), ("2.14.0.dev1", 1)]
 )
 def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(__version__=version))

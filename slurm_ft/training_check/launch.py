@@ -128,8 +128,11 @@ def _cause(events: Sequence[Event], log: Path) -> str:
 
 
 def _describe_crash(failure: Mapping[str, Any]) -> str:
-    exception = str(failure.get("traceback") or "").strip().rpartition("\n")[2]
-    return ": ".join(filter(None, (failure["what"], re.sub(r"^\[rank\d+\]: ", "", exception))))
+    """Without hooks, only the log has the exception."""
+    what = str(failure["what"])
+    last_line = str(failure.get("traceback") or "").strip().rpartition("\n")[2]
+    exception = re.sub(r"^\[rank\d+\]: ", "", last_line)
+    return what if exception[:40] in what else f"{what}: {exception}"
 
 
 def _records(paths: RunPaths) -> list[Record]:

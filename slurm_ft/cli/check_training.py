@@ -13,7 +13,6 @@ from typing import Any
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.errors import SlurmFTError
 from slurm_ft.health.software import python_on_path
 from slurm_ft.node.rank_command import IMAGE_PYTHON
 from slurm_ft.settings import config
@@ -42,9 +41,6 @@ def check_training(options: Mapping[str, Any], timeout: float | None, as_json: b
         for result in check.results(selected, site):
             results.append(result)
             echo("\n".join(report.result_lines(result)))
-    except SlurmFTError as error:
-        error.message = check.redact(error.message)
-        raise
     finally:
         if check.close():
             common.print_message(f"the logs are in {os.path.relpath(check.folder)}; delete it when you are done")

@@ -81,7 +81,7 @@ class TrainingCheck:
         if outcome.error or len(nodes) < self._nodes:
             self._has_logs = True
             raise RunFailed(
-                f"torch does not start on all nodes: {outcome.error or 'a rank has reported nothing'}",
+                f"torch does not start on all nodes: {self._redact(outcome.error) or 'a rank has reported nothing'}",
                 "activate the environment that you train in, or name it with --python or --image. All nodes must "
                 "reach the directory of --shared",
             )
@@ -114,9 +114,9 @@ class TrainingCheck:
             slurm = "{}.{:02}".format(*SlurmClient().version()) if self._request.is_in_job else ""
         except SlurmFTError:
             slurm = "unknown"
-        return {name: self.redact(text) for name, text in report.describe_site(site, slurm, self._runtime).items()}
+        return {name: self._redact(text) for name, text in report.describe_site(site, slurm, self._runtime).items()}
 
-    def redact(self, text: str) -> str:
+    def _redact(self, text: str) -> str:
         folders = [str(self.folder), os.getcwd(), os.path.expanduser("~")]
         python = self._request.launcher.python
         private = [*folders, self._request.image, python if "/" in python else ""]
@@ -130,8 +130,8 @@ class TrainingCheck:
             # Each further part would wait for the same timeout.
             is_broken |= part.name == "ddp" and any(problem.kind == "plain" for problem in result.problems)
             self._has_logs |= bool(result.problems)
-            result.fallbacks = [self.redact(text) for text in result.fallbacks]
-            result.problems = [Problem(kind, self.redact(text)) for kind, text in result.problems]
+            result.fallbacks = [self._redact(text) for text in result.fallbacks]
+            result.problems = [Problem(kind, self._redact(text)) for kind, text in result.problems]
             yield result
 
     def _check(self, part: Part, plan: Plan) -> Result:

@@ -29,7 +29,7 @@ REMEDIES = {
     "fault": REPORT_IT,
     "weights": f"do not rely on slurm-ft's state for such a training, but on checkpoints with --no-hooks; {REPORT_IT}",
     "loss": f"remove the cause of the fallback, if one is named. Otherwise rely on checkpoints, and {REPORT_IT}",
-    "speed": f"give each rank more CPU cores. If it stays slow, use checkpoints with --keeper off, and {REPORT_IT}",
+    "speed": f"give each rank more CPU cores. If it stays slow, rely on checkpoints with --no-hooks, and {REPORT_IT}",
 }
 
 
@@ -119,7 +119,7 @@ def _speed(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
         times = {each.data["step"]: each.data["time"] for each in outcome.recorded("update") if each.attempt == 1}
         last = min(plan.task["timed_steps"], max(times))
         first = min(WARMUP_STEPS, last - 1)
-        return float(times[last] - times[first]) / (last - first)
+        return float((times[last] - times[first]) / (last - first))
 
     return {"step_seconds": mean_step(protected), "plain_step_seconds": mean_step(plain)}
 

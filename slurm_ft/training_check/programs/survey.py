@@ -71,7 +71,7 @@ def describe_gpu() -> dict[str, Any]:
 
 def main() -> None:
     has_gpu = torch.cuda.is_available()
-    versions = {"Python": platform.python_version(), "torch": str(torch.__version__)}
+    versions: dict[str, str | None] = {"Python": platform.python_version(), "torch": str(torch.__version__)}
     versions |= {"HIP": torch.version.hip, "CUDA": torch.version.cuda}
     if has_gpu and dist.is_nccl_available():
         library = "RCCL" if torch.version.hip else "NCCL"

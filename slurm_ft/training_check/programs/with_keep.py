@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
@@ -69,8 +68,6 @@ def main() -> None:
             inputs = inputs.pin_memory().to(work.device, non_blocking=True)
         work.kill_if_due("forward")
         loss = model(inputs)["loss"]
-        if not torch.isfinite(loss).item():  # the host waits for the GPU here, while FSDP has gathered the weights
-            raise FloatingPointError(f"the loss of step {work.step} is not finite")
         if is_engine:
             model.backward(loss)
         else:

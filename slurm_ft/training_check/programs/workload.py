@@ -170,6 +170,9 @@ class Model(nn.Module):  # type: ignore[misc]
         hidden = self.layers[0](inputs)
         hidden.register_hook(lambda _: self._in_pass("backward"))
         self._in_pass("")
+        # The host waits for the GPU here, so a snapshot begins while FSDP has pointed the parameters at other memory.
+        if not hidden.isfinite().all():
+            raise FloatingPointError("the activations are not finite")
         if self.queue is not None:
             hidden = hidden * self.queue.mul_(0.75).add_(0.125)[-1, -1].clone()
         for layer in self.layers[1:]:

@@ -12,7 +12,6 @@ from slurm_ft.native.errors import NativeError
 from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, allowed, built, load, path_of
 from slurm_ft.node.gpus import Gpu, Holder, all_gpus, bus_id, holders
 from slurm_ft.node.nccl_plugins import Plugin, network_plugins
-from slurm_ft.util.installation import native_build_hint
 
 GIB = 1 << 30
 NO_FEATURES = Feature(0)
@@ -21,6 +20,7 @@ BUILD_NEEDS = {
     "cuda": "g++ and the CUDA toolkit (`module load cuda`, or set CUDA_HOME)",
     "host": "g++",
 }
+OPTIONAL = "`slurm-ft docs install` shows how to reinstall with it. Training does not use it by default"
 
 
 @dataclass(frozen=True)
@@ -159,7 +159,7 @@ def _why_not_built(name: str, environ: Mapping[str, str]) -> str:
         reason = str(json.loads(path_of(name, environ).with_name("not_built.json").read_text())[name])
     except (OSError, ValueError, KeyError):
         reason = "the installation has not recorded why"
-    return f"not built: {' '.join(reason.split())}. It needs {BUILD_NEEDS[name]}. Then, {native_build_hint()}"
+    return f"not built: {' '.join(reason.split())}. It needs {BUILD_NEEDS[name]}; {OPTIONAL}"
 
 
 def _platform_lines(platform: Platform) -> list[str]:

@@ -165,7 +165,8 @@ def _create(
     jit = JitStore(sources, Catalog(training), wrappers or [], strict=True) if training and has_jit else None
     ranks = int(environ.get("WORLD_SIZE", "1"))
     has_group = collectives.replica().size == ranks
-    is_only_store = modes == {SNAPSHOT} and not (wrappers or uses_torchft)
+    has_survivors = bool(wrappers) and ranks > 1
+    is_only_store = modes == {SNAPSHOT} and not (has_survivors or uses_torchft)
     if every is None and is_requested and is_only_store and has_group:
         every = 1
     # Other ranks may be independent of each other, or make different numbers of updates.

@@ -29,10 +29,15 @@ NOTICE = re.compile(r"^slurm-ft(?:: warning| zygote| agent)?: (?!resuming from )
 STOP_TIMEOUT = 120.0
 
 RUN = (sys.executable, "-P", "-c", "from slurm_ft.cli import main; main()", "run")
-# These runs must neither requeue the user's job, nor send the user's notifications.
-OPTIONS = ("--name=check", "--no-requeue", "--on-event=", "--save-every=off", "--save-within=10s")
+# These runs must not requeue the user's job, send the user's notifications, or copy the environment to each node.
+OPTIONS = ("--name=check", "--no-requeue", "--on-event=", "--stage=", "--save-every=off", "--save-within=10s")
 PLAIN = ("--no-hooks", "--no-zygote", "--keeper=off", "--restarts-in-place=0", "--restarts-by-step=0")
 """With these, slurm-ft only starts the ranks, and runs no code in them."""
+STUCK_HINT = "a GPU or the file system may hang: end this job, and run `slurm-ft check --all --hosts` in a new one"
+
+
+class StuckRun(RunFailed):
+    """A run does not end, so nothing else may start on its GPUs."""
 
 
 class Record(NamedTuple):
@@ -70,7 +75,7 @@ class Launcher:
     timeout: float
 
     def run(self, folder: Path, options: Sequence[str], script: str, *arguments: str) -> Outcome:
-        """Raises RunFailed if the run does not end. Then nothing else may start on its GPUs."""
+        """Raises StuckRun."""
         command = [self.python, str(PROGRAMS / script), *arguments]
         argv = [*RUN, f"--run-dir={folder}", *OPTIONS, *self.options, *options, "--", *command]
         log = folder.with_name(f"{folder.name}.log")
@@ -112,10 +117,7 @@ def _stop(head: subprocess.Popen[bytes]) -> None:
     try:
         head.wait(STOP_TIMEOUT)
     except subprocess.TimeoutExpired:
-        raise RunFailed(
-            f"a training of the check has not stopped within {STOP_TIMEOUT:g} s",
-            "a GPU or the file system may hang: end this job",
-        ) from None
+        raise StuckRun(f"a training has not stopped within {STOP_TIMEOUT:g} s", STUCK_HINT) from None
 
 
 def _cause(events: Sequence[Event], log: Path) -> str:

@@ -69,7 +69,8 @@ class Node:
     system: str = ""
     wrappers: Sequence[str] = ()
     has_cpu_events: bool = True  # FSDP2 on CPUs needs them, and torch 2.6 has none
-    gpus: int = 0
+    gpus: int = 0  # those that torch sees
+    allocated_gpus: int = 0
     gpu_name: str = ""
     is_integrated: bool = False
     is_fast: bool = False
@@ -126,7 +127,7 @@ class Obstacle(NamedTuple):
 def obstacle(part: Part, site: Site) -> Obstacle | None:
     """Returns why the part cannot run here."""
     if is_old_torch(site.node.versions["torch"]):
-        return Obstacle("this torch is too old for slurm-ft to save a state", "see `slurm-ft docs install`")
+        return Obstacle("this torch is too old for slurm-ft to save a state", "use torch 2.6 or newer")
     if missing := [name for name in part.needs if name not in (*site.node.versions, *site.node.wrappers)]:
         return Obstacle(f"the ranks' Python has no {missing[0]}", "if you use it, run the check in its environment")
     needs_gpu = part.needs_gpu or ("fully_shard" in part.needs and not site.node.has_cpu_events)
@@ -137,7 +138,7 @@ def obstacle(part: Part, site: Site) -> Obstacle | None:
     if not site.has_lighthouse:
         return Obstacle("the Lighthouse needs torchft beside slurm-ft", "install slurm-ft with the extra [torchft]")
     if site.ranks < 2:
-        return Obstacle("it needs two GPUs", "run the check in a job with more")
+        return Obstacle("it needs two GPUs", "run the check in a job with more GPUs")
     if site.nodes < 2 and not site.can_run_locally:
         return Obstacle("the replicas cannot share a node here", "run the check in a job with two nodes")
     return None

@@ -15,14 +15,16 @@ from slurm_ft.training_check.parts import Site
 from slurm_ft.training_check.verdict import Result
 from slurm_ft.util.units import format_bytes
 
-PATH = re.compile(r"(?:\b[a-z]+://|(?<![\w.])(?:~[\w.-]*|\.{1,2})?/(?=[\w.]))[^\s'\"`,;)\]]*")
+BEFORE_PATH = r"(?:(?<![\w.])|(?<=-[A-Za-z])|(?<=\\[nt]))"
+"""A path is a word of its own, or follows a compiler's option, or a line break in a `repr`."""
+PATH = re.compile(rf"(?:\b[a-z]+://|{BEFORE_PATH}(?:~[\w.-]*|\.\.?)?/(?=[\w.]))[^\s'\"`,;)\]]*")
 INDENT = " " * 10
 
 
 def redact(text: str, private: Sequence[str] = ()) -> str:
     """Replaces absolute paths, URLs and the user's name. `private` are paths that may be relative, or have spaces."""
     for path in sorted(filter(None, private), key=len, reverse=True):
-        text = re.sub(rf"(?<![\w./-]){re.escape(path)}(?![\w-])", "/path", text)
+        text = re.sub(rf"{BEFORE_PATH}{re.escape(path)}(?![\w-])", "/path", text)
     text = PATH.sub("<path>", text)
     with contextlib.suppress(KeyError, OSError):  # this user ID has no name
         text = re.sub(rf"(?<![^\W_]){re.escape(getpass.getuser())}(?![^\W_])", "<user>", text)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from slurm_ft.core.events import Kind
 from slurm_ft.core.protection import lines_of
 from slurm_ft.observe.text import plural
-from slurm_ft.training_check.launch import Outcome
+from slurm_ft.training_check.launch import STUCK_HINT, Outcome
 from slurm_ft.training_check.parts import Obstacle, Plan, Store
 
 WARMUP_STEPS = 5
@@ -23,8 +23,9 @@ MAX_DIFFERENCE = 0.02
 
 REPORT_IT = "please send this report to slurm-ft's maintainers"
 REMEDIES = {
-    "plain": "fix that in your environment; --env NCCL_DEBUG=INFO adds details to the logs, and --timeout allows "
-    "more time",
+    "plain": "if it was only slow, raise --timeout. Otherwise fix the environment; --env NCCL_DEBUG=INFO adds details "
+    "to the logs",
+    "stuck": STUCK_HINT,
     "run": f"try --no-zygote, or else run such a training with --no-hooks, which only restarts it; {REPORT_IT}",
     "fault": REPORT_IT,
     "weights": f"do not rely on slurm-ft's state for such a training, but on checkpoints with --no-hooks; {REPORT_IT}",
@@ -67,6 +68,10 @@ def judge(result: Result, plan: Plan, plain: Outcome, protected: Outcome) -> Non
     result.fallbacks = list(filter(None, (plan.note, *protected.notices, *_detours(plan, protected))))
     if protected.error:
         result.problems.append(Problem("run", f"the training fails under slurm-ft: {protected.error}"))
+        return
+    if plan.task["timed_steps"] not in _first_updates(protected):
+        failures = [str(event.data["what"]) for event in protected.logged(Kind.RANK_FAILED)] or ["see the logs"]
+        result.problems.append(Problem("run", f"the training has restarted before the kill: {failures[0]}"))
         return
     result.figures = _speed(plan, plain, protected) | _recovery(plan, protected) | _memory(plan, protected)
     result.figures |= _weights(plan, plain, protected)
@@ -113,13 +118,17 @@ def _detours(plan: Plan, protected: Outcome) -> Iterator[str]:
             yield "a just-in-time checkpoint was incomplete"
 
 
+def _first_updates(outcome: Outcome) -> dict[int, float]:
+    """Returns the time of each update in the first attempt."""
+    return {each.data["step"]: each.data["time"] for each in outcome.recorded("update") if each.attempt == 1}
+
+
 def _speed(plan: Plan, plain: Outcome, protected: Outcome) -> dict[str, Any]:
     def mean_step(outcome: Outcome) -> float:
         """A median would miss the few steps that wait for a snapshot."""
-        times = {each.data["step"]: each.data["time"] for each in outcome.recorded("update") if each.attempt == 1}
-        last = min(plan.task["timed_steps"], max(times))
-        first = min(WARMUP_STEPS, last - 1)
-        return float((times[last] - times[first]) / (last - first))
+        times = _first_updates(outcome)
+        last: int = plan.task["timed_steps"]
+        return (times[last] - times[WARMUP_STEPS]) / (last - WARMUP_STEPS)
 
     return {"step_seconds": mean_step(protected), "plain_step_seconds": mean_step(plain)}
 

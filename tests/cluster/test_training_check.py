@@ -15,7 +15,7 @@ from tests.local.running import PYTHON, SLURM_FT
 def test_all_parts_pass_on_two_nodes(devcluster, tmp_path, platform):
     script = tmp_path / "job.sbatch"
     command = f"{SLURM_FT} check --training --python {PYTHON} --json > report.json"
-    script.write_text(f"#!/bin/bash\n# SLURM_FT --replicas=7 --run-dir=mine\n{command}\ntouch next\n")
+    script.write_text(f"#!/bin/bash\n# SLURM_FT --replicas=7 --run-dir=mine\n{command}\necho $? > code\n")
     argv = ["sbatch", "--wait", "--nodes=2", "--gpus-per-node=2", str(script)]
     subprocess.run(argv, cwd=tmp_path, env=devcluster.environ | emulated_gpu(platform), check=True)
     report = json.loads((tmp_path / "report.json").read_text())["training"]
@@ -23,4 +23,5 @@ def test_all_parts_pass_on_two_nodes(devcluster, tmp_path, platform):
     for part in report["parts"]:
         assert part["figures"] or "deepspeed" in part["skipped"], part
         assert [problem for problem in part["problems"] if problem["kind"] != "speed"] == []
-    assert (tmp_path / "next").exists() and not (tmp_path / "mine").exists()
+    assert int((tmp_path / "code").read_text()) == any(part["problems"] for part in report["parts"])
+    assert not (tmp_path / "mine").exists()

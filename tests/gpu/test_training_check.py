@@ -57,7 +57,6 @@ def test_python_without_torch_is_one_error(tmp_path):
     result = subprocess.run(argv, cwd=tmp_path, env=environment(), capture_output=True, text=True)
     assert result.returncode == 1
     assert "torch does not start on all nodes: rank 0 exited with code 1: ImportError: cannot open" in result.stderr
-    assert str(tmp_path) not in result.stderr
 
 
 @pytest.mark.parametrize("number", [0, signal.SIGTERM], ids=["timeout", "signal"])

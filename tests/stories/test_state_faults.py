@@ -43,6 +43,11 @@ def test_survivors_save_one_instant_wherever_a_rank_dies(skips):
     assert resumes(replace(DDP, nodes=3, steps=5), Strike("kill rank", "begins update 4", skips)) in ([3], [4])
 
 
+def test_only_rank_under_ddp_gets_the_snapshots_that_it_asks_for():
+    alone = replace(DDP, nodes=1, ranks_per_node=1, every_step=True, step_seconds=0.1)
+    assert resumes(alone, Strike("kill rank", "begins update 6")) == [5]
+
+
 def test_spare_replaces_a_sick_node_before_the_state_is_blamed():
     assert set(resumes(replace(DDP, spares=1, save_every=3), Strike("sick", "begins update 5", host="node1"))) == {5}
 

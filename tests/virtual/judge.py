@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tests.virtual.keep_loop import KeepLoop
 
 UPDATES_AFTER_FAULT = 3
-"""A fault is over once it has ended, and all ranks have made this many updates under a controller."""
+"""A fault is over once it has ended, and all ranks have made this many updates."""
 RECOVERY_SECONDS = 10.0
 """The time of training after which the protection must have recovered from a fault."""
 SIGTERM_PATIENCE = 15.0
@@ -63,7 +63,8 @@ class Fault:
     is_active: bool = False
     updates: int = 0  # since its end
     resumed_at: float = math.inf  # the time of the first of those
-    is_past: bool = False  # training had resumed when the next fault struck
+    reported_updates: int = 0  # those under a controller, which alone can revise the statement
+    is_past: bool = False  # the statement had caught up with it when the next fault struck
 
     @property
     def may_stop_copies(self) -> bool:
@@ -77,6 +78,7 @@ class Judge:
         self._cluster = loop.cluster
         self._kernel = loop.cluster.kernel
         self.faults: list[Fault] = []  # those that are not over
+        self._unreported: list[Fault] = []  # those that are over, but that the statement may not reflect yet
         self.resumes: list[int] = []
         """The step from which each attempt has started."""
         self._attempt = 0
@@ -125,10 +127,14 @@ class Judge:
             return
         for fault in self.faults:
             if not fault.is_active:
-                fault.updates += self._can_revise_statement()
+                fault.updates += 1
                 fault.resumed_at = min(fault.resumed_at, self._kernel.now)
             if fault.may_stop_copies and not fault.is_active:
                 self._quiet_since = max(self._quiet_since, fault.resumed_at)
+        for fault in (*self._unreported, *self.faults):
+            fault.reported_updates += not fault.is_active and self._has_controller()
+        ended = [*self._unreported, *filter(self._is_over, self.faults)]
+        self._unreported = [fault for fault in ended if fault.reported_updates < UPDATES_AFTER_FAULT]
         self.faults = [fault for fault in self.faults if not self._is_over(fault)]
         self._check_protection()
 
@@ -142,8 +148,7 @@ class Judge:
     def _statement(self) -> Event | None:
         return next(reversed(self._cluster.events(Kind.PROTECTION)), None)
 
-    def _can_revise_statement(self) -> bool:
-        """Only a controller logs what the ranks report about the cost of a fault."""
+    def _has_controller(self) -> bool:
         newest = self._cluster.events(Kind.CONTROLLER_STARTED)[-1]
         controller = self._kernel.processes[newest.data["pid"]]
         return controller.alive and not controller.stopped
@@ -156,7 +161,7 @@ class Judge:
         return in_flight[-1] if in_flight else fault.statement
 
     def _check_loss(self, step: int) -> None:
-        harmful = [fault for fault in self.faults if fault.host]
+        harmful = [fault for fault in (*self._unreported, *self.faults) if fault.host]
         if len({fault.host for fault in harmful}) > 1:
             harmful = [fault for fault in harmful if not fault.is_past]
         is_two_nodes = len(harmful) > 1 and any(fault.isolates_head for fault in harmful)
@@ -203,8 +208,8 @@ class Judge:
         self.check()
         fault.at = self._cluster.now
         fault.statement = self._statement()
-        for earlier in self.faults:
-            earlier.is_past = earlier.updates > 1  # the first may have been under way
+        for earlier in (*self._unreported, *self.faults):
+            earlier.is_past = earlier.reported_updates > 1  # the first may have been under way
         self.faults.append(fault)
         self._attempt_has_lacked_memory |= fault.kind == "no-memory"
         yield

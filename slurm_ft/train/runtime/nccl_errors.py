@@ -27,6 +27,7 @@ from typing import Any
 from slurm_ft.train.events import Event
 from slurm_ft.train.notices import log_warning, warn
 from slurm_ft.train.patches import process_groups
+from slurm_ft.train.patches.versions import has_old_torch
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MODES_THAT_END_THE_PROCESS = ("1", "3")
@@ -111,7 +112,7 @@ def _create(original: Callable[[], Any]) -> Any:
         return original()
     if not process_groups.can_report_errors():  # nobody would notice an error, so torch must go on handling them
         result = original()
-        if process_groups.nccl_groups():
+        if process_groups.nccl_groups() and not has_old_torch():  # that one has no such checkpoints
             warn("nccl_errors", TORCH_HANDLES_ERRORS)
         return result
     with environment({ERROR_HANDLING: "0"}):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
+import os
 import platform
 import time
 from typing import TYPE_CHECKING, Any
@@ -32,7 +33,10 @@ def version_of(package: str) -> str | None:
 
 
 def fsdp_wrappers() -> list[str]:
-    fsdp = importlib.import_module("torch.distributed.fsdp")
+    try:
+        fsdp = importlib.import_module("torch.distributed.fsdp")
+    except Exception:  # as in torch 1.13 under Python 3.11
+        return []
     return [name for name in ("FullyShardedDataParallel", "fully_shard") if hasattr(fsdp, name)]
 
 
@@ -81,6 +85,7 @@ def main() -> None:
         "node",
         versions={name: version for name, version in versions.items() if version},
         system=f"Linux {platform.release()} on {platform.machine()}",
+        allocated_gpus=int(os.environ.get("SLURM_GPUS_ON_NODE") or 0),
         wrappers=fsdp_wrappers(),
         has_cpu_events=hasattr(getattr(torch.cpu, "Stream", None), "record_event"),
         **(describe_gpu() if has_gpu else {}),

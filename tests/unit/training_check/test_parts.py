@@ -2,13 +2,16 @@
 
 import getpass
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli.check import check_command
 from slurm_ft.cli.run import parse_options
+from slurm_ft.errors import RunFailed
 from slurm_ft.training_check import PART_NAMES, launch, parts
+from slurm_ft.training_check.check import Request, TrainingCheck
 from slurm_ft.training_check.parts import PARTS, Node, Site, Store
 from slurm_ft.training_check.report import redact
 
@@ -65,6 +68,7 @@ def test_gpu_that_shares_the_hosts_memory_is_asked_for_snapshots():
         ("pull docker://registry.example/lab/image:1 failed", "pull <path> failed"),
         ("ada's quota; user=ada; ada_2; Canada", "<user>'s quota; user=<user>; <user>_2; Canada"),
         ("/my files/secret project/run/0.log and lab/torch.sif", "<path> and <path>"),
+        (r"['-I/scratch/p12/include', '-L/pfs/x'] a\n/pfs/y", r"['-I<path>', '-L<path>'] a\n<path>"),
         ("3 GB/s, 1/2, a / b and/or c", "3 GB/s, 1/2, a / b and/or c"),
     ],
 )
@@ -78,10 +82,43 @@ def test_report_has_no_paths_or_names(text, expected, monkeypatch):
     [
         (["--only", "ddp"], {}, "--only applies only to the training check"),
         (["--training", "--all"], {}, "--all does not apply to --training"),
-        (["--training", "--shared", "/dev/null/x"], {"SLURM_JOB_ID": None}, "cannot write to `/dev/null/x`"),
-        (["--training"], {"SLURM_JOB_ID": "1", "SLURM_STEP_NUM_TASKS": "2"}, "run it once, without srun"),
+        (["--training", "--shared", "/dev/null/x"], {"SLURM_JOB_ID": None}, "cannot create a folder in `/dev/null/x`"),
     ],
 )
 def test_bad_usage_is_one_error(arguments, environ, error):
     result = CliRunner().invoke(check_command, arguments, env=environ)
     assert result.exit_code and error in result.output
+
+
+def test_only_the_first_task_of_srun_runs_the_check():
+    result = CliRunner().invoke(check_command, ["--training"], env={"SLURM_STEP_ID": "0", "SLURM_PROCID": "1"})
+    assert result.exit_code == 0 and "the first task runs the check" in result.output
+
+
+def check_with(folder, run, gpus=None):
+    launcher = SimpleNamespace(python="python", run=run)
+    return TrainingCheck(Request(launcher, folder, is_in_job=False, gpus=gpus))
+
+
+@pytest.mark.parametrize(
+    ("seen", "allocated", "requested", "used"),
+    [(8, 8, None, 8), (8, 2, None, 2), (4, 0, None, 4), (7, 8, None, None), (0, 8, None, None), (0, 8, 0, 0)],
+)
+def test_all_gpus_of_the_job_must_be_seen(tmp_path, seen, allocated, requested, used):
+    node = {"kind": "node", "versions": VERSIONS, "gpus": seen, "allocated_gpus": allocated}
+    check = check_with(tmp_path, lambda *_: launch.Outcome("", records=[launch.Record(0, 1, 0, node)]), requested)
+    if used is None:
+        with pytest.raises(RunFailed, match=f"sees {seen} of 8 GPUs"):
+            check.survey()
+    else:
+        assert check.survey().gpus == used
+
+
+def test_run_that_does_not_stop_ends_the_check_and_keeps_its_folder(tmp_path):
+    def run(*_):
+        raise launch.StuckRun("it hangs")
+
+    check = check_with(tmp_path, run)
+    results = list(check.results([PARTS["fsdp1"], PARTS["fsdp2"]], Site("local", 1, NODE, 2)))
+    assert [result.verdict for result in results] == ["failed", "skipped"]
+    assert check.close() and check.folder.exists()

@@ -65,6 +65,7 @@ def test_good_training_passes_with_its_figures():
         ("ddp", {"ranks": 1}, "weights", "missing or not finite"),
         ("ddp", {"buffers": "other"}, "weights", "the buffers differ"),
         ("ddp", {"lost": 1}, "loss", "has cost 1 update, but may cost at most 0"),
+        ("ddp", {"kills": [(1, "")]}, "run", "has restarted before the kill"),
         ("ddp", {"kills": []}, "fault", "0 times for 2 kills"),
         ("ddp", {"events": [Event(0.0, Kind.RANKS_STARTED)]}, "fault", "restarted 3 times"),
         ("fsdp1", {"lost": 1}, None, ""),

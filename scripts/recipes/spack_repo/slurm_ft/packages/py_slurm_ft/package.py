@@ -26,6 +26,7 @@ class PySlurmFt(PythonPackage):
     depends_on("py-click@8.1:", type="run")
     depends_on("py-cloudpickle@3.0:", type="run")
     depends_on("py-jinja2@3.1:", type="run")
+    depends_on("py-numpy", type="run")
     depends_on("py-pyzmq@25:", type="run")
     depends_on("py-submitit@1.5.2:1.5", type="run")
     depends_on("py-tree-sitter@0.25:", type="run")

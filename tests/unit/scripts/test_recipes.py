@@ -46,5 +46,5 @@ def test_easyconfig_has_this_version_and_all_requirements():
     assert config["version"] == __version__
     versions = {canonicalize_name(item[0]): item[1] for item in (*config["dependencies"], *config["exts_list"])}
     for requirement in requirements():
-        if requirement.name not in IN_PYTHON_BUNDLE:
+        if requirement.name not in {*IN_PYTHON_BUNDLE, "numpy"}:  # matplotlib's module loads numpy
             assert requirement.specifier.contains(versions[requirement.name]), requirement

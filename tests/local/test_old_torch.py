@@ -62,7 +62,7 @@ def test_run_is_restarted_and_resumes_after_its_time_limit(tmp_path, version):
         run.wait_until(lambda: any(event.data["attempt"] == 2 for event in run.events(Kind.PROGRESSED)))
         run.head.send_signal(signal.SIGUSR2)
         code, log = run.ended()
-        assert code == EXIT_TRY_AGAIN, log
+        assert code == EXIT_TRY_AGAIN and "rank 1 was killed by SIGKILL" in log, log
         (saved,) = {int(path.stem.partition("-")[0]) for path in tmp_path.glob("*.pt")}
         assert run.start("--ranks-per-node=2", command=command).ended()[0] == 0
         starts = [run.paths.rank_log(0, attempt, 0).read_text() for attempt in (2, 3)]

@@ -23,7 +23,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
 from slurm_ft.train.runtime import managers, pause, progress, protection, sigterm
 from slurm_ft.train.runtime.rendezvous import replica_store
-from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step
+from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
 from slurm_ft.util.files import absolute
 
 DEFAULT_INTERVAL = "30m"
@@ -151,7 +151,7 @@ class Saver:
         if self._store is None:
             return self._diverged()
         with contextlib.suppress(RuntimeError):
-            return bool(self._store.check([f"slurm_ft/diverged/{self._polls}"]))
+            return has_key(self._store, f"slurm_ft/diverged/{self._polls}")
         return False
 
     def _coordinate(self, request: str) -> str:

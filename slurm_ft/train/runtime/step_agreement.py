@@ -29,4 +29,11 @@ def agree_on_step(store: Any, key: str, step: int, proposal: str = "") -> Agreed
         agreed = AgreedStep(proposal, step + STEPS_AHEAD)
         store.set(key, json.dumps(agreed))
         return agreed
-    return AgreedStep(*json.loads(store.get(key))) if store.check([key]) else None
+    return AgreedStep(*json.loads(store.get(key))) if has_key(store, key) else None
+
+
+def has_key(store: Any, key: str) -> bool:
+    if hasattr(store, "check"):
+        return bool(store.check([key]))
+    # Older releases of torch lack that. For a missing key, this returns the expected value and sets nothing.
+    return bool(store.compare_set(key, "absent", "absent") != b"absent")

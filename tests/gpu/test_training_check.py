@@ -58,7 +58,7 @@ FAULTS = {
     ),
     "fsdp2": ("slots.py", "self.duration = spent + ", "self._must_copy_at_once = True; _ = "),
 }
-"""The parameters move during a snapshot; the ranks meet on the device of offloaded weights; and each snapshot blocks the
+"""The parameters move during a snapshot; the ranks meet on the device of offloaded weights; each snapshot blocks the
 training, and does not count that time."""
 
 

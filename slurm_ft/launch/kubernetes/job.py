@@ -180,10 +180,10 @@ def _import_yaml() -> Any:
 def package_archive() -> bytes:
     """Returns this slurm-ft package as a tar.bz2.
 
-    Native libraries are omitted, since the image's platform may differ. So are the test clusters, the manual and what
-    only Slurm needs, because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
+    Native libraries are omitted, since the image's platform may differ. So are the test clusters, the manual, the
+    planner and what only Slurm needs, because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
     """
-    packages = "testing|docs|sbatch_templates|submitit_plugin|monarch|training_check/(?!__init__)"
+    packages = "native/lib|testing|docs|plan|sbatch_templates|submitit_plugin|monarch|training_check/(?!__init__)"
     omitted = re.compile(rf"__pycache__|\.so$|^slurm_ft/({packages})\b")
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:

@@ -5,6 +5,7 @@
 - Whatever the log or `slurm-ft stop` calls saved is in storage.
 - Only a fault destroys the last copy of a state, or the copy that would outlast the loss of a node.
 - A request to stop is not lost.
+- A state is given up only after kills have ended two resumes from it.
 - Once the faults are over, the protection is as good as before.
 """
 
@@ -92,6 +93,8 @@ class Judge:
         self._checked_lines: set[tuple[float, str]] = set()
         self._attempt_has_lacked_memory = False
         self._earlier_lines = 0  # those of the kernel's history before the attempt
+        self._killed_resumes: set[int] = set()  # the attempts since the last update in which a rank was killed
+        self._has_updated = False  # in this attempt
         self.is_stop_requested = False
 
     # The ranks
@@ -106,9 +109,14 @@ class Judge:
         if attempt <= self._attempt:
             return
         self._kernel.trace(f"attempt {attempt} starts from {mark}")
-        kept = self._kept.usable
+        is_given_up = self._is_rightly_given_up()
+        kept = 0 if is_given_up else self._kept.usable
         assert step >= kept, f"attempt {attempt} starts from step {step}, although step {kept} was complete"
-        self._check_loss(step)
+        if is_given_up:
+            self._killed_resumes.clear()
+        else:
+            self._check_loss(step)
+        self._has_updated = False
         self.resumes.append(step)
         self._attempt = attempt
         self._restored = mark
@@ -125,6 +133,9 @@ class Judge:
         self._steps[os.environ["RANK"]] = mark.step
         if min(self._steps.values()) < mark.step:
             return
+        if mark.step > self._restored.step + 1:  # the first update counts only once its step is complete
+            self._has_updated = True
+            self._killed_resumes.clear()
         for fault in self.faults:
             if not fault.is_active:
                 fault.updates += 1
@@ -137,6 +148,11 @@ class Judge:
         self._unreported = [fault for fault in ended if fault.reported_updates < UPDATES_AFTER_FAULT]
         self.faults = [fault for fault in self.faults if not self._is_over(fault)]
         self._check_protection()
+
+    def _is_rightly_given_up(self) -> bool:
+        """Two resumes that are killed before their first update look as if the state did not fit in memory."""
+        given_up = self._cluster.events(Kind.STATE_GIVEN_UP, step=self._restored.step)
+        return len(self._killed_resumes) >= 2 and bool(given_up)
 
     def _is_over(self, fault: Fault) -> bool:
         """If snapshots are spaced, only the next one replaces a lost copy."""
@@ -211,6 +227,8 @@ class Judge:
         for earlier in (*self._unreported, *self.faults):
             earlier.is_past = earlier.reported_updates > 1  # the first may have been under way
         self.faults.append(fault)
+        if fault.kind == "kill rank" and not self._has_updated:
+            self._killed_resumes.add(self._attempt)
         self._attempt_has_lacked_memory |= fault.kind == "no-memory"
         yield
         if fault.host:
@@ -229,6 +247,8 @@ class Judge:
             self._kept = self._find_kept(max, set(self._cluster.hosts))._replace(safe=0)
             for fault in self.faults:
                 fault.statement = None
+            return
+        if self._is_rightly_given_up():  # it moves to set-aside/
             return
         copies = self._copies()
         found = self._find_kept(max, copies=copies)

@@ -21,54 +21,52 @@ markdown_extensions:
       permalink: true
       toc_depth: 4
 
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            allow_inspection: false # read the source, so that the build needs no torch
-            docstring_style: google
-            filters: ["!^_", "!^show$"] # show() is click's hook for printing an exception
-            heading_level: 3
-            inherited_members: true
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-
 nav:
-  - Start:
+  - Guide:
       - index.md
       - install.md
-  - Your program:
       - trainer.md
       - own-loop.md
       - presets.md
       - replicas.md
       - titan.md
-  - Running:
       - submitting.md
       - checkpoints.md
-      - restarts.md
-      - gpus.md
       - monitoring.md
       - troubleshooting.md
+  - Administrators:
+      - administration.md
+      - slurm-settings.md
+      - health.md
+      - nodes.md
+      - security.md
   - Elsewhere:
       - containers.md
       - kubernetes.md
       - python.md
-      - administration.md
-      - nodes.md
-  - Reference:
+  - "Reference: programs":
+      - frameworks.md
+      - keep.md
+      - preset-reference.md
+      - torchft.md
+      - titan-reference.md
+      - api.md
+  - "Reference: runs":
       - commands.md
       - settings.md
-      - restart-policy.md
+      - requirements.md
+      - jobs.md
+      - launching.md
+      - gpus.md
+      - reports.md
+      - messages.md
       - run-folder.md
-      - api.md
+  - "Reference: recovery":
+      - protection.md
+      - restarts.md
+      - restart-policy.md
+      - saving.md
+      - state.md
       - patches.md
       - limits.md
       - glossary.md

@@ -30,6 +30,12 @@ def page_names() -> list[str]:
     return sorted(path.stem for path in MANUAL.glob("*.md"))
 
 
+def _contents() -> dict[str, list[str]]:
+    """Returns the pages of each part of the manual, from the table at the end of its first page."""
+    rows = re.findall(r"^\| ([^|]+) \| (\[.*) \|$", read("index", "contents"), re.MULTILINE)
+    return {part: re.findall(r"\(([\w-]+)\.md\)", links) for part, links in rows}
+
+
 def read(page: str, section: str = "") -> str:
     """Returns a page, or one section with its subsections. Raises UsageError if there is none of that name."""
     require_known("page", page, page_names())
@@ -37,10 +43,20 @@ def read(page: str, section: str = "") -> str:
     if not section:
         return "".join(lines)
     headings = list(_headings(lines))
-    require_known("section", section, [heading.anchor for heading in headings])
+    anchors = [heading.anchor for heading in headings]
+    if section not in anchors:
+        # The logs of earlier releases name sections that have since moved.
+        homes = [name for name in page_names() if section in _anchors(name)]
+        if len(homes) == 1:
+            return read(homes[0], section)
+    require_known("section", section, anchors)
     first = next(heading for heading in headings if heading.anchor == section)
     ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)
     return "".join(lines[first.line : next(ends, None)])
+
+
+def _anchors(page: str) -> list[str]:
+    return [heading.anchor for heading in _headings(read(page).splitlines())]
 
 
 def _headings(lines: list[str]) -> Iterator[Heading]:
@@ -53,11 +69,12 @@ def _headings(lines: list[str]) -> Iterator[Heading]:
 
 
 def _print_contents() -> None:
-    names = page_names()
-    width = max(map(len, names))
-    for name in names:
-        title = next(_headings(read(name).splitlines())).title
-        click.echo(f"{name:<{width}}  {title}")
+    width = max(map(len, page_names()))
+    for part, names in _contents().items():
+        click.echo(part)
+        for name in names:
+            title = next(_headings(read(name).splitlines())).title
+            click.echo(f"  {name:<{width}}  {title}")
     common.print_message(f"the pages are Markdown files in {MANUAL}")
 
 

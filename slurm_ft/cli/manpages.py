@@ -1,7 +1,7 @@
 """Generates man pages from the click commands: `python -m slurm_ft.cli.manpages FOLDER`.
 
 Writes FOLDER/man1/slurm-ft.1 and one page per command. The pages contain no date, so the output is reproducible.
-scripts/make_docs shares the functions that inspect commands.
+scripts/dev/make_docs shares the functions that inspect commands.
 """
 
 from __future__ import annotations

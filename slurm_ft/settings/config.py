@@ -72,7 +72,7 @@ KEYS = (
     Key(
         "health_check",
         "text",
-        "command that fails on an unhealthy node: see `slurm-ft docs administration`",
+        "command that fails on an unhealthy node: see `slurm-ft docs health`",
         (env.HEALTH_CHECK,),
     ),
     Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
@@ -90,7 +90,7 @@ KEYS = (
     Key("image", "text", "the container image that ranks run in: see `slurm-ft docs containers`", (env.IMAGE,)),
     Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
-    Key("on_event", "text", "command to run on important events: see `slurm-ft docs monitoring`", (env.ON_EVENT,)),
+    Key("on_event", "text", "command to run on important events: see `slurm-ft docs reports`", (env.ON_EVENT,)),
     Key(
         "save_every", "text", "the interval of periodic checkpoints: see `slurm-ft docs checkpoints`", (env.SAVE_EVERY,)
     ),
@@ -370,7 +370,7 @@ def sample() -> str:
         "[timeouts]",
         '# collective = "5m"',
         "",
-        "# A preset for --preset NAME: see `slurm-ft docs presets`.",
+        "# A preset for --preset NAME: see `slurm-ft docs preset-reference`.",
         "# [presets.NAME]",
         '# checkpoints = ["step_{step}"]',
         '# resume_args = "--resume {checkpoint}"',

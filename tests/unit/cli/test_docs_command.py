@@ -7,11 +7,20 @@ from slurm_ft.cli import cli, docs
 
 LINK = "page.md#one-part"
 PAGE = "# Title\n\n## One `part`\n\n```sh\n# a comment\n```\n\n### Inner\n\ntext\n\n## Last\n\nend\n"
+INDEX = """# Start
+
+## Contents
+
+| Section | Pages |
+| --- | --- |
+| Guide | [Title](page.md), [Start](index.md) |
+"""
 
 
 @pytest.fixture(autouse=True)
 def manual(tmp_path, monkeypatch):
     (tmp_path / "page.md").write_text(PAGE)
+    (tmp_path / "index.md").write_text(INDEX)
     monkeypatch.setattr(docs, "MANUAL", tmp_path)
     return tmp_path
 
@@ -21,13 +30,17 @@ def call(*arguments):
 
 
 def test_lists_the_pages_and_prints_one():
-    assert call().stdout == "page  Title\n"
+    assert call().stdout == "Guide\n  page   Title\n  index  Start\n"
     assert call("page").stdout == PAGE
 
 
 @pytest.mark.parametrize("arguments", [("page", "one-part"), (LINK,), (f"docs/{LINK}",)])
 def test_a_section_includes_its_subsections(arguments):
     assert call(*arguments).stdout == "## One `part`\n\n```sh\n# a comment\n```\n\n### Inner\n\ntext\n"
+
+
+def test_a_section_that_has_moved_to_another_page_is_found():
+    assert call("index", "last").stdout == "## Last\n\nend\n"
 
 
 def test_the_last_section_ends_with_the_page():
@@ -38,7 +51,7 @@ def test_the_last_section_ends_with_the_page():
     ("arguments", "hint"),
     [
         (("pgae",), "did you mean `page`?"),
-        (("../elsewhere",), "pages: page"),
+        (("../elsewhere",), "pages: index, page"),
         (("page", "zzz"), "sections: title, one-part, inner, last"),
     ],
 )
@@ -49,5 +62,6 @@ def test_an_unknown_name_gets_a_hint(arguments, hint):
 
 
 def test_a_copy_without_the_manual_says_so(manual):
-    (manual / "page.md").unlink()
+    for page in manual.iterdir():
+        page.unlink()
     assert "has no manual" in call().stderr

@@ -46,7 +46,7 @@ def test_warning_kills_a_batch_script_without_exec_or_trap(tmp_path: Path, scrip
 
 def test_documented_trap_forwards_the_warning_and_keeps_the_exit_code(tmp_path: Path) -> None:
     """A trap runs only while bash waits, not while a child runs in the foreground."""
-    page = (Path(__file__).parents[3] / "docs" / "submitting.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "jobs.md").read_text()
     lines = page[page.index("    slurm-ft run -- python train.py &\n") : page.index("    exit $code\n")].splitlines()
     child = (
         "import signal, time; h = lambda *_: (time.sleep(0.2), exit(75)); signal.signal(signal.SIGUSR2, h); "

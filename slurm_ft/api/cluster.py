@@ -112,7 +112,9 @@ class Cluster:
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
-            submitted = slurm_job.submit_run(self._job_request(spec, folder), self._shared)
+            request = self._job_request(spec, folder)
+            self._check_shared(Path(request.run_dir), spec.hosts)
+            submitted = slurm_job.submit_run(request, shared=True)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
         self._submitted.append(run)
         return run
@@ -169,12 +171,15 @@ class Cluster:
             return jobs.launch_locally(client, nodes)
         return jobs.launch(self._mesh_request(nodes, name), client)
 
+    def _check_shared(self, folder: Path, nodes: int | None) -> None:
+        if not self._shared:
+            hint = "pass Cluster(runs=...) a directory on a shared file system, or shared=True if this one is shared"
+            slurm_job.check_shared(folder, nodes, hint)
+
     def _mesh_request(self, nodes: int, name: str) -> slurm_job.JobRequest:
         if nodes < 1:
             raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
-        if not self._shared:
-            hint = "pass Cluster(runs=...) a directory on a shared file system, or shared=True if this one is shared"
-            slurm_job.check_shared(self._runs, None, hint)
+        self._check_shared(self._runs, None)
         request = self._job_request(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), None)
         request = replace(request, options=(*request.options, "--no-requeue"))  # a mesh cannot continue in another job
         return slurm_job.avoiding_bad_nodes(request)

@@ -14,7 +14,7 @@ from slurm_ft.api import Cluster
 from slurm_ft.cli import cli
 from slurm_ft.cli import submit as command
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.errors import LaunchError, RunFolderError
+from slurm_ft.errors import LaunchError, RunFolderError, UsageError
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
@@ -110,6 +110,12 @@ def cluster_b(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("SLURM_FT_SITE", "")
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+def test_python_api_names_its_own_argument_for_a_folder_that_looks_local(cluster_b: Path) -> None:
+    with pytest.raises(UsageError, match="node-local") as raised:
+        Cluster("slurm", runs="/var/tmp/runs").submit(RunSpec("x", ReplicaSpec(("true",)), replicas=2))
+    assert "shared=True" in raised.value.hint
 
 
 def test_python_api_watches_the_jobs_cluster(cluster_b: Path) -> None:

@@ -73,13 +73,14 @@ optimized_python() {
 }
 
 # usage: print the header comment of the calling script.
-usage() { sed -n '2,/^[^#]/{/^#/!d;s/^# \{0,1\}//;p}' "$root/scripts/$(basename "$0")"; }
+# usage [FOLDER/]: print the comment at the top of the running script, which is in that folder below scripts/.
+usage() { sed -n '2,/^[^#]/{/^#/!d;s/^# \{0,1\}//;p}' "$root/scripts/${1:-}$(basename "$0")"; }
 
 # make_venv EXTRAS: create this checkout's virtual environment, with slurm-ft and EXTRAS at the versions in
 # scripts/constraints.txt. Does nothing if its inputs are unchanged.
 #
 # SLURM_FT_TORCH selects the source of torch: `installed` uses your Python's, and any other value is an extra index or a
-# directory of wheels. SLURM_FT_CONSTRAINTS overrides the constraints file; scripts/check_newest sets it.
+# directory of wheels. SLURM_FT_CONSTRAINTS overrides the constraints file; scripts/dev/check_newest sets it.
 make_venv() {
   local python stamp want constraints=${SLURM_FT_CONSTRAINTS:-$root/scripts/constraints.txt} torch=${SLURM_FT_TORCH:-} pip found=()
   stamp=$venv/.installed-${1//,/-}

@@ -104,7 +104,7 @@ STATE_TRANSPORT_HINT = "one of auto, tcp, fabric, or fabric:PROVIDER with a prov
 
 
 class Variable(NamedTuple):
-    """A documented variable. `set_by` selects its section in the docs (SET_BY in scripts/make_docs)."""
+    """A documented variable. `set_by` selects its section in the docs (SET_BY in scripts/dev/make_docs)."""
 
     name: str
     set_by: str

@@ -1,5 +1,5 @@
 """A fake Kubernetes API server. It stores objects, serves watches, and replays the error responses of a real server
-(tests/recorded/kubernetes, written by scripts/record_kubernetes).
+(tests/recorded/kubernetes, written by scripts/dev/record_kubernetes).
 
     with KubernetesApi() as api:
         api.refuse("quota")                  # the next POST fails because the quota is exhausted

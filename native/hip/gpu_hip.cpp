@@ -1,5 +1,5 @@
-// Made by scripts/hipify from native/src/gpu.cpp. Edit that, then run it again.
-// The GPU backend, written with CUDA names. scripts/hipify generates native/hip/gpu_hip.cpp from it.
+// Made by scripts/dev/hipify from native/src/gpu.cpp. Edit that, then run it again.
+// The GPU backend, written with CUDA names. scripts/dev/hipify generates native/hip/gpu_hip.cpp from it.
 //
 // Building needs only the vendor's headers. Driver functions are called through a table that is filled at run time. Its
 // members have neutral names, so hipify translates only the second column of each list, which dlsym looks up.

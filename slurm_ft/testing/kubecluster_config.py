@@ -110,7 +110,7 @@ class Shape:
 def check_machine() -> None:
     """Raises LaunchError if a required program is missing."""
     devcluster_config.find_programs((*FROM_DEBIAN, str(CNI / "bridge")), hint=f"`{PACKAGES}`")
-    hint = "in a clone of slurm-ft, `PATH=$PATH:$(scripts/kubernetes_test --only-fetch)` fetches them"
+    hint = "in a clone of slurm-ft, `PATH=$PATH:$(scripts/dev/kubernetes_test --only-fetch)` fetches them"
     devcluster_config.find_programs(PROGRAMS, hint=hint)
 
 

@@ -25,7 +25,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def slurm_root(pytestconfig: pytest.Config) -> str:
-    """The prefix of the Slurm release to test (scripts/slurm_matrix), or '' for the installed one."""
+    """The prefix of the Slurm release to test (scripts/dev/slurm_matrix), or '' for the installed one."""
     return str(pytestconfig.getoption("--slurm-root"))
 
 

@@ -1,4 +1,4 @@
-"""The tests that scripts/slurm_matrix runs on every supported Slurm release.
+"""The tests that scripts/dev/slurm_matrix runs on every supported Slurm release.
 
     pytest tests/cluster/test_releases.py --slurm-root DIR
 

@@ -1,4 +1,4 @@
-"""A real Kubernetes cluster, if its binaries are installed. `scripts/kubernetes_test` downloads them."""
+"""A real Kubernetes cluster, if its binaries are installed. `scripts/dev/kubernetes_test` downloads them."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ DOCUMENTED_VARIABLES = re.compile(
     r"|PYTHON(PATH|HASHSEED|UNBUFFERED)|(TORCHINDUCTOR|TRITON)_CACHE_DIR|RES_OPTIONS|RUST_LOG|THP_MEM_ALLOC_ENABLE"
     r"|no_proxy|NO_PROXY|PYTORCH_NVML_BASED_CUDA_CHECK|TORCH_NCCL_ASYNC_ERROR_HANDLING|OUTSIDE"
 )
-"""docs/submitting.md lists the differences from torchrun."""
+"""docs/launching.md lists the differences from torchrun."""
 
 
 @pytest.fixture

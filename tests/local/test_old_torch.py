@@ -1,4 +1,4 @@
-"""With any torch, a run is restarted and can be requeued. scripts/version_matrix runs this with old releases."""
+"""With any torch, a run is restarted and can be requeued. scripts/dev/version_matrix runs this with old releases."""
 
 import signal
 

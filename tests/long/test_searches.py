@@ -34,7 +34,7 @@ def test_simulations_with_new_seeds(batch, tmp_path):
     [("torchft", 6), ("keep-ddp", 3), ("keep-fsdp", 3), ("trainer-ddp", 3), ("trainer-fsdp", 3)],
 )
 def test_soak_with_a_new_seed(program, minutes):
-    assert python("scripts/soak_seeds", "--search=1", f"--program={program}", f"--minutes={minutes}") == 0
+    assert python("scripts/dev/soak_seeds", "--search=1", f"--program={program}", f"--minutes={minutes}") == 0
 
 
 @needs_slurm
@@ -44,4 +44,4 @@ def test_every_mutation_fails_its_test():
 
 @needs_slurm
 def test_slurm_of_debian_sid():
-    assert python("scripts/slurm_matrix", "--versions", "26.05") == 0
+    assert python("scripts/dev/slurm_matrix", "--versions", "26.05") == 0

@@ -1,4 +1,4 @@
-"""Runs scripts/gpu_check on fake devices, to catch bugs in the script before it reaches real GPUs."""
+"""Runs scripts/dev/gpu_check on fake devices, to catch bugs in the script before it reaches real GPUs."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 from tests.gpu.environment import emulated_gpu
 from tests.native import toolchain
 
-SCRIPT = toolchain.ROOT / "scripts" / "gpu_check"
+SCRIPT = toolchain.ROOT / "scripts" / "dev" / "gpu_check"
 KILLED_RANK = "state of a killed rank"
 NEEDS_MORE = {
     "memory is given back": "the driver does not count it",

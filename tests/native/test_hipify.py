@@ -7,14 +7,14 @@ import pytest
 
 from tests.native import toolchain
 
-hipify: Any = toolchain.load_file(toolchain.ROOT / "scripts" / "hipify", "slurm_ft_hipify")
+hipify: Any = toolchain.load_file(toolchain.ROOT / "scripts" / "dev" / "hipify", "slurm_ft_hipify")
 
 
 def test_hip_sources_are_current() -> None:
     torch = pytest.importorskip("torch", reason="torch is not installed")
     if not torch.__version__.startswith(f"{hipify.TORCH}."):
         pytest.skip(f"torch is {torch.__version__}, the HIP sources were generated with {hipify.TORCH}")
-    assert hipify.problems() == [], "run scripts/hipify"
+    assert hipify.problems() == [], "run scripts/dev/hipify"
 
 
 @pytest.mark.parametrize("target", hipify.TWINS.values())
@@ -44,4 +44,4 @@ def test_stale_hip_source_is_detected(tmp_path: Path) -> None:
         (tmp_path / target).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / target).write_text((toolchain.NATIVE / target).read_text(encoding="utf-8") + "cuNew();\n")
     problems = " ".join(hipify.problems(tmp_path))
-    assert "is not what scripts/hipify makes" in problems and "still has cuNew" in problems
+    assert "is not what scripts/dev/hipify makes" in problems and "still has cuNew" in problems

@@ -113,7 +113,7 @@ def test_help_has_examples_and_needs_no_torch(tmp_path):
 
 
 def test_assets_are_what_the_script_makes():
-    script = Path(__file__).resolve().parents[2] / "scripts" / "make_assets"
+    script = Path(__file__).resolve().parents[2] / "scripts" / "dev" / "make_assets"
     done = subprocess.run([sys.executable, str(script), "--check"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 

@@ -1,4 +1,4 @@
-// Made by scripts/hipify from native/fake/fake_driver.cpp. Edit that, then run it again.
+// Made by scripts/dev/hipify from native/fake/fake_driver.cpp. Edit that, then run it again.
 // A fake driver for tests: the calls of native/src/gpu.cpp on memfd and mprotect. Built as libcuda.so.1, and its
 // HIP version as libamdhip64.so.7. Compiled against the vendor's headers, so that every signature is the real one.
 //

@@ -137,7 +137,7 @@ def parse(text: str, path: Path) -> Script:
                 sbatch_args += args if components == 1 else []
                 _check_dashes(args)
         except ValueError as error:
-            hint = "use matching straight quotes" if "quot" in str(error) else "see `slurm-ft docs submitting`"
+            hint = "use matching straight quotes" if "quot" in str(error) else "see `slurm-ft docs jobs`"
             raise UsageError(f"{path}, line {number}: {error}", hint) from None
     return Script(path, sbatch_lines.parse_options(sbatch_args), tuple(run_args), text, components)
 

@@ -11,6 +11,7 @@ from types import ModuleType
 
 import click
 import pytest
+from click.testing import CliRunner
 
 import slurm_ft
 from slurm_ft import errors, mesh
@@ -99,13 +100,13 @@ def test_every_reference_to_the_manual_leads_somewhere() -> None:
 
 
 def test_a_missing_page_or_anchor_is_noticed() -> None:
-    text = "docs/gone.md, docs/trainer.md#data, docs/trainer.md#gone (see lost.md)"
+    text = "docs/gone.md, docs/trainer.md#try-it, docs/trainer.md#gone (see lost.md)"
     assert broken_references(text) == ["docs/gone.md", "docs/trainer.md#gone", "see lost.md"]
-    text = "`slurm-ft docs gone`, `slurm-ft docs trainer data`, `slurm-ft docs trainer gone`"
+    text = "`slurm-ft docs gone`, `slurm-ft docs trainer try-it`, `slurm-ft docs trainer gone`"
     assert broken_references(text) == ["`slurm-ft docs gone`", "`slurm-ft docs trainer gone`"]
 
 
-@pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "replicas.md", "titan.md"])
+@pytest.mark.parametrize("name", ["trainer.md", "own-loop.md", "presets.md", "replicas.md", "titan.md"])
 def test_each_kind_of_program_has_a_complete_sbatch_script(name: str) -> None:
     text = (ROOT / "docs" / name).read_text(encoding="utf-8")
     script = text.partition("    #!/bin/bash\n")[2].partition("\n\nAdd ")[0]
@@ -160,7 +161,7 @@ def test_the_commands_are_looked_for_where_they_are_written(tmp_path: Path) -> N
 
 
 def make_docs() -> ModuleType:
-    loader = SourceFileLoader("make_docs", str(ROOT / "scripts" / "make_docs"))
+    loader = SourceFileLoader("make_docs", str(ROOT / "scripts" / "dev" / "make_docs"))
     spec = importlib.util.spec_from_loader("make_docs", loader)
     assert spec is not None
     module = importlib.util.module_from_spec(spec)
@@ -170,11 +171,12 @@ def make_docs() -> ModuleType:
 
 def test_the_pages_that_are_made_from_the_code_are_current() -> None:
     stale = make_docs().stale(ROOT / "docs")
-    assert not stale, "run scripts/make_docs"
+    assert not stale, "run scripts/dev/make_docs"
 
 
 def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
     module = make_docs()
+    del module.PAGES["api.md"]  # which takes seconds
     for name, make in module.PAGES.items():
         (tmp_path / name).write_text(make(), encoding="utf-8")
     assert module.stale(tmp_path) == []
@@ -185,10 +187,12 @@ def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
 
 def test_the_api_reference_covers_the_public_names_and_exceptions() -> None:
     text = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
-    documented = set(re.findall(r"^::: \S*\.(\w+)$", text, re.MULTILINE))
+    documented = set(re.findall(r"^### `\S*\.(\w+)`$", text, re.MULTILINE))
     exceptions = {name for name, item in vars(errors).items() if hasattr(item, "exit_code")} - {"ClickException"}
     assert {"mesh", "monarch", "native", "train"} <= documented
     assert {*slurm_ft.__all__, *exceptions} - set(mesh.__all__) <= documented
+    assert "    shared: bool = False,\n" in text
+    assert "- `shared`: Skip the check that the run folder is on a shared file system.\n" in text
 
 
 @page
@@ -218,6 +222,14 @@ def test_every_page_is_reached_from_the_readme() -> None:
     assert not [path for path in PAGES if path.is_relative_to(ROOT / "docs") and path not in reached]
 
 
+def test_all_tables_of_contents_have_every_page_in_one_order() -> None:
+    listed = re.findall(r"^  (\S+)", CliRunner().invoke(cli, ["docs"]).stdout, re.MULTILINE)
+    assert sorted(listed) == sorted(path.stem for path in (ROOT / "docs").glob("*.md"))
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
+    assert re.findall(r"docs/([\w-]+)\.md", readme) == listed
+    assert re.findall(r"- ([\w-]+)\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8")) == listed
+
+
 def test_every_kind_of_event_is_explained() -> None:
     _, code = prose_and_code(ROOT / "docs" / "run-folder.md")
     assert set(Kind) <= set(code)
@@ -229,7 +241,7 @@ FOREIGN = ("srun: error: ", "Node failure on", "Unable to reset NCCL", "terminat
 def test_the_messages_that_are_explained_are_those_of_the_code() -> None:
     source = "\n".join(path.read_text(encoding="utf-8") for path in ROOT.glob("slurm_ft/**/*.py"))
     source = re.sub(r'"\s*\n\s*f?"', "", source)  # a sentence over two lines
-    text = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "messages.md").read_text(encoding="utf-8")
     unknown = []
     for cell in re.findall(r"^\| (`.*?) \| ", text, re.MULTILINE):
         for message in re.findall(r"`([^`]+)`", cell):

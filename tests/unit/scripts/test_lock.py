@@ -35,7 +35,7 @@ def required(extras: tuple[str, ...]) -> list[Requirement]:
 def test_a_version_is_locked_that_the_metadata_allows(need: Requirement) -> None:
     versions = locked()[re.sub("[-_.]+", "-", need.name.lower())]
     assert versions
-    assert all(need.specifier.contains(version) for version in versions), "run scripts/lock"
+    assert all(need.specifier.contains(version) for version in versions), "run scripts/dev/lock"
 
 
 def test_torch_is_locked_without_the_build_of_one_machine() -> None:

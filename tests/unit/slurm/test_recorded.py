@@ -1,4 +1,4 @@
-"""Parses the output of five Slurm releases, which scripts/record_slurm recorded for the same sequence of jobs."""
+"""Parses the output of five Slurm releases, which scripts/dev/record_slurm recorded for the same sequence of jobs."""
 
 from __future__ import annotations
 

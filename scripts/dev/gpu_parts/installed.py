@@ -18,7 +18,7 @@ from gpu_parts.training import environment
 from slurm_ft.training_check import PART_NAMES
 
 NO_TIMEOUT = 1e6
-"""scripts/gpu_check limits the time of each part."""
+"""scripts/dev/gpu_check limits the time of each part."""
 
 
 @cache

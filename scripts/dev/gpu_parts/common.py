@@ -1,4 +1,4 @@
-"""Shared by the parts of scripts/gpu_check: registration, timeouts and child processes."""
+"""Shared by the parts of scripts/dev/gpu_check: registration, timeouts and child processes."""
 
 from __future__ import annotations
 

@@ -14,8 +14,14 @@ from typing import NamedTuple
 import griffe
 
 LINE_LENGTH = 110
-CALLBACK = re.compile(r"\bCalled by\b")
+INTERNAL = re.compile(r"\bCalled by\b|\bfront ends\b")
 """Marks the docstring of a method that only slurm-ft or torch calls."""
+USED_METHODS = {
+    "Incident": (),
+    "Manager": ("allreduce", "receive_in_place", "report_error", "should_commit", "shutdown", "start_quorum"),
+    "PeerTransport": (),
+}
+"""For classes with many internal methods, those that scripts call. Every name on the page is a stable interface."""
 
 
 class Section(NamedTuple):
@@ -76,6 +82,7 @@ Member = griffe.Object | griffe.Alias
 def lines(root: Path) -> Iterator[str]:
     """Yields the page's body, for the package in the directory `root`."""
     package = griffe.load("slurm_ft", search_paths=[root], allow_inspection=False)
+    package["train"].set_member("keep", griffe.Alias("keep", package["train.kept.keep"]))  # not its lazy stand-in
     shown: set[str] = set()
     for section in SECTIONS:
         yield from (f"## {section.title}", "")
@@ -111,7 +118,7 @@ def is_public(member: Member) -> bool:
 def entry(path: str, item: Member) -> Iterator[str]:
     yield from (f"### `{path}`", "")
     if item.is_function:
-        yield from code(signature(item.name, item))
+        yield from code(decorators(item) + signature(item.name, item))
     elif item.is_class:
         yield from code(class_signature(item))
     yield from docstring(item)
@@ -122,15 +129,23 @@ def entry(path: str, item: Member) -> Iterator[str]:
 def documented(cls: Member) -> list[Member]:
     """Returns the members of a class that are meant for its users."""
     described = (member for member in cls.all_members.values() if is_public(member) and has_docstring(member))
-    return [member for member in described if not CALLBACK.search(member.docstring.value)]
+    return [member for member in described if not INTERNAL.search(member.docstring.value)]
 
 
 def methods(cls: Member) -> Iterator[str]:
     for method in documented(cls):
-        if method.is_function:
+        is_listed = cls.name not in USED_METHODS or method.name in USED_METHODS[cls.name]
+        if method.is_function and is_listed:
             yield from (f"#### `{cls.name}.{method.name}`", "")
-            yield from code(signature(method.name, method))
+            yield from code(decorators(method) + signature(method.name, method))
             yield from docstring(method)
+
+
+def decorators(function: Member) -> str:
+    """Returns what precedes a function's name and changes how it is called."""
+    names = (str(decorator.value).rpartition(".")[2] for decorator in function.decorators)
+    shown = [f"@{name}\n" for name in names if name in ("classmethod", "staticmethod", "contextmanager")]
+    return "".join(shown) + ("async " if "async" in function.labels else "")
 
 
 def has_docstring(member: Member) -> bool:
@@ -144,7 +159,9 @@ def class_signature(cls: Member) -> str:
     constructor = cls.all_members.get("__init__")
     bases = ", ".join(str(base) for base in cls.bases)
     header = f"class {cls.name}({bases})" if bases else f"class {cls.name}"
-    if constructor is None:
+    if any(str(base).endswith("Enum") for base in cls.bases):
+        return "\n    ".join([header, *(f"{name} = {member.value}" for name, member in cls.attributes.items())])
+    if constructor is None or cls.name == "Kept":  # which only `keep` creates
         return header
     call = signature(cls.name, constructor).removesuffix(" -> None")
     return f"{header}\n{call}" if bases else call

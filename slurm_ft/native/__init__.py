@@ -1,7 +1,7 @@
 """Python bindings for the native libraries: memory that outlives a rank, abortable collectives and device probes.
 
 The libraries are optional, and importing this package loads none of them. `load()` raises `Unavailable` if none is
-usable, and `report()` lists what is installed. See docs/how-it-works.md#the-native-library.
+usable, and `report()` lists what is installed. See `slurm-ft docs how-it-works the-native-library`.
 """
 
 from __future__ import annotations

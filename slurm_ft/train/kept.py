@@ -80,7 +80,7 @@ def keep(
         every: Training steps between snapshots. Training waits for the last one if need be, so with 1 a failure costs
             at most one update. That is the default with `--keeper snapshot`, unless DDP or torchft has other copies.
             Otherwise snapshots are spaced to cost under 0.5% of the time, and no step waits for the network.
-        name: Distinguishes several kept states in one process.
+        name: Identifies the training across restarts. Each training of a command needs its own.
         environ: The rank's environment variables.
 
     Returns:

@@ -19,7 +19,8 @@ one name apart. The first row that applies decides:
     7  none, but the run's only training was interrupted, and has these         that one
        settings or these inputs
 
-A training in doubt starts from the beginning. That repeats work, but never returns the wrong model.
+A training in doubt starts from the beginning. That repeats work. Trainings that differ only in their code can
+still be confused: see docs/limits.md#recognizing-a-training.
 """
 
 from __future__ import annotations

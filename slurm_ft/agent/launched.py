@@ -161,7 +161,8 @@ class LaunchedRanks:
                 for pid in before.keys() & seen.keys():
                     warning = (
                         f"slurm-ft could not attach to {seen[pid]}: its ranks are not observed, and its node count "
-                        "and address do not follow the replica (see `slurm-ft docs launching if-slurm-ft-cannot-attach`)"
+                        "and address do not follow the replica "
+                        "(see `slurm-ft docs launching if-slurm-ft-cannot-attach`)"
                     )
                     self._announce(seen[pid], 0, len(self._tasks), [warning])
                     return

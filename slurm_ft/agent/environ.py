@@ -112,9 +112,8 @@ def _defaults(context: RankContext) -> dict[str, str]:
         # torch does a reverse DNS lookup for each connection, at every quorum change. A lost query costs 5 s by
         # default.
         defaults["RES_OPTIONS"] = "timeout:1 attempts:3"
-        # With huge pages the kernel frees a dead rank's memory 2 to 6 times faster, and the exit is only detected after
-        # that (docs/performance.md).
-        defaults["THP_MEM_ALLOC_ENABLE"] = "1"
+        # Off, as in torch: with 1, torch 2.6 gives even the smallest tensor a page. Scripts may rely on it being set.
+        defaults["THP_MEM_ALLOC_ENABLE"] = "0"
     if context.scratch:
         defaults[env.SCRATCH] = context.scratch
     if context.lighthouse:

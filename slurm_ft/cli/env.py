@@ -88,7 +88,7 @@ RANK_DEFAULT_REASONS = {
     "PYTHONUNBUFFERED": "1: output reaches the rank's log immediately",
     "RES_OPTIONS": "a lost DNS query costs 1 s instead of 5 s",
     "RUST_LOG": "warn: reduces the logging of torchft's Rust code",
-    "THP_MEM_ALLOC_ENABLE": "1: huge pages for CPU tensors, so a killed rank exits faster",
+    "THP_MEM_ALLOC_ENABLE": "0, as in torch: huge pages can multiply the memory of small tensors",
     "no_proxy": "the replica's nodes, so torchft's HTTP traffic bypasses proxies",
     "NO_PROXY": "the replica's nodes, so torchft's HTTP traffic bypasses proxies",
 }

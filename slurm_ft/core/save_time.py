@@ -66,7 +66,8 @@ class SaveTime:
             self._syncs.sample(number, progress.attempt, votes, now)
 
     @property
-    def _write_seconds(self) -> float:
+    def write_seconds(self) -> float:
+        """The duration of the longest recent checkpoint, or 0 if none was timed."""
         recent = (
             checkpoint
             for known in self._index.owners.values()
@@ -78,14 +79,14 @@ class SaveTime:
     def seconds(self) -> float:
         """The time to allow from a request to its complete checkpoint."""
         until_sync = 0.0 if self._syncs_early else self._syncs.seconds
-        return max(self._policy.save_within, until_sync + STEPS * self._steps.seconds + WRITES * self._write_seconds)
+        return max(self._policy.save_within, until_sync + STEPS * self._steps.seconds + WRITES * self.write_seconds)
 
     def deadline(self, state: RunState, now: float) -> float:
         """Returns until when the progress so far justifies waiting for the open request."""
         save = state.save
         policy = self._policy
         assert save is not None
-        longest_write = max(policy.save_timeout, WRITES * self._write_seconds)
+        longest_write = max(policy.save_timeout, WRITES * self.write_seconds)
         deadlines = [save.began + self.seconds]
         deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
         for number in state.awaited_snapshots:

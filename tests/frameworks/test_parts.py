@@ -222,7 +222,10 @@ def test_state_is_compared_with_memory_and_free_space(tmp_path, monkeypatch, cap
     training.add_places(str(tmp_path / "output"))
     monkeypatch.setattr(room, "free_bytes", dict(zip(training.places, free, strict=True)).get)
     monkeypatch.setattr(room, "available_memory", lambda: memory)
+    monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
+    (tmp_path / "secret").mkdir()
     room.check(training, size=50, memory_needed=25)
+    assert (tmp_path / "secret" / "state_bytes").read_text() == "50"
     warnings = capsys.readouterr().err
     assert expected in warnings and bool(warnings) == bool(expected)
 

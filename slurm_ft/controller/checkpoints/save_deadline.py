@@ -4,7 +4,8 @@ The controller and its head exchange two numbers through the run folder. `save_s
 by which the head advances its time limit warning. `save_deadline` is the Unix time at which the run must stop saving in
 order to requeue itself. After a preemption, the end of the grace time takes its place.
 
-The keepers need time as well, to store a snapshot. If the ranks have not saved by then, they begin with the last one.
+The keepers need time as well, to store a state whose size rank 0 has written to `state_bytes`. If the ranks have not
+saved by then, they begin with the last snapshot.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ KILL_WAIT = 30.0
 """Slurm's default for the seconds between SIGTERM and SIGKILL."""
 MIN_STORE_SECONDS = 15.0
 """The least time to leave for storing a snapshot and ending the run."""
+WRITE_RATE = 200e6
+"""A cautious guess of the bytes per second that one node writes to shared storage."""
 
 
 @dataclass
@@ -45,11 +48,23 @@ class SaveDeadline:
     training: TrainingTracker
     clock: Callable[[], float]
     limit: float | None = None
-    store_seconds: Callable[[], float] = lambda: 0.0
-    """Returns how long the keepers may need to store the snapshots."""
+    state_bytes: float = 0.0
+    takes_requests: Callable[[], bool] = lambda: False
+    """Returns whether the program writes a checkpoint when the run stops."""
     on_time_is_short: Callable[[], None] = lambda: None
-    """Called repeatedly once they have to begin."""
+    """Called repeatedly once the keepers have to begin."""
     _urgent_since: float | None = None
+
+    def store_seconds(self) -> float:
+        """Returns how long the keepers may need to store the state. Each node writes its share."""
+        return self.state_bytes / self.spec.replica.hosts / WRITE_RATE
+
+    def needed_seconds(self) -> float:
+        """Returns how long before the time limit the run must begin to stop."""
+        # Until a checkpoint has been timed, assume the slowest kind: one that rank 0 writes alone.
+        is_untimed = self.takes_requests() and not self.estimate.write_seconds
+        first_write = self.state_bytes / WRITE_RATE if is_untimed else 0.0
+        return self.estimate.seconds + first_write + self.store_seconds()
 
     def endangers_requeue(self) -> bool:
         """A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
@@ -110,7 +125,8 @@ class SaveDeadline:
         published = 0.0
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
-                seconds = self.estimate.seconds + self.store_seconds() if self.spec.policy.extends_saves else 0.0
+                self.state_bytes = await files.do(partial(read_number, paths.state_bytes)) or self.state_bytes
+                seconds = self.needed_seconds() if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):
                     await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))
                     published = seconds

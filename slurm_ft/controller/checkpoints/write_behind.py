@@ -34,8 +34,6 @@ SURVEY_PAUSE = 0.2
 """Seconds between two surveys, because each node of a replica causes a trigger."""
 RETRY_INTERVAL = 60.0
 """Seconds after which a failed write is tried again. The job may end without notice."""
-WRITE_RATE = 200e6
-"""A cautious guess of the bytes per second that one node writes to shared storage."""
 
 
 def describe(manifest: Manifest) -> str:
@@ -55,7 +53,6 @@ class WriteBehind:
         self.remote = RemoteKeepers(paths, stall=policy.jit_timeout)
         self._wanted = asyncio.Event()
         self._awaited: set[int] = set()  # replicas whose state is in storage, and also in memory until they resume
-        self._snapshot_bytes: dict[int, int] = {}  # by replica
         self._is_hurried = False
         self._warned: set[str] = set()  # names of states
         self._retry_at = math.inf
@@ -87,12 +84,6 @@ class WriteBehind:
         """Has the keepers asked for what they hold."""
         self._requested_at = time.monotonic()
         self._wanted.set()
-
-    def store_seconds(self) -> float:
-        """Returns how long the keepers may need to store the snapshots that they had at the last survey."""
-        replicas = self._supervisor.state.replicas
-        shares = (size / len(replicas[number].hosts) for number, size in self._snapshot_bytes.items())
-        return max(shares, default=0.0) / WRITE_RATE
 
     def hurry(self) -> None:
         """Stores the last snapshots of running ranks too, because the job may end before these have saved."""
@@ -208,8 +199,6 @@ class WriteBehind:
         except OSError:
             return None
         self._awaited = {manifest.replica for manifest in found.stored if not manifest.is_sharded}
-        held = (manifest for manifests in found.holdings.manifests.values() for manifest in manifests.values())
-        self._snapshot_bytes = {manifest.replica: manifest.size for manifest in held if manifest.is_sharded}
         for manifest in found.unstored:
             self._start(manifest, found, situation)
         return found

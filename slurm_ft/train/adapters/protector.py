@@ -13,9 +13,9 @@ All methods run in the training thread, and all ranks call them in the same orde
 from __future__ import annotations
 
 import contextlib
-import datetime
 import math
 import os
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -62,8 +62,6 @@ CHEAP_WRITE_BYTES = 2 << 30
 """A final state of this size is kept even if the framework has saved it: the next training may overwrite that."""
 CHANGED_OUTSIDE = "the script changes weights before the update, which a replay of that step would do twice"
 CHANGE_LATER = "change them at the end of the step, or write checkpoints more often with --save-every"
-ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
-"""How long a rank waits for the others to begin a training. Hang detection ends a run that is stuck."""
 
 _failed: list[Protector] = []
 """The protector that raised. It stays ready to write its state until the script recovers."""
@@ -143,7 +141,7 @@ def before_process_group(world_size: int) -> contextlib.AbstractContextManager[N
     store = replica_store() if needs_store else None
     if store is None:
         return collectives.through(None)
-    group = collectives.ReplicaGroup(lambda: store, int(os.environ["RANK"]), world_size, ARRIVAL_TIMEOUT)
+    group = collectives.ReplicaGroup(lambda: store, int(os.environ["RANK"]), world_size, collectives.LONG_WAIT)
     return collectives.through(group)
 
 
@@ -189,6 +187,7 @@ class Protector:
         self._loaded_path = ""  # the checkpoint that the replayed step is about to write again
         self._saved: Candidate | None = None
         self._flushed: Future[None] | None = None  # of that checkpoint's files
+        self._write_began: float | None = None  # on the monotonic clock
         self.answering = False
         """Whether the checkpoint that is being written exists only because of a request."""
         self._write_error = ""
@@ -543,6 +542,7 @@ class Protector:
     def before_save(self, step: int, path: str) -> None:
         self._note_sigterm()
         self.checkpoints.begin(step, absolute(path))
+        self._write_began = time.monotonic()
 
     def saved(self, step: int, path: str, can_replay: bool = True) -> None:
         """Records that this rank has written its part of a checkpoint from which training can resume. A collective.
@@ -562,9 +562,10 @@ class Protector:
         if is_durable and group.rank == 0:
             Catalog(self.training).delete_before(step)
         if not self.answering and not self._saver.used_by_script:
-            pending = self._saver.begin(step)
+            pending = self._saver.begin(step, began=self._write_began)
             pending.flushed = self._flushed
             pending.finish(saved.path)
+        self._write_began = None
 
     def needs(self, paths: Sequence[str | None]) -> None:
         """Names the checkpoints that the script loads at the end, such as the best model."""

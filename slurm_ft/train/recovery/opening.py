@@ -65,7 +65,8 @@ def open_training(describe: Callable[[], Given]) -> Training:
 
     group = collectives.replica()
     hosts = group.collect(os.environ.get(env.HOST, ""))
-    training = group.broadcast(claim)
+    with group.patiently():  # storing the result of an earlier training takes as long as a checkpoint
+        training = group.broadcast(claim)
     for each in (training, *training.others):
         each.is_writer = group.rank == 0
     return training

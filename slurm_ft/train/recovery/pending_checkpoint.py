@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -39,8 +40,9 @@ class PendingCheckpoint:
         self.all_ranks = True  # False if only the ranks that accept requests take part
         self._finished = False
 
-    def announce(self, folder: str = "") -> None:
-        self._send(ended=False, files=[folder] if folder else [], format=self.format)
+    def announce(self, folder: str = "", began: float | None = None) -> None:
+        """The agent times the write from the packet's time `m`. The run allows for that before its time limit."""
+        self._send(ended=False, files=[folder] if folder else [], format=self.format, m=began or time.monotonic())
 
     def finish(
         self, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", model: str | os.PathLike[str] = ""

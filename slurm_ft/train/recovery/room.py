@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
 
+from slurm_ft import env
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.util.capacity import available_memory, free_bytes
+from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
 
 
@@ -19,6 +24,13 @@ def check_soon(training: Training, size: int, memory_needed: int = 0) -> None:
         threading.Thread(target=check, args=(training, size, memory_needed), name="slurm-ft room", daemon=True).start()
 
 
+def _publish(size: int) -> None:
+    """Tells the controller, which leaves time to write the state before the job's time limit."""
+    if run := os.environ.get(env.RUN):
+        with contextlib.suppress(OSError):
+            write_atomic(RunPaths(run).state_bytes, str(size))
+
+
 def check(training: Training, size: int, memory_needed: int) -> None:
     if memory_needed and (available := available_memory()) < memory_needed:
         warn(
@@ -28,6 +40,7 @@ def check(training: Training, size: int, memory_needed: int) -> None:
         )
     if not training.is_writer:
         return
+    _publish(size)
     free = {place: free_bytes(place) for place in training.places}
     first = training.places[0]
     if size <= free[first]:

@@ -193,17 +193,20 @@ class Saver:
         """The ID of the unanswered periodic request, or ""."""
         return "" if self._periodic in self._done else self._periodic
 
-    def begin(self, step: int, request: str = "", final: bool = False, titan_folder: str = "") -> PendingCheckpoint:
+    def begin(
+        self, step: int, request: str = "", final: bool = False, titan_folder: str = "", began: float | None = None
+    ) -> PendingCheckpoint:
         """Starts a checkpoint that answers `request`, or one of the program's own.
 
         The caller checks that the state is finite. The controller's retention leaves the checkpoint alone, unless it
-        is written to `titan_folder` in the format of titan/saves.py.
+        is written to `titan_folder` in the format of titan/saves.py. `began` is the monotonic time at which a write
+        has begun that is reported only now.
         """
         pending = self._open(step, request, final, removable=False)
         if titan_folder:
             pending.removable = True
             pending.format = "titan"
-        pending.announce(titan_folder)
+        pending.announce(titan_folder, began)
         return pending
 
     def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:

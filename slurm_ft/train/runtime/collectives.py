@@ -40,6 +40,8 @@ PART_BYTES = 4 << 20
 HEADER = struct.Struct("<I32s")
 """Begins a message: the number of its parts, and its signature."""
 PURPOSE = b"slurm-ft values between ranks, version 1"
+LONG_WAIT = timedelta(days=1)
+"""For a rank whose work may take any time. Hang detection ends a run that is stuck."""
 
 
 class ReplicaGroup:
@@ -92,6 +94,17 @@ class ReplicaGroup:
     def first_error(self, error: str) -> str:
         """Returns the error of the lowest rank that has one, or ""."""
         return self.reduce(error, lambda errors: next(filter(None, errors), ""))
+
+    @contextlib.contextmanager
+    def patiently(self) -> Iterator[None]:
+        """Within the context, ranks wait for LONG_WAIT, and not for the timeout that the program has chosen."""
+        if self.size > 1:
+            self._store.set_timeout(LONG_WAIT)
+        try:
+            yield
+        finally:
+            if self.size > 1:
+                self._store.set_timeout(self._timeout)
 
     def _exchange(self, value: T, answer: Callable[[list[T]], Sequence[R]], own_answer: int) -> R:
         """Rank 0 makes answers from the values of all ranks, and each rank reads one. No key is left in the store."""

@@ -68,6 +68,10 @@ def test_variables_match_the_registry() -> None:
     assert set(rank_environment({}, IN_SLURM, {})) == named | extra
 
 
+def test_huge_pages_stay_off_because_they_can_multiply_the_memory_of_small_tensors():
+    assert rank_environment({}, IN_SLURM, {})["THP_MEM_ALLOC_ENABLE"] == "0"
+
+
 @pytest.mark.parametrize(
     "name", ["TORCHFT_LIGHTHOUSE", "REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS", "OMP_NUM_THREADS", "RUST_LOG",
              "PYTHONUNBUFFERED", "RES_OPTIONS", "THP_MEM_ALLOC_ENABLE", "WANDB_RUN_ID", "WANDB_RESUME", "WANDB_NAME",

@@ -1,6 +1,8 @@
 """The time for the checkpoint before a stop follows the run's progress and the job's time limit."""
 
+import asyncio
 import signal
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -19,8 +21,11 @@ from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.results import stop_lines
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.views import Preemption
+from slurm_ft.util.io_thread import IOThread
 from tests.histories import T0, History
+from tests.waiting import wait_until
 
 STOP = 1000
 
@@ -127,6 +132,28 @@ def test_limits_of_a_write_that_never_ends(options, seconds):
 def test_estimate_follows_the_step_time_and_earlier_writes():
     index = Index([Event(T0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 1, "seconds": 120})])
     assert StoppingRun(30, index=index).estimate.seconds == 4 * 30 + 3 * 120
+
+
+@pytest.mark.parametrize(
+    ("takes_requests", "timed", "seconds"),
+    [(False, 0, 120 + 500), (True, 0, 120 + 500 + 500), (True, 20, 120 + 3 * 20 + 500)],
+)
+def test_estimate_allows_for_a_large_state_before_anything_has_been_written(tmp_path, takes_requests, timed, seconds):
+    index = Index([Event(T0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 1, "seconds": timed})])
+    deadline = StoppingRun(30, index=index).deadline
+    deadline.spec = replace(deadline.spec, cluster="slurm")
+    deadline.takes_requests = lambda: takes_requests
+    paths = RunPaths(tmp_path)
+    paths.secret.mkdir()
+    paths.state_bytes.write_text("100e9")
+
+    async def published():
+        exchange = asyncio.create_task(deadline.exchange(paths, IOThread("test")))
+        await asyncio.to_thread(wait_until, paths.save_seconds.exists)
+        exchange.cancel()
+        return float(paths.save_seconds.read_text())
+
+    assert asyncio.run(published()) == seconds
 
 
 def test_minimum_quorum_does_not_wait_for_a_joining_replica():

@@ -10,7 +10,7 @@ import pytest
 
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.memory_release import MemoryRelease
-from slurm_ft.controller.checkpoints.write_behind import WRITE_RATE, WriteBehind
+from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
@@ -92,7 +92,7 @@ def test_last_snapshot_of_running_ranks_is_stored_once_when_time_is_short(cluste
 
     async def main():
         await background.start_writes()
-        assert not background.writes and background.store_seconds() == 50 / WRITE_RATE
+        assert not background.writes
         background.hurry()
         await background.start_writes()
         wait_until(lambda: not background.writes[manifest.training].is_running)

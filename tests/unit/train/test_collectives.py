@@ -4,6 +4,7 @@ import gc
 import pickle
 import signal
 import threading
+import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -27,6 +28,21 @@ def in_all_ranks(store, body):
     groups = [collectives.ReplicaGroup(store.clone, rank, SIZE, LONG) for rank in range(SIZE)]
     with ThreadPoolExecutor(SIZE) as pool:
         return list(pool.map(body, groups))
+
+
+def test_ranks_can_wait_longer_than_the_programs_timeout():
+    store = serve()
+    short = timedelta(milliseconds=50)
+    groups = [collectives.ReplicaGroup(store.clone, rank, 2, short) for rank in range(2)]
+
+    def body(group):
+        with group.patiently():
+            return group.broadcast(lambda: time.sleep(6 * short.total_seconds()) or "written")
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(body, groups)) == ["written", "written"]
+    with pytest.raises(dist.DistStoreError):
+        groups[1].barrier()
 
 
 @pytest.mark.parametrize("kind", ["tcp", "file"])

@@ -107,7 +107,7 @@ spec_options = common.options(
                  help="The end of the path of the program's own checkpoints, such as `step_{step}`. Repeatable.  "
                       "[default: the preset's]"),
     click.option("--resume-args", metavar="ARGS",
-                 help="Arguments to add once a complete checkpoint exists, such as `--resume {checkpoint}`. "
+                 help="Arguments to add once the run has a complete checkpoint, such as `--resume {checkpoint}`. "
                       "They go last, unless `{args}` says where your own arguments go.  "
                       "[default: the preset's]"),
     click.option("--rehearse", is_flag=True,

@@ -12,16 +12,18 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.preset import NUMBERS, Preset
 from slurm_ft.train.notices import warn
-from slurm_ft.train.presets.files import CheckpointFiles
+from slurm_ft.train.presets.files import SET_ASIDE, CheckpointFiles
 from slurm_ft.train.presets.journal import DISCARDED, LOAD_STEPS, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.presets.resume_check import Options, ResumeCheck
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import progress, protection, refusal
 from slurm_ft.train.runtime.own_saves import Save
+from slurm_ft.util import kept_files
 
 BARE_SECONDS = 60.0
 """How long a directory without a state is watched at each step. A writer in another process needs time to start."""
@@ -227,6 +229,7 @@ class Watcher:
             if not self.check.admits(path, values):
                 return
             self._require_own_path(path)
+            self._spare_older_file(path)
         self._has_begun = True
         for write in self._writes:
             if background is not None and write.background is background:
@@ -247,6 +250,18 @@ class Watcher:
         report = self._new_report(checkpoint)
         report.announce()
         self._writes.append(_Write(files, report, self._updates, begun_before, background))
+
+    def _spare_older_file(self, path: str) -> None:
+        """The user may have expected the run to continue a checkpoint that was written without slurm-ft."""
+        if self._journal.checkpoints or not os.path.isfile(path):
+            return
+        kept = Path(path).parent / SET_ASIDE / f"{os.path.basename(path)}.{int(os.path.getmtime(path))}"
+        if kept_files.link(Path(path), kept):
+            warn(
+                "preset_older_file",
+                f"the program overwrites {path}, which is from before this run; that file is now {kept}. If the run "
+                "was meant to continue it but has started from step 0, also give the program its own option to resume",
+            )
 
     def _step_of(self, values: Mapping[str, str], is_training_thread: bool) -> int:
         """Returns the step of a new checkpoint. A restart resumes from the highest."""

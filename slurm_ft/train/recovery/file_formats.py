@@ -8,14 +8,17 @@ import zipfile
 from pathlib import Path
 from typing import BinaryIO
 
+PICKLE = b"\x80"
+"""The first byte of a pickle. A zip file begins with PK."""
+
 
 def is_truncated(file: Path) -> bool:
     """Returns whether a file of torch.save or safetensors ends early. Reads only its header or its end."""
     with file.open("rb") as stream:
         start = stream.read(8)
         size = file.stat().st_size
-        if len(start) < 8:
-            return True
+        if len(start) < 8:  # SpeechBrain, for one, writes a number as text to a .ckpt file
+            return file.suffix == ".safetensors" or start[:1] in (b"", b"P", PICKLE)
         if file.suffix != ".safetensors":
             return start.startswith(b"PK") and not _has_zip_directory(stream)
         length = int.from_bytes(start, "little")

@@ -103,6 +103,18 @@ def test_whole_file_counts_although_no_step_has_followed(tmp_path):
     assert (program.restart().resumed.step, read(tmp_path / "ckpt.pt")) == (10, "10")
 
 
+@pytest.mark.parametrize(("content", "is_torn"), [(b"7", False), (b"", True), (b"PK\x03", True), (b"\x80\x02", True)])
+def test_short_file_is_torn_unless_it_is_text(tmp_path, content, is_torn):
+    (tmp_path / "counter.ckpt").write_bytes(content)
+    assert files.is_truncated(tmp_path / "counter.ckpt") == is_torn
+
+
+def test_checkpoint_from_before_the_run_survives_the_first_write(tmp_path):
+    write(tmp_path / "ckpt.pt", "weeks of training")
+    Program(tmp_path, PRESETS["nanogpt"]).train().save("ckpt.pt", "1").restart().train().save("ckpt.pt", "2")
+    assert [read(path) for path in (tmp_path / files.SET_ASIDE).iterdir()] == ["weeks of training"]
+
+
 def test_end_marker_inside_a_tensor_does_not_complete_a_torn_file(tmp_path):
     tensor = "PK\x05\x06" + "\x01" * 16 + "\x00" * 200
     assert Program(tmp_path, PRESETS["nanogpt"]).train().save("ckpt.pt", tensor).restart().resumed

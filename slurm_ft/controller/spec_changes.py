@@ -159,5 +159,6 @@ def data_position(old: RunSpec, new: RunSpec) -> str:
     return (
         f"total ranks {before} -> {after}. StepSampler's position is step x ranks x batch size: with "
         f"the same batch size it jumps {effect} examples. GlobalBatchLoader keeps its position; other loaders "
-        "must reshard by themselves"
+        "must reshard by themselves. An epoch has another number of steps now, so a script must not compute its "
+        "epoch from the step"
     )

@@ -315,5 +315,5 @@ def _spare_advice(state: Description, setup: Setup) -> str:
     trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
     if setup.spares or trains_on:
         return ""
-    remedy = "no spare node is left" if setup.requested_spares else "add --spares 1"
+    remedy = "no spare node is left" if setup.requested_spares else "if that wait is worth a node, add --spares 1"
     return f"without a spare node, training that loses a node can only continue in another job ({remedy})"

@@ -163,7 +163,7 @@ def _time_of_day(t: Any) -> str:
 
 def _save_ended(data: Data) -> str:
     if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
-        return f"the program writes no checkpoint of its own: {NOT_HANDLED}"
+        return "the program does not write checkpoints on request"
     if not data.get("complete"):
         return f"no complete checkpoint was saved: {data.get('why', NO_REASON)}"
     where = f" to {data['path']}" if data.get("path") else ""

@@ -125,7 +125,8 @@ class SaveDeadline:
         published = 0.0
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
-                self.state_bytes = await files.do(partial(read_number, paths.state_bytes)) or self.state_bytes
+                state_bytes = await files.do(partial(read_number, paths.state_bytes))
+                self.state_bytes = state_bytes or self.state_bytes
                 seconds = self.needed_seconds() if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):
                     await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))

@@ -41,6 +41,7 @@ from slurm_ft.train.runtime.keeper_request import request_keeper
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.rng import as_stateful
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
+from slurm_ft.train.state.values import Values
 from slurm_ft.train.world import seeds
 
 __all__ = ["Kept", "Restored", "keep"]
@@ -72,7 +73,7 @@ def keep(
         model: One or more modules, or a DeepSpeed engine.
         optimizer: One or more optimizers.
         extra: Other state by name, such as schedulers and data loaders: objects with `state_dict` and
-            `load_state_dict`, or generators of NumPy or `random`.
+            `load_state_dict`, generators of NumPy or `random`, or dicts, such as one with the best loss so far.
         tensors: A function that returns additional tensors by name.
         manager: The torchft Manager, if the script uses one.
         sync: The DiLoCo or LocalSGD, if the script uses one. It is needed to resume between two sync steps.
@@ -118,7 +119,7 @@ def _find_sources(
     manager: Any,
     sync: Any,
 ) -> TrainingState:
-    parts = {key: as_stateful(part) for key, part in extra.items()}
+    parts = {key: Values(part) if type(part) is dict else as_stateful(part) for key, part in extra.items()}
     if manager is not None:
         parts["torchft"] = ManagerPart(manager)
     if sync is not None:

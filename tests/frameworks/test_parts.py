@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader  # noqa: E402
 from slurm_ft.run_folder import jit_files  # noqa: E402
 from slurm_ft.train import notices  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, protector  # noqa: E402
+from slurm_ft.train.patches import ddp  # noqa: E402
 from slurm_ft.train.recovery import catalog, journal, resume, room  # noqa: E402
 from slurm_ft.train.recovery.candidate import Candidate  # noqa: E402
 from slurm_ft.train.recovery.jit import shares, store, trigger  # noqa: E402
@@ -313,3 +314,17 @@ def test_replicated_optimizer_gets_a_warning(capsys, monkeypatch):
     monkeypatch.setattr(protector.managers, "replicated_optimizers", [optimizer])
     assert protector.has_replicated_optimizer("Trainer", [optimizer])
     assert "--replicas 1" in capsys.readouterr().err
+
+
+def test_gradient_order_is_replayed_for_each_training_of_a_model():
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        for _ in ("a finished training", "the interrupted one"):
+            order = ddp.GradientOrder(model)
+            order.stop()
+            order.replay([1, 0])
+        model(torch.full([1], 3.0)).backward()
+        assert model.module.weight.grad.item() == 3
+    finally:
+        torch.distributed.destroy_process_group()

@@ -1,14 +1,18 @@
 """Fingerprints, and what the adapters do when a resume differs from what was saved. In one process."""
 
+import copy
 import csv
 import os
 import shutil
+import time
 
 import pytest
 
 from tests.frameworks import test_hooks
 from tests.frameworks.test_hooks import for_scripts, torch
 
+from slurm_ft.train import notices  # isort: skip
+from slurm_ft.train.recovery import opening  # isort: skip
 from slurm_ft.train.recovery.jit import trigger  # isort: skip
 from slurm_ft.train.runtime import refusal  # isort: skip
 from slurm_ft.train.state import datasets, fingerprint  # isort: skip
@@ -247,3 +251,95 @@ def test_checkpoint_of_an_epochs_end_resumes_exactly(script, module_class):
     weights = script.attempt()
     assert script.steps == list(range(5, 13))
     assert weights == script.undisturbed()
+
+
+class Counts(Annealed):
+    seen = 0
+
+    def on_train_batch_start(self, batch, index):
+        self.seen += 1
+        self.scale *= 1 + 1 / self.seen
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["own"] = self.scale, self.seen
+
+    def on_load_checkpoint(self, checkpoint):
+        self.scale, self.seen = checkpoint["own"]
+
+
+class Curriculum:
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(test_hooks.DATA[self.current_epoch :][:24], 6)
+
+
+@for_scripts("lightning")
+@pytest.mark.parametrize(
+    ("module_class", "options", "step"),
+    [(Counts, {}, 5), (Counts, {}, 7), (Curriculum, {"reload_dataloaders_every_n_epochs": 2}, 7)],
+)
+def test_replay_advances_no_counter_and_moves_no_reload(script, module_class, options, step):
+    script.train = lightning_training(script, module_class, **options)
+    script.actions[step] = kill
+    assert script.attempt() is None
+    weights = script.attempt()
+    assert script.steps == list(range(step, 13))
+    assert weights == script.undisturbed()
+
+
+def kill():
+    raise test_hooks.Killed
+
+
+@for_scripts("trainer", "lightning")
+def test_scripts_own_checkpoint_is_timed_from_its_start(script, monkeypatch):
+    writes = []
+    save = torch.save
+    monkeypatch.setattr(torch, "save", lambda *args, **kwargs: writes.append(time.monotonic()) or save(*args, **kwargs))
+    script.attempt()
+    assert script.sent("checkpoint")[0]["m"] < writes[0]
+
+
+def with_start_hook(script, monkeypatch, hook):
+    """Gives the script a callback whose `hook(callback, model)` runs when training starts."""
+    if isinstance(script, test_hooks.TrainerScript):
+
+        class Own(test_hooks.transformers.TrainerCallback):
+            def on_train_begin(self, args, state, control, model, **kwargs):
+                hook(self, model)
+
+        owner, add = script.module.Trainer, lambda trainer: trainer.add_callback(Own())
+    else:
+
+        class Own(script.pl.Callback):
+            def on_train_start(self, trainer, module):
+                hook(self, module.net)
+
+        owner, add = script.pl.Trainer, lambda trainer: trainer.callbacks.insert(0, Own())
+    create = owner.__init__
+    monkeypatch.setattr(owner, "__init__", lambda self, *args, **kwargs: create(self, *args, **kwargs) or add(self))
+
+
+@for_scripts("trainer", "lightning")
+def test_start_hook_that_overwrites_restored_weights_stops_the_run(script, monkeypatch):
+    with_start_hook(script, monkeypatch, lambda callback, model: model.weight.data.fill_(1))
+    script.fail()
+    with pytest.raises(Refused, match="hook has overwritten the restored weights"):
+        script.attempt()
+
+
+@for_scripts("trainer", "lightning")
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_resume_says_that_it_lacks_a_callbacks_copy_of_the_weights(script, monkeypatch, is_copy):
+    def remember(callback, model):
+        callback.anchor = copy.deepcopy(model.state_dict()) if is_copy else model
+
+    with_start_hook(script, monkeypatch, remember)
+    script.fail()
+    script.attempt()
+    assert ("lacks the tensors in Own.anchor" in str(notices._warnings)) == is_copy
+    assert bool(healed(script)) != is_copy
+
+
+def test_choices_of_a_search_identify_a_training_but_not_how_it_was_started():
+    hparams = {"loss": "l1_loss", "net": "resnet50", "data": "/a", "tag": "brave-otter-12", "init_from": "resume"}
+    assert opening.choices(hparams, "") == {"loss": "l1_loss", "net": "resnet50"}

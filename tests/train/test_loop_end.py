@@ -12,7 +12,8 @@ pytest.importorskip("torch")
 import torch
 
 from slurm_ft.train import keep, notices
-from slurm_ft.train.runtime import automatic, progress, protection, sigterm
+from slurm_ft.train.recovery import last_save
+from slurm_ft.train.runtime import automatic, progress, protection, refusal, sigterm
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.epochs import Epochs
 from tests.waiting import wait_until
@@ -176,3 +177,55 @@ def test_checkpoint_behind_an_untrained_batch_is_resumed_with_a_warning(attempt,
     finally:
         kept.close(drop=False)
     assert "step 3 lacks the RNG states" in notices._warnings["state_lacks"]
+
+
+def one_step(name, newer_than=-1, extra=None, after=int):
+    """Trains a new model up to step 1, and calls `after` before it closes."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    kept = keep(model, optimizer, extra, name=name)
+    try:
+        kept.restore(newer_than)
+        while kept.count < 1:
+            model(torch.ones(1)).backward()
+            with kept.step():
+                optimizer.step()
+        after()
+    finally:
+        kept.close()
+
+
+@pytest.mark.usefixtures("attempt")
+def test_training_that_last_save_gives_an_earlier_ones_checkpoint_is_stopped(monkeypatch):
+    monkeypatch.setattr(refusal, "refuse", lambda cause, hint: sys.exit(cause))
+    monkeypatch.setattr(last_save, "offered_step", 1)
+    one_step("fold-0")
+    with pytest.raises(SystemExit, match="which an earlier training has written"):
+        one_step("fold-1", newer_than=1)
+
+
+@pytest.mark.usefixtures("attempt")
+@pytest.mark.parametrize(("newer_than", "counts"), [(-1, False), (0, True)])
+def test_own_checkpoints_are_protection_only_if_the_script_loads_them(monkeypatch, newer_than, counts):
+    monkeypatch.setattr(last_save, "offered_step", None)
+    monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+    protection.update(resumes=True)  # as `on_save` does
+    one_step("loop", newer_than, after=protection._reporter.on_step)
+    assert protection._reporter._sent["states"][0]["resumes"] == counts
+
+
+@pytest.mark.usefixtures("attempt")
+@pytest.mark.parametrize("is_in_extra", [True, False])
+def test_best_model_survives_a_restart(monkeypatch, tmp_path, is_in_extra):
+    for number, result in (("1", 2.0), ("2", 3.0)):
+        monkeypatch.setenv("SLURM_FT_ATTEMPT", number)
+        stats = {"best": 2.0 if number == "1" else float("inf")}  # the first attempt has found it before its last step
+
+        def validate(stats=stats, result=result):
+            if result <= stats["best"]:
+                torch.save(result, tmp_path / "best.pt")
+
+        one_step("loop", extra={"stats": stats} if is_in_extra else {}, after=validate)
+    assert [torch.load(path) for path in tmp_path.rglob("best.pt*")] == ([2.0] if is_in_extra else [3.0, 2.0])
+    assert ("best_model" in notices._warnings) != is_in_extra

@@ -113,6 +113,15 @@ def test_frequent_checkpoints_leave_the_memory_free(job):
     assert not job.statement.snapshots and "rarer than the checkpoints" in job.statement.reason
 
 
+def test_checkpoints_that_the_script_never_loads_displace_no_snapshot(job):
+    job.start(PACED)
+    job.in_ranks(lambda snapshots: snapshots.disregard_checkpoints())
+    for _ in range(20):
+        job.train(seconds=0.002)
+        job.checkpoint()
+    assert job.complete() and job.statement.snapshots
+
+
 def test_memory_is_released_after_the_second_checkpoint_and_taken_again_when_they_end(job):
     start_paced(job, copy_seconds=0.0625)
     assert steps_until_snapshot(job)

@@ -26,7 +26,7 @@ from slurm_ft.train.adapters.protector import Framework, Protector
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Entry
-from slurm_ft.train.recovery.opening import Given, hyperparameters
+from slurm_ft.train.recovery.opening import Given, choices, hyperparameters
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import data_position, datasets
 from slurm_ft.train.state.rng import random_states
@@ -93,7 +93,8 @@ def _describe(trainer: Any, module: Any, loader: Any) -> Given:
     settings = {name: str(getattr(trainer, name, None)) for name in (*LENGTH, *SETTINGS)}
     if trainer.max_epochs is None:  # `fit` has yet to choose the default
         del settings["max_epochs"]
-    settings |= hyperparameters(getattr(module, "hparams_initial", {}), "hparams.")
+    declared = getattr(module, "hparams_initial", {})
+    settings |= hyperparameters(declared, "hparams.") | choices(declared, "hparams.")
     if isinstance(loader, torch.utils.data.DataLoader):
         settings["batch_size"] = str(loader.batch_size)
     return Given(
@@ -378,6 +379,7 @@ class LightningAdapter:
         if self._trainer.global_step <= self.step:
             return
         self.step = self._trainer.global_step
+        protector.inspect_callbacks(self._stateless_callbacks, self._trainer.lightning_module)
         if protector.total_steps is None:
             protector.total_steps = _total_steps(self._trainer)
         own_loss = self._own_loss(outputs)
@@ -389,6 +391,13 @@ class LightningAdapter:
                 with protector.surviving_write_errors():
                     self._save()
             protector.answer(self.step, protector.write_error())
+
+    def _stateless_callbacks(self) -> list[Any]:
+        def is_stateless(callback: Any) -> bool:
+            hooks = ("state_dict", "on_save_checkpoint")
+            return all(getattr(type(callback), hook) is getattr(self._pl.Callback, hook) for hook in hooks)
+
+        return list(filter(is_stateless, self._trainer.callbacks))
 
     def _logged_loss(self) -> float | None:
         metrics = self._trainer.callback_metrics

@@ -12,6 +12,7 @@ from typing import Any
 
 from slurm_ft.train.adapters.lightning_changes import SWA, ChangingState, EpochChanges
 from slurm_ft.train.adapters.protector import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Protector
+from slurm_ft.train.adapters.script_attributes import Counters
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.pending_checkpoint import describe
@@ -44,6 +45,8 @@ class LightningReplay:
         self._first_step = 0
         self._checks = 0
         self._rng_before_loaders: State = {}
+        self._epoch_of_loaders: int | None = None  # in which they were created
+        self._counters = Counters(())
         self._has_unreplayable_state = False
 
     def start(self) -> bool:
@@ -78,6 +81,8 @@ class LightningReplay:
         trainer = self._trainer
         module = trainer.lightning_module
         self._loop = patches.FitLoop(trainer)
+        owners = module, *trainer.callbacks
+        self._counters = Counters([owner for owner in owners if self._overrides(owner, "on_save_checkpoint")])
         self._loop.state_dict()  # fails now, and not during training, if the loop's counters have changed
         self.averaging = [each for each in trainer.callbacks if patches.averaged_model(self._pl, each) is not None]
         averages = [patches.averaged_model(self._pl, callback).module for callback in self.averaging]
@@ -104,7 +109,7 @@ class LightningReplay:
     def _parts(self) -> dict[str, Any]:
         trainer = self._trainer
         parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
-        parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
+        parts |= {"loop": Part(self._loop_state, self._load_loop)}
         parts["loaders"] = Part(lambda: self._rng_before_loaders, self._load_rng_before_loaders)
         parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
         # SWA's state has a whole model, and changes only when an epoch starts. Lightning's checkpoint restores it.
@@ -122,7 +127,14 @@ class LightningReplay:
     def _load_rng_before_loaders(self, state: State) -> None:
         self._rng_before_loaders = state
 
-    def _load_loop(self, state: tuple[State, State]) -> None:
+    def _loop_state(self) -> tuple[State, ...]:
+        script = {"counters": self._counters.state_dict(), "epoch_of_loaders": self._epoch_of_loaders}
+        return self._before_batch, self._loop.state_dict(), script
+
+    def _load_loop(self, state: tuple[State, ...]) -> None:
+        for script in state[2:]:  # earlier releases have not stored it
+            self._counters.load_state_dict(script["counters"])
+            self._epoch_of_loaders = script["epoch_of_loaders"]
         keeps_going = {"should_stop": False} if self.protector.was_interrupted else {}
         self._before_batch = state[0] and state[0] | keeps_going
         self._loop.load_state_dict(state[1] | keeps_going)
@@ -180,13 +192,19 @@ class LightningReplay:
         return self.hooks.is_ending_batch or not (self._has_unreplayable_state or has_changed_since)
 
     def set_up_data(self, creates_loaders: Callable[[], bool]) -> None:
-        """Gives `train_dataloader()` the RNG states that it had before the restart, because it may split the data."""
+        """Gives `train_dataloader()` the RNG states and the epoch that it had before the restart.
+
+        It may split the data, or choose it by the epoch. Lightning counts the epochs until a reload from there too.
+        """
         current = random_states()
         if self.protector.replaying and self._rng_before_loaders:
             load_random_states(self._rng_before_loaders)
-            creates_loaders()
+            epoch = self._trainer.current_epoch if self._epoch_of_loaders is None else self._epoch_of_loaders
+            with self._loop.in_epoch(epoch):
+                creates_loaders()
             load_random_states(current)
         elif creates_loaders():
+            self._epoch_of_loaders = self._trainer.current_epoch
             self._rng_before_loaders = current
         if self.adapter.must_skip_data and not self.protector.replaying:
             self._loop.leave_finished_epoch()

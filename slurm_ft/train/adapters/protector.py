@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from slurm_ft import env
+from slurm_ft.train.adapters import script_attributes
 from slurm_ft.train.adapters.restoring import FrameworkCheckpoints, Trained, check_frozen
 from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.notices import warn
@@ -44,9 +45,9 @@ from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.saver import Saver, local_saver
 from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.recovery.stored_states import StoredStates
-from slurm_ft.train.runtime import automatic, collectives, managers, progress, protection, sigterm
+from slurm_ft.train.runtime import automatic, collectives, managers, progress, protection, refusal, sigterm
 from slurm_ft.train.runtime.rendezvous import replica_store
-from slurm_ft.train.state import parallelism
+from slurm_ft.train.state import fingerprint, parallelism
 from slurm_ft.train.state.rank_state import Items, RankState
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
@@ -192,6 +193,8 @@ class Protector:
         """Whether the checkpoint that is being written exists only because of a request."""
         self._write_error = ""
         self._phase = "train"
+        self._may_have_new_copies = True  # in the script's callbacks, since they were last inspected
+        self._restored_weights: fingerprint.Fingerprint | None = None  # until the start hooks have run
         self._logged_loss: float | None = None
         self._loss_was_finite = True
         self._protection: dict[str, Any] = {"resumes": True}
@@ -302,6 +305,7 @@ class Protector:
             state = RankState(sources)
             sample = self._step_state.sample() if self._step_state and not why else None
             self._replay = Replay(state, state.capture(), stage, sample)
+            self._restored_weights = self._ordinary.fingerprint()
         if self.jit and len(sources.optimizers) > 1:
             reason = "between the steps of two optimizers, no just-in-time checkpoint can be written"
             protection.update(OWNER, reason=reason, remedy="use one optimizer")
@@ -382,8 +386,21 @@ class Protector:
         if not self._resumes_own_state:
             self._ordinary.note_origin(loaded_path)
         self._recovery.verify()
-        self._recovery.report(self.lacking)
+        self._recovery.report([*self.lacking, *(f"the tensors in {name}" for name in self.training.entry.unsaved)])
         self.set_phase(self._phase)
+
+    def check_start_hooks(self, hook: str) -> None:
+        """Follows the hooks that begin a training, which may initialize the restored weights. A collective."""
+        restored = self._restored_weights
+        self._restored_weights = None
+        current = self._ordinary.fingerprint() if restored else None
+        if not (restored and current) or self.training.submission.force_resume:
+            return
+        if names := [name for name in fingerprint.differences(restored, current) if name.startswith("model.")]:
+            refusal.refuse(
+                f"an {hook} hook has overwritten the restored weights, in {fingerprint.describe(names)}",
+                "the saved state is unchanged. Let the hook change weights only if global_step is 0, and submit again",
+            )
 
     @property
     def resumes_from_checkpoint(self) -> bool:
@@ -478,6 +495,14 @@ class Protector:
             with self.training.changing() as entry:
                 entry.interrupted = is_interrupted
 
+    def inspect_callbacks(self, stateless: Callable[[], Iterable[Any]], model: Any) -> None:
+        """Follows each step. Notes what a resume will lack, after the first step and after each evaluation or save."""
+        if not (self._may_have_new_copies and self.training.is_writer):
+            return
+        self._may_have_new_copies = False
+        with self.training.changing() as entry:
+            entry.unsaved = sorted({*entry.unsaved, *script_attributes.copies_of_weights(stateless(), model)})
+
     def begin_hooks(self) -> None:
         if self.jit:
             self.jit.begin_hooks()
@@ -510,6 +535,7 @@ class Protector:
 
     def set_phase(self, phase: str) -> None:
         self._wait_for_snapshot()  # an evaluation may swap the weights
+        self._may_have_new_copies |= phase != self._phase
         self._phase = phase
         progress.report_phase(phase)
 

@@ -30,7 +30,8 @@ from slurm_ft.util.files import absolute
 Trained = Callable[[], tuple[Any, list[Any]]]
 """Returns the model and its optimizers, from the framework's public attributes."""
 REMEDY = (
-    "either another run writes to this directory, or the script cannot load its own checkpoints; they are unchanged. "
+    "another run writes to this directory, a hook such as on_fit_start initializes weights also after a resume, or the "
+    "script cannot load its own checkpoints; they are unchanged. "
     "To use one regardless, have the script resume from it in a new run folder"
 )
 

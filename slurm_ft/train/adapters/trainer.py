@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from transformers import TrainerCallback
+from transformers.trainer_callback import ExportableState
 
 from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import protector as protectors
@@ -266,12 +267,17 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         if step > self._last_step:
             self._report(None)
             self._last_step = step
+            self.protector.inspect_callbacks(self._stateless_callbacks, self._trainer.model)
             self._unreported = step, own_loss
             if not control.should_log:
                 self._report(None)
             if self.protector.is_requested(step):
                 self._request_checkpoint(control)
         self._announce_phase(control)
+
+    def _stateless_callbacks(self) -> list[Any]:
+        callbacks = self._trainer.callback_handler.callbacks
+        return [callback for callback in callbacks if not isinstance(callback, ExportableState)]
 
     def _report(self, logged_loss: float | None) -> None:
         step, own_loss = self._unreported or (None, None)

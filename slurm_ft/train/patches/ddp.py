@@ -55,6 +55,8 @@ class GradientOrder:
         """Runs a backward pass that does nothing but produce gradients in the given order. A collective."""
         if not self._applies or not indexes or len(indexes) != len(self._parameters):
             return
+        # As in DDP's forward pass. An earlier replay, for the previous training of this model, has left its order.
+        self._wrapper.reducer._rebuild_buckets()
         self._wrapper.reducer.prepare_for_forward()
         self._wrapper.reducer.prepare_for_backward([])
         with torch.enable_grad():

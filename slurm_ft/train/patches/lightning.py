@@ -316,6 +316,17 @@ class FitLoop:
             if hasattr(inner, "on_iteration_done"):  # it clears the further flags of the versions that have it
                 inner.on_iteration_done()
 
+    @contextlib.contextmanager
+    def in_epoch(self, epoch: int) -> Iterator[None]:
+        """Within the context, `current_epoch` has this value."""
+        progress = self._loop.epoch_progress.current
+        current = progress.completed
+        progress.completed = epoch
+        try:
+            yield
+        finally:
+            progress.completed = current
+
     def leave_finished_epoch(self) -> None:
         """With `max_steps`, Lightning would follow a checkpoint from the end of an epoch with an empty epoch."""
         progress = self._loop.epoch_progress.current
@@ -464,6 +475,8 @@ class Hooks:
         if self._protector.replaying and hook_name == "on_before_zero_grad":  # scripts update moving averages there
             return None
         result = call()
+        if hook_name == "on_train_start":  # it follows those of the callbacks
+            self._protector.check_start_hooks(hook_name)
         if hook_name == "on_before_optimizer_step":  # the forward and backward pass run inside optimizer.step()
             self.called.add(UPDATE)
             self._protector.begin_update()

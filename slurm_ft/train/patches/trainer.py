@@ -256,6 +256,7 @@ class Hooks:
         callbacks()
         if loop is None or not is_started:
             return
+        self._protector.check_start_hooks("on_train_begin")
         loop.set(train_dataloader=EpochLoader(loop.get("train_dataloader"), self._batches))
         if self._protector.replaying:
             self._begin_replay(loop)

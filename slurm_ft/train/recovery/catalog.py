@@ -184,7 +184,7 @@ class Catalog:
     def delete_earlier_results(self) -> None:
         """Follows the end of a training. A sweep would otherwise fill the disk with the final states of all others."""
         for other in self.training.others if self.training.is_writer else ():
-            is_earlier = other.entry.number < self.training.entry.number
+            is_earlier = other.entry.place <= self.training.entry.place
             if is_earlier and other.entry.is_over and other.entry.has_copies and not other.is_running:
                 other.hosts = self.training.hosts
                 with contextlib.suppress(OSError, *FAILURES):

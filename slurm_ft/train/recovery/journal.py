@@ -118,6 +118,8 @@ class Entry:
 
     # What the adapters continue
     hook_problem: str = ""
+    unsaved: list[str] = field(default_factory=list)
+    """The attributes of callbacks that have held a copy of the weights, which no state has."""
     outputs: dict[str, str] = field(default_factory=dict)
     """Its directories by their role (directories.py)."""
     patterns: dict[str, str] = field(default_factory=dict)

@@ -16,7 +16,7 @@ from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.recovery import step_state
+from slurm_ft.train.recovery import last_save, step_state
 from slurm_ft.train.recovery.candidate import LIVE, NEIGHBOR, NONE, PENDING, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
@@ -201,6 +201,10 @@ class Kept:
         recovery = self._recovery
         loop = self._loop
         offered: list[Candidate] = []
+        if loop is not None and newer_than == last_save.offered_step:
+            loop.require_own_checkpoint(newer_than)
+        if loop is not None and newer_than < 0 and last_save.offered_step is None:
+            self._disregard_checkpoints()
         if self._training is not None:
             stored = StoredStates(self._training, self._jit)
             recovery.offer(stored.store)
@@ -219,8 +223,13 @@ class Kept:
         if self.count and not any(isinstance(part, GeneratorState) for part in self._sources.extra.values()):
             seeds.warn_of_own_generators()
         if loop:
-            loop.after_restore(has_own_checkpoint=newer_than > 0)
+            loop.after_restore(has_own_checkpoint=newer_than > 0, has_resumed=resumed is not None)
         return restored
+
+    def _disregard_checkpoints(self) -> None:
+        """The script shows no sign of loading any, so those that it writes must not take the place of snapshots."""
+        self._snapshots.disregard_checkpoints()
+        protection.update(self.owner, resumes=False, own_checkpoints=False)
 
     def restore_from_memory(
         self, rivals: Sequence[Candidate], not_before: int = 0, offered: Sequence[Candidate] = ()

@@ -18,6 +18,8 @@ from slurm_ft.train.runtime import progress, protection
 from slurm_ft.util.storage import retry
 
 _lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
+offered_step: int | None = None
+"""The step of the checkpoint that the script was last offered, 0 if there was none, and None if it has not asked."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ class LastSave:
 
 
 def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
-    """Finds the checkpoint to resume from.
+    """Finds the checkpoint to resume from. It is the newest of the whole run, so this serves one training per run.
 
     Args:
         run: A run folder. Defaults to the run of this rank.
@@ -44,13 +46,18 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     Returns:
         The newest complete checkpoint whose path, if it has one, still exists. None if there is no such checkpoint.
     """
+    global offered_step
     folder = run or os.environ.get("SLURM_FT_RUN")
     if not folder:
         return None
-    if not run:
-        protection.update(resumes=True)
     newest = _newest_save(folder)
-    return newest if run or progress.latest or next(_lookups) > 0 else _same_in_all_ranks(newest)
+    if run:
+        return newest
+    protection.update(resumes=True)
+    if not progress.latest and next(_lookups) == 0:
+        newest = _same_in_all_ranks(newest)
+    offered_step = newest.step if newest else 0
+    return newest
 
 
 def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 from slurm_ft.train.notices import warn
+from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
@@ -21,6 +24,8 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.training_state import TrainingState
+from slurm_ft.train.state.values import Values
+from slurm_ft.util import kept_files
 
 BREAK_BEHIND_STEP = (
     "the loop has a `break` behind its step, which a resume skips. After a failure between the two, it trains past "
@@ -70,10 +75,41 @@ class LoopRecovery:
         warn("state_lacks", f"the script's checkpoint of step {step} is unverified, and lacks {SMALL_STATE}")
         return False
 
-    def after_restore(self, has_own_checkpoint: bool) -> None:
+    def require_own_checkpoint(self, step: int) -> None:
+        """Stops a new training that has loaded what `last_save()` offers, if that is a finished one's checkpoint."""
+        training = self._training
+        # A later stage of the same model may well count on from there.
+        if not step or training.entry.has_started or training.identity.stage or training.submission.force_resume:
+            return
+        finished = (other for other in training.others if other.entry.is_over)
+        if any(other.is_claimed or other.entry.identity.name != training.identity.name for other in finished):
+            refusal.refuse(
+                f"last_save() has given it the checkpoint of step {step}, which an earlier training has written",
+                "last_save() serves one training per run: let each training look for its checkpoint in its own "
+                "directory, and submit again",
+            )
+
+    def after_restore(self, has_own_checkpoint: bool, has_resumed: bool) -> None:
+        has_values = any(isinstance(part, Values) for part in self._sources.extra.values())
+        if has_resumed and not has_values:
+            observer.before_save.subscribe(self._spare_best_model)
         if has_own_checkpoint:  # the script may have built its optimizer from the values in it
             self._settings = {}
         self._training.add_places("")
+
+    def _spare_best_model(self, file: Any, saved: Any) -> None:
+        """A script that has its best loss in a plain variable takes its first result after a restart for the best."""
+        path = observer.path_of(file) if observer.is_path(file) else None
+        if path is None or "best" not in os.path.basename(path).lower():
+            return
+        observer.before_save.unsubscribe(self._spare_best_model)
+        with contextlib.suppress(OSError):
+            kept = kept_files.set_aside(Path(path))
+            warn(
+                "best_model",
+                f"the script overwrites {path} after a restart, which has reset its plain variables; the earlier file "
+                f"is now {kept}. If the best loss so far is such a variable, put it into a dict in keep's `extra`",
+            )
 
     def check_data(self, loader: Iterable[Any]) -> None:
         """Precedes each epoch. It is no collective, so rank 0 checks alone."""
@@ -157,6 +193,7 @@ class LoopRecovery:
 
     def close(self) -> None:
         self._epochs.on_break.unsubscribe(self._note_break)
+        observer.before_save.unsubscribe(self._spare_best_model)
         if self._own_checkpoints is not None:
             self._own_checkpoints.close()
 

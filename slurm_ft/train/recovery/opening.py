@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import sys
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -16,7 +17,7 @@ from slurm_ft import env
 from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime import collectives, volatile
 from slurm_ft.train.state import datasets, tensor_bytes
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.world import processes, seeds
@@ -26,6 +27,10 @@ MAX_CHOSEN_SEED = 100_000
 """A larger seed may be drawn anew in each attempt, so it is no hyperparameter."""
 MAX_HYPERPARAMETER = 1e8
 """A larger float may be a time. An integer may be a port or a job ID, so it is no hyperparameter either."""
+CHOICE = re.compile(r"[A-Za-z_]{1,20}(\d[A-Za-z_]{0,20}){0,3}")
+"""A string such as "l1_loss" or "resnet50", and not a path or a generated name."""
+OF_THE_ATTEMPT = re.compile(r"resum|ckpt|checkpoint|init|load|host|node|name|mode$|(^|_)(id|run)$")
+"""Matches the names of strings that may describe how or where this process has started."""
 
 _positions = itertools.count()
 _trained: weakref.WeakValueDictionary[tuple[int, int], torch.nn.Module] = weakref.WeakValueDictionary()
@@ -103,6 +108,7 @@ def _start(given: Given) -> claiming.Start:
         weights=describe_weights(given.modules),
         stage=stage,
         has_loaded=given.has_loaded,
+        ids=volatile.hexadecimal_ids(given.name),
     )
     return claiming.Start(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
 
@@ -112,6 +118,13 @@ def hyperparameters(values: Mapping[str, Any], prefix: str = "") -> dict[str, st
     floats = {str(name): value for name, value in values.items() if isinstance(value, float)}
     public = {name: value for name, value in floats.items() if not name.startswith("_")}
     return {prefix + name: str(value) for name, value in public.items() if abs(value) < MAX_HYPERPARAMETER}
+
+
+def choices(values: Mapping[str, Any], prefix: str) -> dict[str, str]:
+    """Returns those of a model's declared hyperparameters that choose between alternatives, as a search does."""
+    strings = {str(name): value for name, value in values.items() if isinstance(value, str)}
+    chosen = {name: value for name, value in strings.items() if CHOICE.fullmatch(value)}
+    return {prefix + name: value for name, value in chosen.items() if not OF_THE_ATTEMPT.search(name)}
 
 
 def describe_weights(modules: Sequence[torch.nn.Module]) -> str:

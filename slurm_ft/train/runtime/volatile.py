@@ -12,12 +12,15 @@ DATE = r"20\d\d(?P<dash>[-_./]?)[01]\d(?P=dash)[0-3]\d|[0-3]\d[-_.][0-3]\d[-_.]2
 CLOCK = r"(?<!\d)[0-2]\d(?P<colon>[-_:])[0-5]\d(?P=colon)[0-5]\d"
 FRACTION = r"(?:[-_.]?\d{6})?"
 """Microseconds. Three digits could also be a fold or a seed."""
+HEXADECIMAL = r"(?<![0-9a-zA-Z])(?=[0-9a-f-]*[a-f])(?=[0-9a-f-]*\d)[0-9a-f]{8,}(?:-[0-9a-f]{4,12})*(?![0-9a-zA-Z])"
+"""A random ID such as uuid4's, but also the hash of a config."""
 GENERATED = re.compile(
     rf"(?<!\d)(?:{DATE})(?:[-_T/ ]{{0,2}}(?:{TIME_OF_DAY}){FRACTION})?(?!\d)"
     rf"|{CLOCK}{FRACTION}(?!\d)"
-    r"|(?<![0-9a-zA-Z])(?=[0-9a-f-]*[a-f])(?=[0-9a-f-]*\d)[0-9a-f]{8,}(?:-[0-9a-f]{4,12})*(?![0-9a-zA-Z])"  # uuid4
+    rf"|(?P<id>{HEXADECIMAL})"
     r"|(?<=/tmp)[a-z0-9_]{8}(?=/|$)"  # tempfile
     r"|(?<=version_)\d+"  # Lightning's loggers
+    r"|(?<=/v)\d+(?=-20\d{6}-\d{6})"  # ms-swift counts its starts in front of their time
 )
 NUMBER = re.compile(r"(?<![\d.])\d{4,}(?:\.\d+)?(?!\d)")
 YEAR = 365 * 24 * 3600
@@ -25,6 +28,10 @@ YEAR = 365 * 24 * 3600
 
 def _is_time(number: str) -> bool:
     return any(abs(float(number) / unit - time.time()) < YEAR for unit in (1, 1e3, 1e6, 1e9))
+
+
+def hexadecimal_ids(text: str) -> list[str]:
+    return [match["id"] for match in GENERATED.finditer(text) if match["id"]]
 
 
 def mask(text: str) -> str:

@@ -11,7 +11,7 @@ one name apart. The first row that applies decides:
     2  several have, and no other feature tells them apart                      in doubt
     3  the one that has them is running, or has run in this attempt             new
     4  it was interrupted                                                       that one
-    5  it has finished, with these inputs and initial weights                   that one, unless it may be skipped
+    5  it has finished, with these inputs, IDs and initial weights              that one, unless it may be skipped
 
     after a resubmission, which may change anything
     6  one is left, and was interrupted; or there is just one, and it is meant  that one, unless the change is to a
@@ -49,6 +49,7 @@ class Identity:
         data: The same for its data, as far as that is known at its start.
         inputs: A digest of each argument, and of each environment variable that the script names, without dates.
         dates: A digest of the name and the arguments with their dates.
+        ids: The hexadecimal IDs in its name, which may be random or a hash of its config. None in older entries.
         weights: A digest of a sample of the weights at its start.
         stage: How often this process has trained the same model before.
         has_loaded: Whether the script has loaded a checkpoint by itself, so that `weights` are not the initial ones.
@@ -62,6 +63,7 @@ class Identity:
     weights: str = ""
     stage: int = 0
     has_loaded: bool = False
+    ids: list[str] | None = None
 
 
 class Known(NamedTuple):
@@ -161,8 +163,9 @@ def _could_be(known: Known, new: Identity) -> bool:
     if changes(old.data, new.data):
         return False
     has_same_weights = new.has_loaded or old.weights == new.weights
+    has_same_ids = old.ids in (None, new.ids)
     is_extended = known.is_resubmitted and is_longer(new, old)
-    return not known.is_over or is_extended or (old.inputs == new.inputs and has_same_weights)
+    return not known.is_over or is_extended or (old.inputs == new.inputs and has_same_weights and has_same_ids)
 
 
 def _may_be_skipped(known: Known, new: Identity) -> bool:

@@ -17,7 +17,7 @@ from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Saved
 from slurm_ft.train.recovery.resume import Recovery, Store
-from slurm_ft.train.runtime import ending, progress, protection, refusal
+from slurm_ft.train.runtime import ending, progress, protection, refusal, volatile
 from slurm_ft.train.world import phase, processes
 from slurm_ft.train.world.identity import Identity, digest
 
@@ -114,6 +114,7 @@ class FakeRun:
             inputs=[*processes.describe_arguments(sys.argv), *processes.describe_variables(sys.argv[0])],
             dates=digest(name, sys.argv),
             weights=weights,
+            ids=volatile.hexadecimal_ids(name),
         )
         directories = [str(self.folder / name)]
         return claiming.Start(name, identity, directories, process_seed, 0, bool(process_seed))

@@ -373,7 +373,18 @@ def test_entry_of_an_earlier_release_is_typed(run):
     assert (entry.origin.path, entry.checkpoints[0].step, entry.begun[0].before) == ("/base", 3, None)
 
 
+@pytest.mark.parametrize(("second", "number"), [("out/3fa4c1d2e9", 0), ("out/77b0a9c5d1", 1)])
+def test_finished_training_is_not_found_under_the_hash_of_another_config(run, second, number):
+    run.train("out/3fa4c1d2e9")
+    run.restart()
+    assert run.train(second) == number
+
+
 # Names and placeholders
+
+
+def test_count_of_starts_before_a_time_is_masked():
+    assert mask("out/v0-20261229-094407") == mask("out/v1-20261229-094509") != mask("out/v1")
 
 
 @pytest.mark.parametrize(

@@ -356,6 +356,9 @@ class SnapshotStore:
         self._last_step = step
         self._checkpoint_steps = set()
 
+    def disregard_checkpoints(self) -> None:
+        pending_checkpoint.written.unsubscribe(self._note_checkpoint)
+
     def _note_checkpoint(self, step: int) -> None:
         """May run in any thread."""
         self._checkpoint_at = time.monotonic()

@@ -1,0 +1,61 @@
+"""Looks at the plain attributes of a script's callbacks and modules, which no `state_dict` covers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from slurm_ft.train.runtime.own_saves import count_elements
+
+FRAMEWORKS = ("transformers.", "trl.", "lightning.", "pytorch_lightning.", "slurm_ft.")
+
+
+class Counters:
+    """The numbers that training has changed in objects that have `on_save_checkpoint` hooks.
+
+    Those hooks may be slow or write files, so they cannot run at each step. But by the time of a failure, a counter
+    that they store has advanced beyond the last step, and the replay of that step advances it again.
+    """
+
+    def __init__(self, owners: Sequence[Any]) -> None:
+        self._owners = owners
+        self._initial = [_numbers(owner) for owner in owners]
+
+    def state_dict(self) -> dict[str, dict[str, float]]:
+        return {
+            type(owner).__name__: {name: value for name, value in _numbers(owner).items() if initial.get(name) != value}
+            for owner, initial in zip(self._owners, self._initial, strict=True)
+        }
+
+    def load_state_dict(self, state: Mapping[str, Mapping[str, float]]) -> None:
+        for owner in self._owners:
+            vars(owner).update(state.get(type(owner).__name__, {}))
+
+
+def _numbers(owner: Any) -> dict[str, float]:
+    return {name: value for name, value in vars(owner).items() if type(value) in (int, float)}
+
+
+def copies_of_weights(callbacks: Iterable[Any], model: torch.nn.Module) -> Iterator[str]:
+    """Names the attributes in which the script's callbacks hold something like the best or the initial weights."""
+    own = [callback for callback in callbacks if not type(callback).__module__.startswith(FRAMEWORKS)]
+    if not own:
+        return
+    trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+    parameters = set(map(id, model.parameters()))
+    for callback in own:
+        for name, value in getattr(callback, "__dict__", {}).items():
+            if 2 * count_elements(value) >= trained > 0 and not _refers_to(value, parameters):
+                yield f"{type(callback).__name__}.{name}"
+
+
+def _refers_to(value: Any, parameters: set[int]) -> bool:
+    """Returns whether a value is the model itself, a wrapper of it, or a collection of its parameters."""
+    if isinstance(value, torch.nn.Module):
+        value = list(value.parameters())
+    elif isinstance(value, Mapping):
+        value = list(value.values())
+    items = value if isinstance(value, (list, tuple)) else [value]
+    return any(id(item) in parameters for item in items)

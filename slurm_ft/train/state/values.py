@@ -1,0 +1,18 @@
+"""Lets a plain dict be part of a `keep` loop's state."""
+
+from __future__ import annotations
+
+from slurm_ft.train.state.shards import State
+
+
+class Values:
+    """Gives a dict the methods that `extra` needs. A restore changes it in place, because the script refers to it."""
+
+    def __init__(self, values: State) -> None:
+        self._values = values
+
+    def state_dict(self) -> State:
+        return dict(self._values)
+
+    def load_state_dict(self, state_dict: State) -> None:
+        self._values.update(state_dict)

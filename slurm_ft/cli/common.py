@@ -7,6 +7,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -14,10 +15,15 @@ import click
 from click.core import ParameterSource
 
 from slurm_ft import env
+from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
 
 PARAMETERS = {"runs": ("runs", "runs_folder"), "time": ("time_limit",)}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""
+TORCHRUN_OPTIONS = {
+    "--nnodes": "a run trains on all nodes of its job; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
+    "--nproc-per-node": "each GPU gets one rank; for another number, use --ranks-per-node",
+}
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -44,7 +50,21 @@ class Configured(click.Command):
             ctx.default_map = {
                 name: defaults[key] for name, key in keys_by_parameter.items() if name and key in defaults
             }
-        return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            takes_program = self.name in ("run", "submit")
+            if takes_program and (hint := _hint_for_option(error.option_name, own_args, "--" in args)):
+                raise UsageError(f"there is no option {error.option_name}", hint) from None
+            raise
+
+
+def _hint_for_option(name: str, own_args: list[str], has_separator: bool) -> str:
+    """Returns a hint for an option that is torchrun's or the program's, or ""."""
+    if hint := TORCHRUN_OPTIONS.get(name.replace("_", "-")):
+        return hint
+    follows_script = any(word.endswith((".py", ".sh")) for word in takewhile(lambda word: word != name, own_args))
+    return "put `--` in front of your program and its options" if follows_script and not has_separator else ""
 
 
 def is_explicit(name: str, context: click.Context | None = None) -> bool:

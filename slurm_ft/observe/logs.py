@@ -110,7 +110,8 @@ def _describe_available(logs: list[Log]) -> str:
         return "no rank has started yet; see `slurm-ft explain`"
     attempts = {log.replica: log.attempt for log in logs}
     listed = ", ".join(f"{replica} (attempt 1 to {last})" for replica, last in list(attempts.items())[:8])
-    return f"logs exist for replica {listed}" + (" and more" if len(attempts) > 8 else "")
+    more = " and more" if len(attempts) > 8 else ""
+    return f"logs exist for replica {listed}{more}; select a rank as REPLICA/RANK, such as 0/1"
 
 
 # --- reading -------------------------------------------------------------------------------------------------

@@ -4,8 +4,10 @@ import os
 import shlex
 
 import pytest
+from click.testing import CliRunner
 
 from slurm_ft.agent.planner import Planner
+from slurm_ft.cli import cli
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.run import run_command
 from slurm_ft.cli.spec_options import make_spec
@@ -113,3 +115,18 @@ def test_exported_world_size_does_not_count_spares(spec_of, monkeypatch):
 def test_unusable_srun_option_is_an_error(spec_of, option, message):
     with pytest.raises(UsageError, match=message):
         spec_of(f"-- srun {option} python a.py")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [
+        ("run train.py --lr 1", "put `--` in front of your program"),
+        ("run --nproc_per_node 8 -- python train.py", "--ranks-per-node"),
+        ("submit --nnodes 2 -- python train.py", "--nodes-per-replica"),
+        ("run --spare 1 -- python train.py", "--spares"),
+    ],
+)
+def test_option_of_torchrun_or_of_the_program_gets_a_hint(arguments, hint):
+    result = CliRunner().invoke(cli, arguments.split())
+    assert result.exit_code == 2
+    assert hint in result.stderr

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Data parallel training (DDP) with train_ddp.py: four replicas of one node each train one model.
-# There is one rank per GPU. When a node fails, the other replicas lose one training step.
+# There is one rank per GPU. When a node fails, the other replicas take over its batches.
 #SBATCH --job-name=train_ddp
 #SBATCH --nodes=4
 #SBATCH --gpus-per-node=8

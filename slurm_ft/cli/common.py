@@ -41,7 +41,8 @@ class Configured(click.Command):
     keys: tuple[str, ...] = ("runs",)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own_args = args[: args.index("--")] if "--" in args else args
+        has_separator = "--" in args
+        own_args = args[: args.index("--")] if has_separator else list(args)  # the parser consumes `args`
         keys_by_parameter = {
             item.name: key for item in self.params for key in self.keys if item.name in PARAMETERS.get(key, (key,))
         }
@@ -54,7 +55,7 @@ class Configured(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             takes_program = self.name in ("run", "submit")
-            if takes_program and (hint := _hint_for_option(error.option_name, own_args, "--" in args)):
+            if takes_program and (hint := _hint_for_option(error.option_name, own_args, has_separator)):
                 raise UsageError(f"there is no option {error.option_name}", hint) from None
             raise
 

@@ -178,6 +178,7 @@ class Controller:
         self.jit.uses_keepers = lambda: self.write_behind.is_needed
         self.save_deadline = SaveDeadline(spec, save_time, self.stopper, self.training, self._clock)
         self.save_deadline.takes_requests = lambda: bool(self.checkpoints.program_defaults)
+        self.save_deadline.can_save_just_in_time = lambda: bool(self.write_behind.training_replicas())
         self.save_deadline.on_time_is_short = self.write_behind.hurry
         wake = self.recorder.wakeup.set
         self._last_write = LastWrite(paths, spec, supervisor, self.write_behind, self.save_deadline, wake)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from itertools import islice
 from statistics import median_low
@@ -56,6 +57,7 @@ class SaveTime:
         self._syncs_early = syncs_early
         self._steps = _Changes()
         self._syncs = _Changes()
+        self._steps_left: dict[int, float] = {}  # by replica
 
     def sample(self, replicas: Iterable[tuple[int, ReplicaProgress]], now: float) -> None:
         """Measures step times. Call it about once per heartbeat interval."""
@@ -64,6 +66,13 @@ class SaveTime:
             steps = progress.step or max(progress.optimizer_steps.values(), default=0) or votes
             self._steps.sample(number, progress.attempt, steps, now)
             self._syncs.sample(number, progress.attempt, votes, now)
+            self._steps_left[number] = progress.step_facts.get("total_steps", math.inf) - steps
+
+    @property
+    def remaining_seconds(self) -> float:
+        """The time until the training's last step, or infinity if that is unknown."""
+        steps = max(self._steps_left.values(), default=math.inf)
+        return steps * self._steps.seconds if self._steps.seconds and steps > 0 else math.inf
 
     @property
     def write_seconds(self) -> float:

@@ -4,7 +4,7 @@
     SAVE_ASKED      an agent lists the ranks that will respond and those that only got a signal
     SAVED           a rank has ended its part of the checkpoint that carries the request's ID
     SAVE_PAUSED     for a stop, a replica's ranks have taken a snapshot of their current step and paused
-    SAVE_EXTENDED   the ranks are making progress, and have `within` seconds from now
+    SAVE_EXTENDED   the ranks are making progress, and have `within` seconds from now; 0 ends the wait early
     SAVE_ENDED      all have responded or the request timed out; `complete` means that a run can resume from it
 
 checkpoint_completion.py judges each replica's checkpoint. The replicas of a torchft run are identical, so one complete

@@ -161,6 +161,12 @@ def _time_of_day(t: Any) -> str:
     return time.strftime("%H:%M:%S", time.localtime(t)) if isinstance(t, int | float) else "?"
 
 
+def _save_extended(data: Data) -> str:
+    if data.get("within") == 0:
+        return "no time is left for the requested checkpoint; all nodes save the state together instead"
+    return "still waiting for the checkpoint"
+
+
 def _save_ended(data: Data) -> str:
     if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
         return "the program does not write checkpoints on request"
@@ -238,7 +244,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.HOST_STEADY: lambda data: f"{data.get('host', '?')} is no longer a straggler",
     Kind.STOP_REQUESTED: lambda data: f"stopping the run: {data.get('why', NO_REASON)}",
     Kind.SAVE_REQUESTED: lambda data: f"checkpoint requested: {data.get('why', NO_REASON)}",
-    Kind.SAVE_EXTENDED: lambda _: "still waiting for the checkpoint",
+    Kind.SAVE_EXTENDED: _save_extended,
     Kind.SAVE_ENDED: _save_ended,
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.JIT_STARTED: lambda _: "writing a just-in-time checkpoint",

@@ -2,9 +2,11 @@
 
 import copy
 import csv
+import errno
 import os
 import shutil
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,10 +14,13 @@ from tests.frameworks import test_hooks
 from tests.frameworks.test_hooks import for_scripts, torch
 
 from slurm_ft.train import notices  # isort: skip
+from slurm_ft.train.adapters import script_attributes  # isort: skip
+from slurm_ft.train.recovery.step_state import StepState  # isort: skip
 from slurm_ft.train.recovery import opening  # isort: skip
 from slurm_ft.train.recovery.jit import trigger  # isort: skip
 from slurm_ft.train.runtime import refusal  # isort: skip
 from slurm_ft.train.state import datasets, fingerprint  # isort: skip
+from slurm_ft.util import private  # isort: skip
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 script = test_hooks.script
@@ -297,6 +302,66 @@ def test_scripts_own_checkpoint_is_timed_from_its_start(script, monkeypatch):
     monkeypatch.setattr(torch, "save", lambda *args, **kwargs: writes.append(time.monotonic()) or save(*args, **kwargs))
     script.attempt()
     assert script.sent("checkpoint")[0]["m"] < writes[0]
+
+
+@for_scripts("trainer")
+def test_training_that_has_only_checkpoints_publishes_its_size(script):
+    (script.folder / "secret").mkdir(exist_ok=True)
+    script.attempt(auto_find_batch_size=True)
+    assert (script.folder / "secret" / "state_bytes").read_text() == str(3 * 5 * 4)
+
+
+@for_scripts("trainer")
+@pytest.mark.parametrize("asks", [True, False])
+def test_checkpoint_that_a_full_run_folder_could_not_record_is_not_lost(script, monkeypatch, asks):
+    def fill(*arguments, **options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    options = {"save_steps": 2, "save_total_limit": 1}
+    with monkeypatch.context() as patch:
+        script.actions[4] = lambda: patch.setattr(private, "write", fill)
+        lose_all_ranks(script, after=6, **options)
+    if asks:
+        assert script.attempt(resume=True, **options) == script.undisturbed()
+        assert healed(script) == [("disk", 6)]
+    else:
+        with pytest.raises(Refused, match="could not be recorded"):
+            script.attempt(**options)
+        assert os.listdir(script.folder / "out") == ["checkpoint-6"]
+
+
+def test_counters_of_two_callbacks_of_one_class_stay_apart():
+    first, second = SimpleNamespace(left=4), SimpleNamespace(left=7)
+    counters = script_attributes.Counters([first, second])
+    first.left, second.left = 1, 2
+    state = counters.state_dict()
+    first.left = second.left = 0
+    counters.load_state_dict(state)
+    assert (first.left, second.left) == (1, 2)
+
+
+@for_scripts("trainer")
+def test_resume_says_that_a_hook_has_changed_weights_twice(script, monkeypatch):
+    def shrink(callback, args, state, control, model, **kwargs):
+        model.bias.data /= 2
+
+    monkeypatch.setattr(test_hooks.transformers.ProgressCallback, "on_epoch_begin", shrink, raising=False)
+    monkeypatch.setattr(StepState, "sample", lambda state: b"misses the bias")
+    script.fail()
+    script.attempt()
+    assert "changed_twice" in notices._warnings
+
+
+@for_scripts("trainer")
+def test_resume_says_that_it_lacks_a_parameter_outside_the_model(script, monkeypatch):
+    def create(trainer, *arguments, **options):
+        trainer.optimizer = torch.optim.SGD([*trainer.model.parameters(), torch.nn.Parameter(torch.ones(1))], 0.1)
+        return trainer.optimizer
+
+    monkeypatch.setattr(script.module.Trainer, "create_optimizer", create)
+    lose_all_ranks(script)
+    script.attempt()
+    assert "parameters that are not part of the model" in str(notices._warnings)
 
 
 def with_start_hook(script, monkeypatch, hook):

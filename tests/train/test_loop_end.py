@@ -179,6 +179,12 @@ def test_checkpoint_behind_an_untrained_batch_is_resumed_with_a_warning(attempt,
     assert "step 3 lacks the RNG states" in notices._warnings["state_lacks"]
 
 
+@pytest.mark.parametrize("steps_per_batch", [1, 2])
+def test_loop_with_several_steps_per_batch_is_warned(attempt, steps_per_batch):
+    attempt(wrap=lambda batches: (batch for batch in batches for _ in range(steps_per_batch)))
+    assert ("several_steps" in notices._warnings) == (steps_per_batch > 1)
+
+
 def one_step(name, newer_than=-1, extra=None, after=int):
     """Trains a new model up to step 1, and calls `after` before it closes."""
     torch.manual_seed(0)

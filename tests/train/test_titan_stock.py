@@ -128,6 +128,10 @@ def test_diloco_starts_from_an_exported_model(start_run, in_fork):
     in_fork(workers.assert_same_weights, second.folder / "weights.1.0", first.folder / "weights.0.0", 1e-8)
 
 
+def test_final_model_is_written_although_the_state_does_not_fit(in_fork, tmp_path):
+    in_fork(workers.assert_model_is_exported_without_room_for_the_state, tmp_path)
+
+
 def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, in_fork):
     run = start_run(2, min_replicas=2)
     run.start(workers.titan_killed_while_exporting, "llama", "--steps", "3", replica=0)

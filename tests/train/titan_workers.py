@@ -7,6 +7,7 @@ import resource
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import train_workers
 from train_workers import send
@@ -118,6 +119,28 @@ def titan_killed_while_exporting(*arguments):
 
     Storage._export = lambda storage: os.kill(os.getpid(), signal.SIGKILL)
     titan(None, *arguments)
+
+
+def assert_model_is_exported_without_room_for_the_state(folder):
+    from slurm_ft.train.runtime import collectives
+    from slurm_ft.train.titan import saves
+    from slurm_ft.train.titan.storage import Storage
+
+    def write():
+        raise OSError("Disk quota exceeded")
+
+    results = []
+    saves.capture = lambda trainer: {}
+    storage = Storage.__new__(Storage)
+    storage._trainer = SimpleNamespace(group=collectives.new_group(), step=3)
+    storage._info = SimpleNamespace(rank=0, titan_folder=folder)
+    storage._saver = object()
+    storage._request = str
+    storage._begin = lambda *_, **__: lambda **result: results.append(result["error"])
+    storage._start_own = lambda state: write
+    storage._export = lambda: "final/step-3"
+    storage._write_final()
+    assert "the final model is in final/step-3" in results[0] and "quota" in results[0]
 
 
 def titan_with_nan(step, *arguments):

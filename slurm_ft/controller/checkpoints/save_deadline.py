@@ -38,6 +38,8 @@ MIN_STORE_SECONDS = 15.0
 """The least time to leave for storing a snapshot and ending the run."""
 WRITE_RATE = 200e6
 """A cautious guess of the bytes per second that one node writes to shared storage."""
+ETA_MARGIN = 1.25
+"""A training counts as finishing within its job if it would at this multiple of its step time."""
 
 
 @dataclass
@@ -51,6 +53,8 @@ class SaveDeadline:
     state_bytes: float = 0.0
     takes_requests: Callable[[], bool] = lambda: False
     """Returns whether the program writes a checkpoint when the run stops."""
+    can_save_just_in_time: Callable[[], bool] = lambda: False
+    """Returns whether the ranks can hand their state to the keepers at any moment, as under DDP."""
     on_time_is_short: Callable[[], None] = lambda: None
     """Called repeatedly once the keepers have to begin."""
     _urgent_since: float | None = None
@@ -61,10 +65,17 @@ class SaveDeadline:
 
     def needed_seconds(self) -> float:
         """Returns how long before the time limit the run must begin to stop."""
-        # Until a checkpoint has been timed, assume the slowest kind: one that rank 0 writes alone.
+        return self.estimate.seconds + self._first_write_seconds() + self.store_seconds()
+
+    def _first_write_seconds(self) -> float:
+        """Until a checkpoint has been timed, assumes the slowest kind: one that rank 0 writes alone.
+
+        That can be an hour, so it applies only if the newest steps depend on that checkpoint.
+        """
         is_untimed = self.takes_requests() and not self.estimate.write_seconds
-        first_write = self.state_bytes / WRITE_RATE if is_untimed else 0.0
-        return self.estimate.seconds + first_write + self.store_seconds()
+        will_finish = bool(self.limit and self.clock() + ETA_MARGIN * self.estimate.remaining_seconds < self.limit)
+        is_needed = is_untimed and not will_finish and not self.can_save_just_in_time()
+        return self.state_bytes / WRITE_RATE if is_needed else 0.0
 
     def endangers_requeue(self) -> bool:
         """A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
@@ -83,6 +94,10 @@ class SaveDeadline:
         if self.endangers_requeue() and any(replica.jit.writing for replica in supervisor.state.replicas):
             self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
         self._leave_time_for_keepers(now)
+        if self._must_save_just_in_time(now):
+            if (save := supervisor.state.save) and save.due > now + 1.0:
+                supervisor.record(Kind.SAVE_EXTENDED, id=save.id, within=0.0)
+            return
         if not policy.extends_saves or self.stopper.hurried:
             return
         self.estimate.sample(self.training.progress.replicas.items(), now)
@@ -99,29 +114,40 @@ class SaveDeadline:
         if due > max(now, state.save.due) + 1.0:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
 
-    def _leave_time_for_keepers(self, now: float) -> None:
-        """Ends the wait for a snapshot too, but not before half of the time is over. A checkpoint may take it all."""
-        supervisor = self.stopper.supervisor
-        state = supervisor.state
+    def _end_of_stop(self, now: float) -> float:
+        """Returns when the state must be in storage, or infinity if the run is not stopping or has no limit."""
         preemption = self.stopper.preemption
-        if not state.stop or not (preemption or self.limit):
-            return
+        if not self.stopper.supervisor.state.stop or not (preemption or self.limit):
+            return math.inf
         since = self._urgent_since = self._urgent_since or now
         end = self.limit + self.spec.policy.stop_grace if self.limit else math.inf
         if preemption is not None:
             grace_ends = preemption.grace_ends or since
             end = min(end, grace_ends if grace_ends > since else since + KILL_WAIT)
+        return end
+
+    def _must_save_just_in_time(self, now: float) -> bool:
+        """The keepers get a replicated state only once the request has ended. All nodes then write it together."""
+        seconds = self.store_seconds()
+        is_late = now >= self._end_of_stop(now) - seconds - MIN_STORE_SECONDS
+        return seconds > MIN_STORE_SECONDS and is_late and self.can_save_just_in_time()
+
+    def _leave_time_for_keepers(self, now: float) -> None:
+        """Ends the wait for a snapshot too, but not before half of the time is over. A checkpoint may take it all."""
+        supervisor = self.stopper.supervisor
+        state = supervisor.state
+        end = self._end_of_stop(now)
         if now < end - max(MIN_STORE_SECONDS, self.store_seconds()):
             return
         self.on_time_is_short()
-        if state.save is None or now < (since + end) / 2:
+        if state.save is None or now < ((self._urgent_since or now) + end) / 2:
             return
         for number in state.awaited_snapshots:
             request = {"id": state.save.id, "attempt": state.replicas[number].attempt}
             supervisor.record(Kind.SAVE_PAUSED, number, **request, step=None, error=NO_SNAPSHOT_IN_TIME)
 
     async def exchange(self, paths: RunPaths, files: IOThread) -> None:
-        """Publishes the estimate, and reads the head's deadline while the run saves or stops."""
+        """Publishes the estimate, and reads the head's deadline when that matters."""
         published = 0.0
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
@@ -131,6 +157,7 @@ class SaveDeadline:
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):
                     await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))
                     published = seconds
-            if self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:
+            is_large = self.state_bytes / WRITE_RATE > MIN_STORE_SECONDS
+            if is_large or self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:
                 self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit
             await asyncio.sleep(EXCHANGE_INTERVAL)

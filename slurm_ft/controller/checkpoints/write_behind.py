@@ -138,7 +138,7 @@ class WriteBehind:
 
     def check(self) -> None:
         """Reports the writes that have ended, and notices when memory can be released."""
-        may_release = self._awaited and not self._awaited.isdisjoint(self._training_replicas())
+        may_release = self._awaited and not self._awaited.isdisjoint(self.training_replicas())
         if may_release or time.monotonic() - self._requested_at > self._max_silence:
             self.request()
         for write in self.writes.values():
@@ -173,7 +173,7 @@ class WriteBehind:
                 problem = f"{state} is only in memory, because it cannot be written: {write.error}"
                 self._supervisor.note(f"warning: {problem}")
 
-    def _training_replicas(self) -> set[int]:
+    def training_replicas(self) -> set[int]:
         """Returns the replicas whose ranks could hand over a newer state."""
         replicas = self._supervisor.state.replicas
         return {each.id for each in replicas if each.state in RANKS_RUN and "armed" in self._peers.jit_states(each)}
@@ -186,7 +186,7 @@ class WriteBehind:
         return Situation(
             hosts=self._keepers.usable_hosts(state),
             running={} if self._is_hurried else running,
-            training=self._training_replicas(),
+            training=self.training_replicas(),
             saved_at_stop=dict(self.saved_at_stop),
         )
 

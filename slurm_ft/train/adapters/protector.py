@@ -31,7 +31,7 @@ from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, w
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.registry import PATCHES
 from slurm_ft.train.patches.versions import describe_supported
-from slurm_ft.train.recovery import flushing
+from slurm_ft.train.recovery import flushing, room
 from slurm_ft.train.recovery.candidate import DISK, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.disk import Record
@@ -194,7 +194,7 @@ class Protector:
         self._write_error = ""
         self._phase = "train"
         self._may_have_new_copies = True  # in the script's callbacks, since they were last inspected
-        self._restored_weights: fingerprint.Fingerprint | None = None  # until the start hooks have run
+        self._restored_weights: fingerprint.Fingerprint | None = None  # until the replay has ended
         self._logged_loss: float | None = None
         self._loss_was_finite = True
         self._protection: dict[str, Any] = {"resumes": True}
@@ -269,7 +269,13 @@ class Protector:
         chosen = recovery.choose()
         if chosen is None:
             require_own_draws(self.training)
-        if chosen is None and self.training.entry.checkpoints and self.training.is_writer:
+        are_gone = chosen is None and self.training.entry.checkpoints and self.training.is_writer
+        if are_gone and self.training.entry.lacks_checkpoints and self.training.is_restarted:
+            refusal.refuse(
+                "its newest checkpoints could not be recorded in the run folder, and a new start would delete them",
+                "make room there, have the script resume from the newest one, and submit again",
+            )
+        if are_gone:
             warn("checkpoints_gone", "training starts from the beginning, because its checkpoints no longer exist")
         self._resumes_own_state = chosen is not None and chosen.source != DISK
         return None if self._resumes_own_state and not always else self._ordinary.best
@@ -385,22 +391,30 @@ class Protector:
         """Follows the start and `compare`, before any update. `loaded_path` is what the framework has loaded."""
         if not self._resumes_own_state:
             self._ordinary.note_origin(loaded_path)
+        if self.resumes_from_checkpoint and self._ordinary.trains_other_parameters():
+            self.lacking.append("the optimizer's parameters that are not part of the model")
         self._recovery.verify()
+        if self.training.is_writer:  # the stores know better after the first step, if there are any
+            room.publish_size(self._ordinary.estimate_size())
         self._recovery.report([*self.lacking, *(f"the tensors in {name}" for name in self.training.entry.unsaved)])
         self.set_phase(self._phase)
 
     def check_start_hooks(self, hook: str) -> None:
         """Follows the hooks that begin a training, which may initialize the restored weights. A collective."""
-        restored = self._restored_weights
-        self._restored_weights = None
-        current = self._ordinary.fingerprint() if restored else None
-        if not (restored and current) or self.training.submission.force_resume:
-            return
-        if names := [name for name in fingerprint.differences(restored, current) if name.startswith("model.")]:
+        changed = self._changed_since_restore()
+        if changed and not self.training.submission.force_resume:
             refusal.refuse(
-                f"an {hook} hook has overwritten the restored weights, in {fingerprint.describe(names)}",
+                f"an {hook} hook has overwritten the restored weights, in {changed}",
                 "the saved state is unchanged. Let the hook change weights only if global_step is 0, and submit again",
             )
+
+    def _changed_since_restore(self) -> str:
+        """Names the weights that have changed during the replay, or returns "". A collective."""
+        restored = self._restored_weights
+        current = self._ordinary.fingerprint() if restored else None
+        names = fingerprint.differences(restored, current) if restored and current else []
+        weights = [name for name in names if name.startswith("model.")]
+        return fingerprint.describe(weights) if weights else ""
 
     @property
     def resumes_from_checkpoint(self) -> bool:
@@ -464,6 +478,10 @@ class Protector:
             if self._step_state and self._replay.sample is not None:
                 has_changed = self._step_state.sample() != self._replay.sample
                 self.check_hooks(CHANGED_OUTSIDE if has_changed else "")
+                if changed := self._changed_since_restore():  # the sample covers only a few tensors
+                    cause = "the resume has repeated a hook at the start of an epoch or a step"
+                    warn("changed_twice", f"{cause}, which has changed {changed} again, so the result may differ")
+            self._restored_weights = None
             self._replay.state.load(self._replay.items)
             self._replay = None
             self.set_phase("train")

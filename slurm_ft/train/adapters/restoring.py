@@ -72,6 +72,8 @@ class FrameworkCheckpoints:
         origin = entry.origin
         path = absolute(requested.path) if requested and requested.path else ""
         if self._training.is_restarted:
+            if requested and entry.lacks_checkpoints and not checkpoints.belongs_to_another(path):
+                return requested._replace(path=path)  # as under torchrun
             is_known = checkpoints.has(path) or (origin is not None and origin.path == path)
             if requested and requested.step and not is_known:
                 warn("foreign_checkpoint", f"ignoring {path}, which the script asks for: another training wrote it")
@@ -124,6 +126,23 @@ class FrameworkCheckpoints:
         if not self._training.is_restarted and not (path and self.checkpoints.has(absolute(path))):
             with self._training.changing() as entry:
                 entry.origin = self.best._replace(path=absolute(path)) if self.best and path else None
+
+    def trains_other_parameters(self) -> bool:
+        """Returns whether an optimizer has a parameter that a checkpoint of the model omits."""
+        model, optimizers = self._trained()
+        optimizers = [each for each in optimizers if hasattr(each, "param_groups")]
+        if _is_sharded(model, optimizers):  # its optimizer has stand-ins
+            return False
+        own = set(map(id, model.parameters()))
+        trained = (parameter for optimizer in optimizers for parameter in parameters_of(optimizer))
+        return any(isinstance(each, torch.nn.Parameter) and id(each) not in own for each in trained)
+
+    def estimate_size(self) -> int:
+        """Returns the bytes of the trained weights and of Adam's state for them. ZeRO-3 hides a parameter's size."""
+        model, _ = self._trained()
+        trained = (parameter for parameter in model.parameters() if parameter.requires_grad)
+        initialized = (parameter for parameter in trained if not torch.nn.parameter.is_lazy(parameter))
+        return 3 * sum(getattr(each, "ds_numel", each.numel()) * each.element_size() for each in initialized)
 
     def fingerprint(self) -> fingerprint.Fingerprint | None:
         """Returns that of the replica, or None if the framework's objects do not allow one."""

@@ -20,18 +20,19 @@ class Counters:
     """
 
     def __init__(self, owners: Sequence[Any]) -> None:
-        self._owners = owners
-        self._initial = [_numbers(owner) for owner in owners]
+        names = [type(owner).__name__ for owner in owners]
+        self._owners = {f"{name}.{names[:index].count(name)}": owners[index] for index, name in enumerate(names)}
+        self._initial = {key: _numbers(owner) for key, owner in self._owners.items()}
 
     def state_dict(self) -> dict[str, dict[str, float]]:
         return {
-            type(owner).__name__: {name: value for name, value in _numbers(owner).items() if initial.get(name) != value}
-            for owner, initial in zip(self._owners, self._initial, strict=True)
+            key: {name: value for name, value in _numbers(owner).items() if self._initial[key].get(name) != value}
+            for key, owner in self._owners.items()
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, float]]) -> None:
-        for owner in self._owners:
-            vars(owner).update(state.get(type(owner).__name__, {}))
+        for key, owner in self._owners.items():
+            vars(owner).update(state.get(key, {}))
 
 
 def _numbers(owner: Any) -> dict[str, float]:

@@ -95,6 +95,7 @@ class Checkpoints:
         listed.insert(position, Saved(step, path))
         with training.changing() as entry:
             entry.checkpoints = listed
+            entry.lacks_checkpoints = False
             entry.rejected = []
 
     def _record_file(self, path: str) -> Path:

@@ -29,6 +29,8 @@ from slurm_ft.util import private
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
+OUTDATED = "outdated"
+"""An empty file beside an entry whose last change could not be written. A full disk still takes an empty file."""
 
 
 class Saved(NamedTuple):
@@ -99,6 +101,8 @@ class Entry:
     """The checkpoint from which the script has asked to start."""
     checkpoints: list[Saved] = field(default_factory=list)
     """In the order in which they were written. After a rollback, that is not the order of the steps."""
+    lacks_checkpoints: bool = False
+    """Whether newer ones may exist, because a change of this entry was lost. It holds until the next checkpoint."""
     begun: list[Begun] = field(default_factory=list)
     rejected: list[str] = field(default_factory=list)
     saved_weights: list[str] = field(default_factory=list)
@@ -172,6 +176,7 @@ class Training:
         stored = Entry.read(folder)
         self.entry = stored or Entry()
         self.is_new = stored is None
+        self.entry.lacks_checkpoints |= os.path.exists(folder / OUTDATED)
         self.is_writer = True
         self.identity = self.entry.identity
         """What it is given in this attempt."""
@@ -204,8 +209,11 @@ class Training:
         try:
             private.make_folder(self.folder)
             private.write(self.folder / TRAINING_NOTES, text, sync=True)
+            (self.folder / OUTDATED).unlink(missing_ok=True)
         except OSError as error:
             warn("jit_folder", f"cannot write to {self.folder} ({error.strerror}), so a restart may lose work")
+            with contextlib.suppress(OSError):
+                (self.folder / OUTDATED).touch(private.FILE_MODE)
 
     def _encode(self) -> str:
         return json.dumps(vars(self.entry), default=vars)

@@ -32,6 +32,10 @@ BREAK_BEHIND_STEP = (
     "that point, and after one behind the `break`, it may fall back to the script's last checkpoint; to avoid both, "
     "test kept.count before the step"
 )
+SEVERAL_STEPS = (
+    "the loop makes several steps with one batch. A restart continues with the next batch, so a failure between two of "
+    "these steps skips the later ones"
+)
 
 
 class LoopRecovery:
@@ -157,6 +161,8 @@ class LoopRecovery:
 
     def after_update(self, step: int) -> None:
         self._training.note_update()
+        if self._sources.position.fetched and self._trained_to == self._data_position():
+            warn("several_steps", SEVERAL_STEPS)
         self._step = step
         self._trained_to = self._data_position()
         if self._step_state:

@@ -132,7 +132,8 @@ class Recovery:
         if not self._is_forced:
             refusal.refuse(
                 f"{describe(candidate)} is the newest state, but {misfit}",
-                "it is unchanged. Resubmit the run as it was, or add --force-resume to go on without that state",
+                "it is unchanged. Resubmit the run as it was, or add --force-resume to go on from the last "
+                "ordinary checkpoint, or from step 0 if there is none",
             )
 
     # Restoring

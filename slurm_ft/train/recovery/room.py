@@ -24,7 +24,7 @@ def check_soon(training: Training, size: int, memory_needed: int = 0) -> None:
         threading.Thread(target=check, args=(training, size, memory_needed), name="slurm-ft room", daemon=True).start()
 
 
-def _publish(size: int) -> None:
+def publish_size(size: int) -> None:
     """Tells the controller, which leaves time to write the state before the job's time limit."""
     if run := os.environ.get(env.RUN):
         with contextlib.suppress(OSError):
@@ -40,7 +40,7 @@ def check(training: Training, size: int, memory_needed: int) -> None:
         )
     if not training.is_writer:
         return
-    _publish(size)
+    publish_size(size)
     free = {place: free_bytes(place) for place in training.places}
     first = training.places[0]
     if size <= free[first]:

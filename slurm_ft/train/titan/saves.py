@@ -142,6 +142,12 @@ def write(folder: Path, rank: int, ranks: int, state: State) -> None:
         raise
 
 
+def remove(folder: Path, rank: int) -> None:
+    """Frees the space of this rank's part of a save that another rank has failed to write."""
+    with contextlib.suppress(OSError):
+        (folder / f"rank-{rank}.pt").unlink()
+
+
 def is_complete(folder: Path, ranks: int) -> bool:
     """Returns whether a folder is a checkpoint with the files of all ranks."""
     return folder.name.removeprefix("step-").isdigit() and all((folder / f"rank-{r}.pt").exists() for r in range(ranks))

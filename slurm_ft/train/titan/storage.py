@@ -406,14 +406,29 @@ class Storage:
             finish(wrote=False, error=NOT_FINITE)
             raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
         try:
-            path = self._start_own(state)() if self._saver else ""
-            trainer.group.barrier()
+            path, error = self._save_last_state(state) if self._saver else ("", "")
             model = self._export()
         except (Exception, CheckpointException) as failure:
             finish(wrote=False, error=describe(failure))
             raise
-        finish(path, model=model)
+        if error:
+            finish(wrote=False, error=f"the final model is in {model}, but its training state was not saved: {error}")
+        else:
+            finish(path, model=model)
         logger.info("the final model is in %s", model)
+
+    def _save_last_state(self, state: State) -> tuple[str, str]:
+        """Returns its path, or why any rank has failed. The model is far smaller, and may still fit. A collective."""
+        path = error = ""
+        try:
+            path = self._start_own(state)()
+        except OSError as failure:
+            error = describe(failure)
+        error = self._trainer.group.first_error(error)
+        if error:
+            saves.remove(self._own_folder(), self._info.rank)
+            self._trainer.group.barrier()
+        return path, error
 
     def _export(self) -> str:
         trainer = self._trainer

@@ -156,6 +156,31 @@ def test_estimate_allows_for_a_large_state_before_anything_has_been_written(tmp_
     assert asyncio.run(published()) == seconds
 
 
+@pytest.mark.parametrize(
+    ("is_replicated", "steps_left", "first_write"), [(True, 99, 0), (False, 99, 500), (False, 9, 0)]
+)
+def test_time_for_an_untimed_checkpoint_is_reserved_only_if_steps_depend_on_it(is_replicated, steps_left, first_write):
+    run = StoppingRun(30, limit=1000)
+    run.deadline.state_bytes = 100e9
+    run.deadline.takes_requests = lambda: True
+    run.deadline.can_save_just_in_time = lambda: is_replicated
+    run.progress.of(1).step_facts["total_steps"] = run.progress.of(1).step + steps_left
+    run.estimate.sample([(1, run.progress.of(1))], T0 + run.t)
+    assert run.deadline.needed_seconds() == 120 + first_write + 500
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"), [({"limit": 300}, 215), ({"grace": 120}, 5), ({"limit": 300, "is_replicated": False}, 300)]
+)
+def test_slow_checkpoint_leaves_the_keepers_time_for_a_replicated_state(options, seconds):
+    is_replicated = options.pop("is_replicated", True)
+    run = StoppingRun(code=75, **options)
+    run.deadline.state_bytes = 20e9  # 100 s
+    run.deadline.can_save_just_in_time = lambda: is_replicated
+    run.report(Kind.CHECKPOINT_STARTED)
+    assert run.wait(600) == seconds
+
+
 def test_minimum_quorum_does_not_wait_for_a_joining_replica():
     assert StoppingRun(min_replicas=2).actions() == [LowerQuorum()]
 

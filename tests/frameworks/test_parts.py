@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import json
 import pickle
 import random
@@ -328,3 +329,21 @@ def test_gradient_order_is_replayed_for_each_training_of_a_model():
         assert model.module.weight.grad.item() == 3
     finally:
         torch.distributed.destroy_process_group()
+
+
+@pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
+def test_epoch_after_the_resumed_one_reads_a_stream_from_its_start():
+    datasets = pytest.importorskip("datasets")
+    stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+
+    def new_loader():
+        return stateful(datasets.Dataset.from_dict({"x": range(6)}).to_iterable_dataset(), batch_size=1)
+
+    first, second = data_position.DataPosition(), data_position.DataPosition()
+    loader = new_loader()
+    first.start_epoch([loader])
+    list(itertools.islice(first.track(iter(loader)), 4))
+    second.load_state_dict(first.state_dict())
+    loader = new_loader()
+    assert [int(batch["x"]) for batch in second.rewind([loader], loader.__iter__)] == [3, 4, 5]
+    assert [int(batch["x"]) for batch in loader] == list(range(6))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,19 @@ def patch_streaming_state() -> None:
     def load_state_dict(original: Any, self: Any, state_dict: dict[str, Any]) -> None:
         original(self, state_dict)
         self._state_dict = copy.deepcopy(state_dict)
+
+
+@applying("streaming_restart")
+def patch_streaming_restart() -> None:
+    """Makes a streaming dataset apply a loaded state to one pass. Otherwise each later epoch starts there too."""
+    import datasets
+
+    @wrap("streaming_restart", datasets.IterableDataset, "__iter__")
+    def iterate(original: Any, self: Any) -> Iterator[Any]:
+        examples = original(self)
+        first = list(itertools.islice(examples, 1))  # reading it applies the state
+        self._starting_state_dict = None
+        yield from itertools.chain(first, examples)
 
 
 @applying("datasets_settings")

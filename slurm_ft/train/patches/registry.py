@@ -368,6 +368,12 @@ PATCHES = {
         reason="Makes state_dict() return the loaded position before the next read, for `titan`.",
         without="a rarely sampled source of an interleaved loader repeats data after a second restart",
     ),
+    "streaming_restart": Patch(
+        package="datasets",
+        target="IterableDataset.__iter__",
+        reason="After a resume through a `StatefulDataLoader`, applies the loaded position to that epoch only.",
+        without="each later epoch skips the same batches, unless the script calls set_epoch",
+    ),
     "datasets_settings": Patch(
         package="datasets",
         target="datasets.config",

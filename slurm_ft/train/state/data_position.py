@@ -16,6 +16,7 @@ import torch
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import data_loader
+from slurm_ft.train.patches.datasets import patch_streaming_restart
 from slurm_ft.train.state import tensor_bytes
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.rng import load_random_states, random_states
@@ -127,6 +128,8 @@ class DataPosition:
 
         if "loaders" in marks[0] and len(marks) > ahead:
             reset()
+            if "datasets.iterable_dataset" in sys.modules:  # many programs have a `datasets` of their own
+                patch_streaming_restart()
             with data_loader.fixed_order(loaders, start):
                 for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True):
                     loader.load_state_dict(saved)

@@ -280,7 +280,7 @@ class Curriculum:
 @for_scripts("lightning")
 @pytest.mark.parametrize(
     ("module_class", "options", "step"),
-    [(Counts, {}, 5), (Counts, {}, 7), (Curriculum, {"reload_dataloaders_every_n_epochs": 2}, 7)],
+    [(Annealed, {}, 5), (Counts, {}, 5), (Counts, {}, 7), (Curriculum, {"reload_dataloaders_every_n_epochs": 2}, 7)],
 )
 def test_replay_advances_no_counter_and_moves_no_reload(script, module_class, options, step):
     script.train = lightning_training(script, module_class, **options)

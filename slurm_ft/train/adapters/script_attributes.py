@@ -10,6 +10,8 @@ import torch
 from slurm_ft.train.runtime.own_saves import count_elements
 
 FRAMEWORKS = ("transformers.", "trl.", "lightning.", "pytorch_lightning.", "slurm_ft.")
+Numbers = tuple[dict[str, float], dict[str, float]]
+"""An object's numbers when its training started, and now."""
 
 
 class Counters:
@@ -24,15 +26,23 @@ class Counters:
         self._owners = {f"{name}.{names[:index].count(name)}": owners[index] for index, name in enumerate(names)}
         self._initial = {key: _numbers(owner) for key, owner in self._owners.items()}
 
-    def state_dict(self) -> dict[str, dict[str, float]]:
-        return {
-            key: {name: value for name, value in _numbers(owner).items() if self._initial[key].get(name) != value}
-            for key, owner in self._owners.items()
-        }
+    def state_dict(self) -> dict[str, Numbers]:
+        return {key: (self._initial[key], _numbers(owner)) for key, owner in self._owners.items()}
 
-    def load_state_dict(self, state: Mapping[str, Mapping[str, float]]) -> None:
-        for key, owner in self._owners.items():
-            vars(owner).update(state.get(key, {}))
+    def load_state_dict(self, state: Mapping[str, Numbers]) -> None:
+        """A number that neither process has changed is a setting, for which the script's new value holds."""
+        for key in self._owners.keys() & state.keys():
+            owner = self._owners[key]
+            first, saved = state[key]
+            current = _numbers(owner)
+            for name in saved.keys() | current.keys():
+                is_setting = first.get(name) == saved.get(name) and self._initial[key].get(name) == current.get(name)
+                if is_setting:
+                    continue
+                if name in saved:
+                    vars(owner)[name] = saved[name]
+                elif hasattr(type(owner), name):  # it still had the class's value
+                    del vars(owner)[name]
 
 
 def _numbers(owner: Any) -> dict[str, float]:

@@ -12,6 +12,8 @@ from pathlib import Path
 from slurm_ft.util import private
 
 SET_ASIDE = "set-aside"
+HIDDEN_SET_ASIDE = ".set-aside"
+"""For a program that may take whatever is newest in its folder for a checkpoint."""
 
 
 def link(file: Path, target: Path) -> bool:

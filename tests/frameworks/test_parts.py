@@ -332,9 +332,10 @@ def test_gradient_order_is_replayed_for_each_training_of_a_model():
 
 
 @pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
-def test_epoch_after_the_resumed_one_reads_a_stream_from_its_start():
+def test_epoch_after_the_resumed_one_reads_a_stream_from_its_start(monkeypatch):
     datasets = pytest.importorskip("datasets")
     stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    monkeypatch.setattr(datasets.IterableDataset, "__iter__", datasets.IterableDataset.__iter__)  # undoes the patch
 
     def new_loader():
         return stateful(datasets.Dataset.from_dict({"x": range(6)}).to_iterable_dataset(), batch_size=1)

@@ -1,5 +1,6 @@
 """Fingerprints, and what the adapters do when a resume differs from what was saved. In one process."""
 
+import collections
 import copy
 import csv
 import errno
@@ -364,6 +365,11 @@ def test_resume_says_that_it_lacks_a_parameter_outside_the_model(script, monkeyp
     assert "parameters that are not part of the model" in str(notices._warnings)
 
 
+class UnreadableConfig(collections.UserDict):
+    def __getitem__(self, key):
+        raise LookupError("a mandatory value is missing")
+
+
 def with_start_hook(script, monkeypatch, hook):
     """Gives the script a callback whose `hook(callback, model)` runs when training starts."""
     if isinstance(script, test_hooks.TrainerScript):
@@ -397,6 +403,8 @@ def test_start_hook_that_overwrites_restored_weights_stops_the_run(script, monke
 def test_resume_says_that_it_lacks_a_callbacks_copy_of_the_weights(script, monkeypatch, is_copy):
     def remember(callback, model):
         callback.anchor = copy.deepcopy(model.state_dict()) if is_copy else model
+        callback.config = UnreadableConfig(a=1)
+        callback.images = torch.ones(100)
 
     with_start_hook(script, monkeypatch, remember)
     script.fail()
@@ -406,5 +414,5 @@ def test_resume_says_that_it_lacks_a_callbacks_copy_of_the_weights(script, monke
 
 
 def test_choices_of_a_search_identify_a_training_but_not_how_it_was_started():
-    hparams = {"loss": "l1_loss", "net": "resnet50", "data": "/a", "tag": "brave-otter-12", "init_from": "resume"}
+    hparams = {"loss": "l1_loss", "net": "resnet50", "data": "/a", "trial": "k3xq7mzp", "init_from": "resume"}
     assert opening.choices(hparams, "") == {"loss": "l1_loss", "net": "resnet50"}

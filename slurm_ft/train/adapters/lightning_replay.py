@@ -47,6 +47,7 @@ class LightningReplay:
         self._rng_before_loaders: State = {}
         self._epoch_of_loaders: int | None = None  # in which they were created
         self._counters = Counters(())
+        self._has_set_up_data = False
         self._has_unreplayable_state = False
 
     def start(self) -> bool:
@@ -206,8 +207,10 @@ class LightningReplay:
         elif creates_loaders():
             self._epoch_of_loaders = self._trainer.current_epoch
             self._rng_before_loaders = current
-        if self.adapter.must_skip_data and not self.protector.replaying:
+        # By the next call, Lightning 2.4 has reset the counters, and an unfinished epoch would look finished.
+        if self.adapter.must_skip_data and not self.protector.replaying and not self._has_set_up_data:
             self._loop.leave_finished_epoch()
+        self._has_set_up_data = True
 
     def begin_batch(self) -> None:
         loop = self._loop

@@ -195,6 +195,7 @@ class Protector:
         self._phase = "train"
         self._may_have_new_copies = True  # in the script's callbacks, since they were last inspected
         self._restored_weights: fingerprint.Fingerprint | None = None  # until the replay has ended
+        self._rebuilt: Collection[int] = ()  # the IDs of the weights that the script restores, perhaps in a hook
         self._logged_loss: float | None = None
         self._loss_was_finite = True
         self._protection: dict[str, Any] = {"resumes": True}
@@ -311,7 +312,8 @@ class Protector:
             state = RankState(sources)
             sample = self._step_state.sample() if self._step_state and not why else None
             self._replay = Replay(state, state.capture(), stage, sample)
-            self._restored_weights = self._ordinary.fingerprint()
+            self._rebuilt = sources.frozen
+            self._restored_weights = self._ordinary.fingerprint(only_weights_except=self._rebuilt)
         if self.jit and len(sources.optimizers) > 1:
             reason = "between the steps of two optimizers, no just-in-time checkpoint can be written"
             protection.update(OWNER, reason=reason, remedy="use one optimizer")
@@ -411,10 +413,9 @@ class Protector:
     def _changed_since_restore(self) -> str:
         """Names the weights that have changed during the replay, or returns "". A collective."""
         restored = self._restored_weights
-        current = self._ordinary.fingerprint() if restored else None
+        current = self._ordinary.fingerprint(only_weights_except=self._rebuilt) if restored else None
         names = fingerprint.differences(restored, current) if restored and current else []
-        weights = [name for name in names if name.startswith("model.")]
-        return fingerprint.describe(weights) if weights else ""
+        return fingerprint.describe(names) if names else ""
 
     @property
     def resumes_from_checkpoint(self) -> bool:

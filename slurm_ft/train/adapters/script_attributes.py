@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from slurm_ft.train.runtime.own_saves import count_elements
+from slurm_ft.train.runtime.own_saves import MAX_DEPTH, MAX_ITEMS
 
 FRAMEWORKS = ("transformers.", "trl.", "lightning.", "pytorch_lightning.", "slurm_ft.")
 Numbers = tuple[dict[str, float], dict[str, float]]
@@ -54,19 +56,24 @@ def copies_of_weights(callbacks: Iterable[Any], model: torch.nn.Module) -> Itera
     own = [callback for callback in callbacks if not type(callback).__module__.startswith(FRAMEWORKS)]
     if not own:
         return
-    trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-    parameters = set(map(id, model.parameters()))
+    parameters = [parameter for parameter in model.parameters() if not torch.nn.parameter.is_lazy(parameter)]
+    trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
+    shapes = {parameter.shape for parameter in parameters}
+    originals = set(map(id, parameters))
     for callback in own:
-        for name, value in getattr(callback, "__dict__", {}).items():
-            if 2 * count_elements(value) >= trained > 0 and not _refers_to(value, parameters):
+        for name, value in list(getattr(callback, "__dict__", {}).items()):
+            tensors = [each for each in _tensors_in(value) if id(each) not in originals and each.shape in shapes]
+            if 2 * sum(tensor.numel() for tensor in tensors) >= trained > 0:
                 yield f"{type(callback).__name__}.{name}"
 
 
-def _refers_to(value: Any, parameters: set[int]) -> bool:
-    """Returns whether a value is the model itself, a wrapper of it, or a collection of its parameters."""
-    if isinstance(value, torch.nn.Module):
-        value = list(value.parameters())
-    elif isinstance(value, Mapping):
-        value = list(value.values())
-    items = value if isinstance(value, (list, tuple)) else [value]
-    return any(id(item) in parameters for item in items)
+def _tensors_in(value: Any, depth: int = MAX_DEPTH) -> Iterator[torch.Tensor]:
+    """Opens only modules and built-in containers. Reading another mapping, such as a config, may run code."""
+    if isinstance(value, torch.Tensor):
+        yield from () if torch.nn.parameter.is_lazy(value) else [value]
+    elif isinstance(value, torch.nn.Module):
+        yield from _tensors_in(list(value.parameters()), 1)
+    elif depth and type(value) in (dict, OrderedDict, list, tuple):
+        items = value.values() if isinstance(value, dict) else value
+        for item in list(itertools.islice(items, MAX_ITEMS)):
+            yield from _tensors_in(item, depth - 1)

@@ -19,8 +19,7 @@ from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncat
 from slurm_ft.train.runtime.own_saves import is_checkpoint_name
 from slurm_ft.util import kept_files, private
 
-SET_ASIDE = ".set-aside"
-"""Hidden, because a program may take whatever is newest in its folder for a checkpoint."""
+SET_ASIDE = kept_files.HIDDEN_SET_ASIDE
 TEMPORARY = ".incomplete"
 """Earlier releases also gave this suffix to what they set aside."""
 KEPT_BESIDE = ".slurm-ft-kept"

@@ -79,6 +79,7 @@ def claim(start: Start) -> Training:
         training = _begin(start, known)
     training.identity = start.identity
     training.draws = start.draws
+    training.position = start.position
     for each in (training, *waiting):
         each.has_other_draws = _has_other_draws(each, start)
     training.repeats_draws = repeats_draws

@@ -182,6 +182,8 @@ class Training:
         """What it is given in this attempt."""
         self.draws = ""
         """`Entry.draws` in this attempt."""
+        self.position = 0
+        """How many trainings this process has started before."""
         self.predecessors = ""
         """`Entry.predecessors` in this attempt."""
         self.has_other_draws = False

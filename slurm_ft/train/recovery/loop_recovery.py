@@ -86,12 +86,14 @@ class LoopRecovery:
         if not step or training.entry.has_started or training.identity.stage or training.submission.force_resume:
             return
         finished = (other for other in training.others if other.entry.is_over)
-        if any(other.is_claimed or other.entry.identity.name != training.identity.name for other in finished):
-            refusal.refuse(
-                f"last_save() has given it the checkpoint of step {step}, which an earlier training has written",
-                "last_save() serves one training per run: let each training look for its checkpoint in its own "
-                "directory, and submit again",
-            )
+        if not any(other.is_claimed or other.entry.identity.name != training.identity.name for other in finished):
+            return
+        problem = f"last_save() has given it the checkpoint of step {step}, which an earlier training has written"
+        remedy = "last_save() serves one training per run: let each training look in its own directory"
+        if training.position:
+            refusal.refuse(problem, f"{remedy}, and submit again")
+        # In a process of its own, it may be a later stage too.
+        warn("earlier_checkpoint", f"this training is new, but {problem}. Unless you intend that: {remedy}")
 
     def after_restore(self, has_own_checkpoint: bool, has_resumed: bool) -> None:
         has_values = any(isinstance(part, Values) for part in self._sources.extra.values())
@@ -107,8 +109,10 @@ class LoopRecovery:
         if path is None or "best" not in os.path.basename(path).lower():
             return
         observer.before_save.unsubscribe(self._spare_best_model)
+        if not os.path.isfile(path):
+            return
         with contextlib.suppress(OSError):
-            kept = kept_files.set_aside(Path(path))
+            kept = kept_files.set_aside(Path(path), kept_files.HIDDEN_SET_ASIDE)
             warn(
                 "best_model",
                 f"the script overwrites {path} after a restart, which has reset its plain variables; the earlier file "

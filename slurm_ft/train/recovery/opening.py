@@ -27,9 +27,9 @@ MAX_CHOSEN_SEED = 100_000
 """A larger seed may be drawn anew in each attempt, so it is no hyperparameter."""
 MAX_HYPERPARAMETER = 1e8
 """A larger float may be a time. An integer may be a port or a job ID, so it is no hyperparameter either."""
-CHOICE = re.compile(r"[A-Za-z_]{1,20}(\d[A-Za-z_]{0,20}){0,3}")
+CHOICE = re.compile(r"[A-Za-z_]{1,20}(\d{1,3}(_[A-Za-z_]{1,20})?)?")
 """A string such as "l1_loss" or "resnet50", and not a path or a generated name."""
-OF_THE_ATTEMPT = re.compile(r"resum|ckpt|checkpoint|init|load|host|node|name|mode$|(^|_)(id|run)$")
+OF_THE_ATTEMPT = re.compile(r"resum|ckpt|checkpoint|init|load|host|node|name|mode$|id$|run$|version|tag|suffix")
 """Matches the names of strings that may describe how or where this process has started."""
 
 _positions = itertools.count()

@@ -419,15 +419,18 @@ class Storage:
 
     def _save_last_state(self, state: State) -> tuple[str, str]:
         """Returns its path, or why any rank has failed. The model is far smaller, and may still fit. A collective."""
+        group = self._trainer.group
+        folder = self._own_folder()
+        was_complete = group.broadcast(lambda: saves.is_complete(folder, group.size))  # it resumed at the last step
         path = error = ""
         try:
             path = self._start_own(state)()
         except OSError as failure:
             error = describe(failure)
-        error = self._trainer.group.first_error(error)
-        if error:
-            saves.remove(self._own_folder(), self._info.rank)
-            self._trainer.group.barrier()
+        error = group.first_error(error)
+        if error and not was_complete:
+            saves.remove(folder, self._info.rank)
+            group.barrier()
         return path, error
 
     def _export(self) -> str:

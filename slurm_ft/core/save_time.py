@@ -72,7 +72,7 @@ class SaveTime:
     def remaining_seconds(self) -> float:
         """The time until the training's last step, or infinity if that is unknown."""
         steps = max(self._steps_left.values(), default=math.inf)
-        return steps * self._steps.seconds if self._steps.seconds and steps > 0 else math.inf
+        return max(0, steps) * self._steps.seconds if self._steps.seconds else math.inf
 
     @property
     def write_seconds(self) -> float:

@@ -20,6 +20,7 @@ from functools import partial
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
+from slurm_ft.core.phases import AFTER_TRAINING
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME
 from slurm_ft.core.spec import RunSpec
@@ -72,10 +73,14 @@ class SaveDeadline:
 
         That can be an hour, so it applies only if the newest steps depend on that checkpoint.
         """
+        seconds = self.state_bytes / WRITE_RATE
         is_untimed = self.takes_requests() and not self.estimate.write_seconds
-        will_finish = bool(self.limit and self.clock() + ETA_MARGIN * self.estimate.remaining_seconds < self.limit)
-        is_needed = is_untimed and not will_finish and not self.can_save_just_in_time()
-        return self.state_bytes / WRITE_RATE if is_needed else 0.0
+        remaining = self.estimate.remaining_seconds
+        phases = {phase for replica in self.stopper.supervisor.state.replicas for phase in replica.phases.values()}
+        has_finished = not remaining or phases == {AFTER_TRAINING}
+        will_finish = bool(self.limit and self.clock() + ETA_MARGIN * remaining + seconds < self.limit)
+        is_needed = is_untimed and not (has_finished or will_finish or self.can_save_just_in_time())
+        return seconds if is_needed else 0.0
 
     def endangers_requeue(self) -> bool:
         """A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train.runtime.own_saves import MAX_DEPTH, MAX_ITEMS
-
 FRAMEWORKS = ("transformers.", "trl.", "lightning.", "pytorch_lightning.", "slurm_ft.")
+MAX_ITEMS = 20_000
+"""Limits the search in one attribute, which may hold a whole data set."""
 Numbers = tuple[dict[str, float], dict[str, float]]
 """An object's numbers when its training started, and now."""
 
@@ -67,13 +67,14 @@ def copies_of_weights(callbacks: Iterable[Any], model: torch.nn.Module) -> Itera
                 yield f"{type(callback).__name__}.{name}"
 
 
-def _tensors_in(value: Any, depth: int = MAX_DEPTH) -> Iterator[torch.Tensor]:
+def _tensors_in(value: Any) -> Iterator[torch.Tensor]:
     """Opens only modules and built-in containers. Reading another mapping, such as a config, may run code."""
-    if isinstance(value, torch.Tensor):
-        yield from () if torch.nn.parameter.is_lazy(value) else [value]
-    elif isinstance(value, torch.nn.Module):
-        yield from _tensors_in(list(value.parameters()), 1)
-    elif depth and type(value) in (dict, OrderedDict, list, tuple):
-        items = value.values() if isinstance(value, dict) else value
-        for item in list(itertools.islice(items, MAX_ITEMS)):
-            yield from _tensors_in(item, depth - 1)
+    waiting = [value]
+    for item in itertools.islice(waiting, MAX_ITEMS):  # which grows meanwhile
+        room = max(0, MAX_ITEMS - len(waiting))
+        if isinstance(item, torch.Tensor) and not torch.nn.parameter.is_lazy(item):
+            yield item
+        elif isinstance(item, torch.nn.Module):
+            waiting += itertools.islice(item.parameters(), room)
+        elif type(item) in (dict, OrderedDict, list, tuple):
+            waiting += itertools.islice(item.values() if isinstance(item, dict) else item, room)

@@ -14,9 +14,11 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.patches.torch_internals import default_store
+from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress, protection
 from slurm_ft.util.storage import retry
 
+TORCH_SUFFIXES = (".pt", ".pth", ".safetensors")
 _lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
 offered_step: int | None = None
 """The step of the checkpoint that the script was last offered, 0 if there was none, and None if it has not asked."""
@@ -84,10 +86,18 @@ def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
         return None  # other errors propagate: None would make the program start over
     for save in reversed(known):
-        if not save.path or retry(Path(save.path).exists):
+        problem = save.path and retry(_problem_of, Path(save.path))
+        if not problem:
             return save
-        print(f"slurm-ft: the checkpoint of step {save.step} no longer exists: {save.path}", file=sys.stderr)
+        print(f"slurm-ft: the checkpoint of step {save.step} {problem}: {save.path}", file=sys.stderr)
     return None
+
+
+def _problem_of(path: Path) -> str:
+    if not path.exists():
+        return "no longer exists"
+    is_torchs = path.suffix in TORCH_SUFFIXES and path.is_file()
+    return "was torn by a later write" if is_torchs and is_truncated(path) else ""
 
 
 def _parse_entry(item: Mapping[str, Any], replica: str) -> LastSave:

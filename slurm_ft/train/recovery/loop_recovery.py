@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -109,7 +110,9 @@ class LoopRecovery:
         if path is None or "best" not in os.path.basename(path).lower():
             return
         observer.before_save.unsubscribe(self._spare_best_model)
-        if not os.path.isfile(path):
+        # One copy, and one warning, are enough for a script that is right, and may be requeued many times.
+        earlier = (Path(path).parent / kept_files.HIDDEN_SET_ASIDE).glob(f"{glob.escape(Path(path).name)}.*")
+        if not os.path.isfile(path) or any(earlier):
             return
         with contextlib.suppress(OSError):
             kept = kept_files.set_aside(Path(path), kept_files.HIDDEN_SET_ASIDE)

@@ -26,7 +26,7 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import progress, protection, refusal
 from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.world import phase, results
-from slurm_ft.train.world.identity import changes
+from slurm_ft.train.world.identity import LENGTHS, changes
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
@@ -224,7 +224,11 @@ class Recovery:
     def _require_unchanged_result(self, resumed: Candidate | None) -> None:
         """Without a resume, the script would train again. With one, it would save the old weights as its result."""
         training = self._training
-        if not (resumed and training and training.is_writer and self._resumes_old_result()) or self._is_forced:
+        if not (resumed and training and training.is_writer) or self._is_forced:
+            return
+        if training.is_old_result and training.is_extended and not self.is_requested:
+            _require_only_longer(training)
+        if not self._resumes_old_result():
             return
         if found := [*_changes_since_success(training), *self._changes]:
             refusal.refuse(
@@ -257,6 +261,16 @@ class Recovery:
         if doubt:
             warn("unverified", f"the resume from {describe(resumed)} is unverified: {doubt}")
         progress.report_phase("resumed" if lacking or doubt else "healed", source=resumed.source, step=resumed.step)
+
+
+def _require_only_longer(training: Training) -> None:
+    """More steps at another learning rate are a new experiment, which must not take over the old one's checkpoints."""
+    settings = {name: value for name, value in training.identity.settings.items() if name not in LENGTHS}
+    if found := changes(training.entry.identity.settings, settings):
+        refusal.refuse(
+            f"it has finished in an earlier job, and would continue that model for more steps although {found[0]}",
+            "use a new --run-dir and output directory to train it again, or add --force-resume to continue",
+        )
 
 
 def _redrawn_since(resumed: Candidate, training: Training) -> list[str]:

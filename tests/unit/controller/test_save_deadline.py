@@ -157,7 +157,8 @@ def test_estimate_allows_for_a_large_state_before_anything_has_been_written(tmp_
 
 
 @pytest.mark.parametrize(
-    ("is_replicated", "steps_left", "first_write"), [(True, 99, 0), (False, 99, 500), (False, 9, 0)]
+    ("is_replicated", "steps_left", "first_write"),
+    [(True, 99, 0), (False, 99, 500), (False, 9, 0), (False, 20, 500), (False, 0, 0)],
 )
 def test_time_for_an_untimed_checkpoint_is_reserved_only_if_steps_depend_on_it(is_replicated, steps_left, first_write):
     run = StoppingRun(30, limit=1000)

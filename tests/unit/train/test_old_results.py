@@ -177,3 +177,11 @@ def test_success_that_skips_the_training_does_not_vouch_for_an_edit(run):
     run.submit(after=0)
     with pytest.raises(Refused, match=REMEDY):
         train(run)
+
+
+def test_more_steps_continue_the_training_unless_a_hyperparameter_has_changed_too(run):
+    run.submit(after=0)
+    with pytest.raises(Refused, match=r"for more steps although lr was 0\.1 and is 0\.2"):
+        train(run, steps=20, lr=0.2)
+    run.submit(after=93)
+    assert train(run, steps=20) == 10

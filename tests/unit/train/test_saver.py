@@ -117,6 +117,14 @@ def test_independent_replicas_resume_from_their_own_checkpoints(
     assert [(save.step, save.path) for save in found if save] == [(20, ""), (18, str(tmp_path))]
 
 
+def test_checkpoint_that_a_later_write_has_torn_is_passed_over(tmp_path: Path) -> None:
+    (tmp_path / "20.pt").write_bytes(b"a whole file")
+    (tmp_path / "40.pt").touch()
+    saves = [{"step": step, "path": str(tmp_path / f"{step}.pt"), "t": 1.0} for step in (20, 40)]
+    (tmp_path / "saved.json").write_text(json.dumps({"saves": saves}))
+    assert last_save(tmp_path).step == 20
+
+
 def test_failed_checkpoint_does_not_stop_training(wire: Wire) -> None:
     def full(step: int) -> str:
         raise OSError("no space")

@@ -4,6 +4,7 @@ import collections
 import copy
 import csv
 import errno
+import functools
 import os
 import shutil
 import time
@@ -363,6 +364,21 @@ def test_resume_says_that_it_lacks_a_parameter_outside_the_model(script, monkeyp
     lose_all_ranks(script)
     script.attempt()
     assert "parameters that are not part of the model" in str(notices._warnings)
+
+
+@for_scripts("lightning")
+def test_resumed_training_says_that_its_best_checkpoint_is_gone(script, monkeypatch):
+    class GetsWorse(Annealed):
+        def on_train_epoch_end(self):
+            self.log("score", float(self.current_epoch))
+
+    monitoring = functools.partialmethod(script.pl.callbacks.ModelCheckpoint.__init__, monitor="score")
+    monkeypatch.setattr(script.pl.callbacks.ModelCheckpoint, "__init__", monitoring)
+    script.train = lightning_training(script, GetsWorse)
+    script.fail()
+    shutil.rmtree(script.folder / "out")
+    script.attempt()
+    assert "epoch=0-step=4.ckpt, no longer exists" in notices._warnings["best_missing"]
 
 
 class UnreadableConfig(collections.UserDict):

@@ -616,6 +616,10 @@ class Protector:
         """Names the checkpoints that the script loads at the end, such as the best model."""
         with self.training.changing() as entry:
             entry.needs = [absolute(path) for path in paths if path]
+        files = entry.needs if self._recovery.resumed and self.training.is_writer else []
+        for path in (path for path in files if "://" not in path and not os.path.exists(path)):
+            cause = "the script may have cleared its directory when it was restarted"
+            warn("best_missing", f"the best checkpoint, {path}, no longer exists: {cause}")
 
     def is_requested(self, step: int) -> bool:
         """Follows each training step in all ranks. Returns whether a checkpoint is due, until `answer` is called."""

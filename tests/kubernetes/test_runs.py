@@ -65,6 +65,10 @@ class Job:
         )["items"]
         return matching
 
+    def secrets(self) -> list[str]:
+        path = f"/api/v1/namespaces/default/secrets?labelSelector=slurm-ft/run={self.name}"
+        return [item["metadata"]["name"] for item in self._cluster.api(path)["items"]]
+
     def status(self) -> dict[str, object]:
         status: dict[str, object] = self._cluster.api(f"/apis/batch/v1/namespaces/default/jobs/{self.name}")["status"]
         return status
@@ -85,6 +89,7 @@ def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Jo
         path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}?propagationPolicy=Background"
         kubernetes.api(path, method="DELETE")
         wait_until(lambda job=job: not job.pods(), TIMEOUT, "its pods are gone")  # type: ignore[misc]
+        wait_until(lambda job=job: not job.secrets(), TIMEOUT, "its Secrets are gone")  # type: ignore[misc]
 
 
 def test_rank_agent_and_pod_failures_recover_while_peers_commit(
@@ -137,7 +142,9 @@ def test_an_image_without_slurm_ft_gets_it_and_keeps_its_own_packages(
     }
     spec = {"containers": [container], "volumes": [{"name": "nothing", "emptyDir": {}}]}
     (tmp_path / "pod.yaml").write_text(json.dumps({"kind": "Pod", "spec": spec}))
-    submit(f"--pod-template={tmp_path / 'pod.yaml'}").until(Kind.COMMIT, 0)
+    job = submit(f"--pod-template={tmp_path / 'pod.yaml'}")
+    assert f"{job.name}-code-1" in job.secrets(), "the head must have several parts to join"
+    job.until(Kind.COMMIT, 0)
     (program,) = kubernetes.runs.glob(".slurm-ft/*/bin/slurm-ft")
     assert "slurm-ft" in subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
 

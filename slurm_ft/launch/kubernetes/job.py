@@ -1,7 +1,7 @@
 """Submits a run to Kubernetes and follows its output.
 
-`submit` creates a Job for the head and a Secret. The Secret holds the RunSpec, the run's keys, the pod manifests, and a
-copy of slurm-ft for images that lack it.
+`submit` creates a Job for the head, and the run's Secret with the RunSpec, the keys and the pod manifests. Further
+Secrets hold a copy of slurm-ft for images that lack it.
 """
 
 from __future__ import annotations
@@ -9,24 +9,18 @@ from __future__ import annotations
 import base64
 import contextlib
 import copy
-import functools
-import io
 import json
 import math
-import re
 import secrets
-import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
-from importlib import metadata
 from importlib.resources import files as files_of
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-import slurm_ft
 from slurm_ft import __version__
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
@@ -37,7 +31,6 @@ from slurm_ft.launch.kubernetes.manifests import (
     APP_NAME,
     HEAD,
     HEAD_FILE,
-    PACKAGE_FILE,
     POD_FILE,
     REQUIREMENTS_FILE,
     RUN,
@@ -50,11 +43,13 @@ from slurm_ft.launch.kubernetes.manifests import (
     container,
     head_job,
     head_pod,
+    mount_package,
     object_name,
     rbac_manifests,
     secret,
     set_owner_uid,
 )
+from slurm_ft.launch.kubernetes.package import package_parts, requirements
 from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
 from slurm_ft.run_folder.paths import RunPaths
@@ -81,14 +76,21 @@ class Request:
     job: Manifest
     secret: Manifest
     account: str = ""
+    package_secrets: tuple[Manifest, ...] = ()
 
     def manifests(self, namespace: str) -> list[Manifest]:
-        """Returns all manifests for display. Of the Secret's files, only the training pods' manifest is shown."""
-        data = {name: f"({len(text) * 3 // 4} bytes)" for name, text in self.secret["data"].items()}
-        del data[POD_FILE]
-        pod = json.dumps(json.loads(base64.b64decode(self.secret["data"][POD_FILE])), indent=2)
-        shown = {**self.secret, "data": data, "stringData": {POD_FILE: pod}}
-        return [*([] if self.account else rbac_manifests(namespace)), shown, self.job]
+        """Returns all manifests for display. Of the Secrets' files, only the training pods' manifest is shown."""
+        pod = json.loads(base64.b64decode(self.secret["data"][POD_FILE]))
+        shown = _with_sizes_only(self.secret)
+        del shown["data"][POD_FILE]
+        shown["stringData"] = {POD_FILE: json.dumps(pod, indent=2)}
+        rbac = [] if self.account else rbac_manifests(namespace)
+        return [*rbac, shown, *map(_with_sizes_only, self.package_secrets), self.job]
+
+
+def _with_sizes_only(manifest: Manifest) -> Manifest:
+    sizes = {name: f"({len(base64.b64decode(text))} bytes)" for name, text in manifest["data"].items()}
+    return {**manifest, "data": sizes}
 
 
 def prepare(
@@ -101,7 +103,7 @@ def prepare(
     account: str = "",
     verbose: bool = False,
 ) -> Request:
-    """Builds a run's Job and Secret without contacting the cluster. Raises UsageError."""
+    """Builds a run's Job and Secrets without contacting the cluster. Raises UsageError."""
     run = f"{object_name(spec.name)}-{secrets.token_hex(3)}"
     mounts = [PurePosixPath(path) for _, path in options.volumes]
     if not mounts:
@@ -127,14 +129,24 @@ def prepare(
         POD_FILE: json.dumps(agent_pod(options, run, account or APP_NAME)).encode(),
         HEAD_FILE: json.dumps(replacement).encode(),
         HEAD_SCRIPT: script.encode(),
-        PACKAGE_FILE: package_archive(),
         REQUIREMENTS_FILE: requirements().encode(),
         **generate_keys(),
     }
-    encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
+    package_secrets = tuple(
+        secret(run, {file_name: part}, suffix=f"-code-{number}")
+        for number, (file_name, part) in enumerate(package_parts().items())
+    )
     argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), *head_args]
     job = head_job(options, run, account or APP_NAME, argv)
-    return Request(run, str(folder), job, secret(run, encoded), account)
+    mount_package(job["spec"]["template"], package_secrets)  # all other pods use what this one has installed
+    return Request(
+        run=run,
+        run_dir=str(folder),
+        job=job,
+        secret=secret(run, files),
+        account=account,
+        package_secrets=package_secrets,
+    )
 
 
 def as_yaml(manifests: Sequence[Manifest]) -> str:
@@ -176,31 +188,6 @@ def _import_yaml() -> Any:
     return yaml
 
 
-@functools.cache
-def package_archive() -> bytes:
-    """Returns this slurm-ft package as a tar.bz2.
-
-    Native libraries are omitted, since the image's platform may differ. So are the test clusters, the manual, the
-    planner and what only Slurm needs, because a Secret holds at most 1 MiB. With gzip, the rest would not fit either.
-    """
-    packages = "native/lib|testing|docs|plan|sbatch_templates|submitit_plugin|monarch|training_check/(?!__init__)"
-    omitted = re.compile(rf"__pycache__|\.so$|^slurm_ft/({packages})\b")
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:
-        archive.add(
-            Path(slurm_ft.__file__).parent,
-            "slurm_ft",
-            filter=lambda item: None if omitted.search(item.name) else item,
-        )
-    return packed.getvalue()
-
-
-def requirements() -> str:
-    """Returns the requirements.txt that installs slurm-ft's dependencies in an image."""
-    dependencies = metadata.requires("slurm-ft") or []
-    return "\n".join([*(line for line in dependencies if "extra ==" not in line), "kubernetes"])
-
-
 def generate_keys() -> dict[str, bytes]:
     """Generates the run's keys and returns them by file name."""
     with tempfile.TemporaryDirectory() as folder:
@@ -216,14 +203,20 @@ def submit(request: Request, api: Api) -> None:
         _create_rbac(api)
     job = copy.deepcopy(request.job)
     set_owner_uid(job["spec"]["template"], SECRET_UID, api.create(request.secret)["metadata"]["uid"])
+    secret_names = [manifest["metadata"]["name"] for manifest in (request.secret, *request.package_secrets)]
     try:
+        for manifest in request.package_secrets:
+            api.create(manifest)
         uid = api.create(job)["metadata"]["uid"]
         owner = {"apiVersion": "batch/v1", "kind": "Job", "name": request.run, "uid": uid}
-        api.patch("Secret", request.run, {"metadata": {"ownerReferences": [owner]}})
+        for name in secret_names:
+            api.patch("Secret", name, {"metadata": {"ownerReferences": [owner]}})
     except (SlurmFTError, KeyboardInterrupt):
-        for kind in ("Job", "Secret"):
+        with contextlib.suppress(SlurmFTError):
+            api.delete("Job", request.run)
+        for name in secret_names:
             with contextlib.suppress(SlurmFTError):
-                api.delete(kind, request.run)
+                api.delete("Secret", name)
         raise
 
 

@@ -29,10 +29,11 @@ purelib = subprocess.check_output([sys.argv[1], "-c", ask], text=True).strip()
 lines = [f"import site; site.addsitedir({each!r})" for each in site.getsitepackages()]
 print(*lines, sep="\n", file=open(f"{purelib}/image.pth", "w"))' "$new/bin/python" ||
       ! "$new/bin/python" -m pip install --quiet --disable-pip-version-check -r /etc/slurm-ft/requirements.txt ||
-      ! "$new/bin/python" -c '
-import sysconfig, tarfile
+      ! cat /etc/slurm-ft-package/slurm_ft.tar.bz2.* | "$new/bin/python" -c '
+import io, sys, sysconfig, tarfile
 safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # since 3.11.4
-tarfile.open("/etc/slurm-ft/slurm_ft.tar.bz2").extractall(sysconfig.get_path("purelib"), **safely)'; then
+archive = tarfile.open(fileobj=io.BytesIO(sys.stdin.buffer.read()))
+archive.extractall(sysconfig.get_path("purelib"), **safely)'; then
       echo "error: slurm-ft cannot be installed; choose an image that has it" >&2
       exit 2
     fi

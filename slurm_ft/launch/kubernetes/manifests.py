@@ -1,11 +1,12 @@
-"""Builds a run's Kubernetes manifests: a Job for the head, a Secret with shared files, and one pod per agent.
+"""Builds a run's Kubernetes manifests: a Job for the head, Secrets with shared files, and one pod per agent.
 
 Every pod starts from the user's template, so security contexts, tolerations, node selectors and sidecars all work.
-`submit` builds the agent pod once and stores it in the Secret. The controller adds each pod's name and command.
+`submit` builds the agent pod once and stores it in the run's Secret. The controller adds each pod's name and command.
 """
 
 from __future__ import annotations
 
+import base64
 import copy
 import os
 import re
@@ -41,8 +42,9 @@ NODE_NAME = "RUN_NODE_NAME"
 POD_FILE = "pod.json"
 HEAD_FILE = "head.json"
 SPEC_FILE = "run.json"
-PACKAGE_FILE = "slurm_ft.tar.bz2"
 REQUIREMENTS_FILE = "requirements.txt"
+PACKAGE_DIR = "/etc/slurm-ft-package"
+"""Where kubernetes_head.sh finds the parts of slurm-ft's archive."""
 KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a killed or evicted head, which the Job replaces. Any other exit code ends the Job."""
 BASIC_RESOURCES = ("cpu", "memory", "ephemeral-storage")
@@ -155,6 +157,12 @@ def container(pod: Manifest) -> Manifest:
 def _mount(pod: Manifest, name: str, source: Manifest, path: str) -> None:
     pod["spec"].setdefault("volumes", []).append({"name": name, **source})
     container(pod).setdefault("volumeMounts", []).append({"name": name, "mountPath": path})
+
+
+def mount_package(pod: Manifest, secrets: Sequence[Manifest]) -> None:
+    """Mounts the files of all `secrets` in PACKAGE_DIR."""
+    sources = [{"secret": {"name": manifest["metadata"]["name"]}} for manifest in secrets]
+    _mount(pod, "slurm-ft-package", {"projected": {"sources": sources, "defaultMode": 0o444}}, PACKAGE_DIR)
 
 
 def _set_default_env(main: Manifest, name: str, value: Manifest) -> None:
@@ -304,12 +312,12 @@ def rbac_manifests(namespace: str) -> list[Manifest]:
     ]
 
 
-def secret(run: str, data: Mapping[str, str]) -> Manifest:
-    """Returns the run's Secret. The values of `data` must be base64-encoded."""
+def secret(run: str, files: Mapping[str, bytes], suffix: str = "") -> Manifest:
+    """Returns a Secret with `files`, whose name is the run's followed by `suffix`."""
     return {
         "apiVersion": "v1",
         "kind": "Secret",
-        "metadata": {"name": run, "labels": {"app.kubernetes.io/name": APP_NAME, RUN: run}},
+        "metadata": {"name": run + suffix, "labels": {"app.kubernetes.io/name": APP_NAME, RUN: run}},
         "immutable": True,
-        "data": dict(data),
+        "data": {name: base64.b64encode(content).decode() for name, content in files.items()},
     }

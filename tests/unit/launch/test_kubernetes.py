@@ -143,11 +143,12 @@ def test_slurm_only_options_are_rejected(option: str) -> None:
 def test_dry_run_shows_the_training_pod_but_no_secrets() -> None:
     argv = "--cluster=kubernetes --image=i --volume=runs:/runs --gpus-per-node=8 --env=TOKEN=hunter2 --dry-run -- true"
     output = CliRunner().invoke(submit_command, argv.split()).stdout
-    (secret,) = [item for item in yaml.safe_load_all(output) if item["kind"] == "Secret"]
+    secret, *parts = [item for item in yaml.safe_load_all(output) if item["kind"] == "Secret"]
     pod = json.loads(secret["stringData"]["pod.json"])
     assert int(pod["spec"]["containers"][0]["resources"]["limits"]["amd.com/gpu"]) == 8
     assert "pod.json: |" in output and "hunter2" not in output
-    assert all(value.endswith(" bytes)") for value in secret["data"].values())
+    assert all(value.endswith(" bytes)") for item in (secret, *parts) for value in item["data"].values())
+    assert parts
 
 
 def _pod(name: str = "p", phase: str = "Pending", **status: object) -> Manifest:
@@ -515,9 +516,38 @@ def test_replacement_head_has_the_same_literal_arguments() -> None:
     assert container(request.job["spec"]["template"])["command"][-4:] == container(pod)["command"][-5:-1] == expected
 
 
-def test_secret_is_below_the_size_limit() -> None:
-    files = prepare(SPEC, OPTIONS, "runs", None).secret["data"].values()
-    assert sum(len(base64.b64decode(text)) for text in files) < 2**20 - 30_000, "leave room for a pod template"
+def test_job_owns_all_secrets(cluster: KubernetesApi) -> None:
+    api = Api()
+    request = prepare(SPEC, OPTIONS, "runs", None)
+    submit(request, api)
+    secrets = [item for item in cluster.objects.values() if item["kind"] == "Secret"]
+    assert len(secrets) == 1 + len(request.package_secrets)
+    for secret in secrets:
+        (owner,) = secret["metadata"]["ownerReferences"]
+        assert owner["uid"] == api.get("Job", request.run)["metadata"]["uid"]
+
+
+@pytest.mark.parametrize("error", [Busy("the connection broke"), KeyboardInterrupt()], ids=["lost reply", "Ctrl-C"])
+@pytest.mark.parametrize(("method", "calls"), [("create", 2), ("create", 3), ("create", 4), ("patch", 1), ("patch", 3)])
+def test_failed_submit_deletes_its_own_objects(
+    cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch, method: str, calls: int, error: BaseException
+) -> None:
+    api = Api()
+    submit(prepare(SPEC, OPTIONS, "runs", "/runs/same"), api)
+    earlier = set(cluster.objects)
+    original = getattr(api, method)
+    replies = []
+
+    def failing(*arguments: Any) -> Any:
+        replies.append(original(*arguments))
+        if len(replies) == calls:
+            raise error
+        return replies[-1]
+
+    monkeypatch.setattr(api, method, failing)
+    with pytest.raises(type(error)):
+        submit(prepare(SPEC, OPTIONS, "runs", "/runs/same", account="slurm-ft"), api)
+    assert set(cluster.objects) == earlier
 
 
 def test_role_of_an_earlier_release_is_extended(cluster: KubernetesApi) -> None:

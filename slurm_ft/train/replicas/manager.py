@@ -31,6 +31,7 @@ from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, Ma
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import fencing, lighthouse, survivors
+from slurm_ft.train.replicas.healing.barrier import HealBarrier, is_healing
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner, peers_are_training
@@ -206,6 +207,7 @@ class Manager(ManagerBase):
         groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
         if watched is not None and isinstance(view.process_group, groups):
             self._watchdog = Watchdog(self, watched)
+        self._heal_barrier = HealBarrier(self, self._watchdog)
         torchft_patches.log_first_error_only(self)
         if directory is not None:
             pause.announce(pause.PEERS)
@@ -305,8 +307,7 @@ class Manager(ManagerBase):
         quorum = self.last_quorum
         if self._directory is None or quorum is None:
             return False
-        heals = quorum.max_world_size < quorum.replica_world_size or not quorum.max_step
-        return heals and self._directory.transfer_is_moving(self._view.ranks_per_replica)
+        return is_healing(quorum) and self._directory.transfer_is_moving(self._view.ranks_per_replica)
 
     def train_in_intervals(self, interval: Interval) -> None:
         """Called by the DiLoCo or LocalSGD that uses this Manager."""
@@ -471,6 +472,7 @@ class Manager(ManagerBase):
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
         self._check_state()
+        self._heal_barrier.before_collective()
         is_average = len(args) == 1 and "reduce_op" not in kwargs
         if self.interval is not None and is_average:
             self._weigh(args[0].detach())

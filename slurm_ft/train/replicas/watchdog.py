@@ -108,13 +108,13 @@ class Watchdog:
         self._asked_at = self._moved_at  # the last query of the peers
         self._traffic = 0
         self._side_stream: Any = None
-        replace_timeouts(view.process_group, self._gloo, NO_TIMEOUT, self._launch, self._track)
+        replace_timeouts(view.process_group, self._gloo, NO_TIMEOUT, self.launching, self._track)
         device = None if self._gloo else torch.accelerator.current_device_index()
         threading.Thread(target=self._run, args=(device,), name="slurm-ft watchdog", daemon=True).start()
 
     @contextlib.contextmanager
-    def _launch(self) -> Iterator[None]:
-        """NCCL may block the host while it connects to a peer."""
+    def launching(self) -> Iterator[None]:
+        """Watches a wait on the host like a collective. For example, NCCL may block while it connects to a peer."""
         if not self._is_busy():
             self._moved_at = time.monotonic()
         self._launching = True

@@ -8,10 +8,11 @@ import pytest
 pytest_plugins = [
     "tests.plugins.tiers",
     "tests.plugins.cpu_time",
-    "tests.plugins.budget",
+    "tests.plugins.costs",
     "tests.plugins.diagnostics",
     "tests.plugins.long_tier",
     "tests.plugins.scheduling",
+    "tests.plugins.skips",
     "tests.plugins.warm",
     "tests.same_training.plugin",
 ]

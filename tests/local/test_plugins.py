@@ -43,10 +43,12 @@ def suite(tmp_path):
     shutil.copy(TESTS.parent / "pyproject.toml", tmp_path)
     (tests / "test_it.py").write_text(TIERS)
 
-    def run(*arguments):
+    def run(*arguments, code=0):
         argv = [sys.executable, "-m", "pytest", "-v", f"--basetemp={tmp_path}/tmp", "-pxdist", "-ptimeout", *arguments]
         environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-        return subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
+        result = subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True)
+        assert result.returncode == code, result.stdout + result.stderr
+        return result.stdout
 
     return run
 
@@ -67,16 +69,29 @@ def test_recorded_cost_includes_orphans(suite, tmp_path):
 def test_long_tier_runs_failed_then_new_then_oldest_tests(suite, tmp_path):
     record = tmp_path / "tests/long_runs.tsv"
     earlier = {"a": "passed\t2001-01-02", "b": "passed\t2001-01-01", "d": "failed\t2001-01-03"}
-    lines = [f"tests/test_it.py::test_variant[{name}]\t{run}\tabc\n" for name, run in earlier.items()]
+    lines = [f"tests/test_it.py::test_variant[{name}]\t{run}\n" for name, run in earlier.items()]
     record.write_text("".join(["header\n", *lines]))
 
     assert "4 skipped" in suite("--tier=long", "--minutes=1e-9")
     assert record.read_text() == "".join(["header\n", *lines])
 
-    output = suite("--tier=long", "--minutes=9", "-n1", "--dist=loadgroup", "--no-loadscope-reorder")
+    output = suite("--tier=long", "--minutes=9", "-n1", "--dist=loadgroup", "--no-loadscope-reorder", code=1)
     assert sorted("abcd", key=lambda name: output.index(f"test_variant[{name}]")) == list("dcba")
     assert [row[1] for row in rows(record)] == ["passed", "passed", "failed", "passed"]
     assert min(row[2] for row in rows(record)) > "2002"
+
+
+def test_only_unexpected_skips_fail_and_only_on_request(suite, tmp_path):
+    tests = tmp_path / "tests"
+    (tests / "test_it.py").write_text("import pytest\ndef test_it(): pytest.skip('needs DeepSpeed')")
+    assert "1 skipped" in suite("--strict-skips")
+
+    (tests / "test_file.py").write_text("import pytest\npytest.importorskip('not_installed')")
+    (tests / "test_mark.py").write_text("import pytest\n@pytest.mark.skip('needs root')\ndef test_it(): pass")
+    assert "3 skipped" in suite()
+    output = suite("--strict-skips", "-n1", code=1)
+    assert "unexpected skip of tests/test_file.py: could not import" in output
+    assert "unexpected skip of tests/test_mark.py::test_it: needs root" in output
 
 
 RANK = """

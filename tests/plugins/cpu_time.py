@@ -1,7 +1,7 @@
 """Measures the CPU time of each test under pytest-xdist, with all the processes that it starts.
 
-The most expensive tests are printed after a run, and the last figure of each test is kept in pytest's cache. No test
-fails because of these figures: see budget.py.
+The total and the most expensive tests are printed after a run. The last figure of each test is kept in pytest's cache,
+for costs.py. No test fails because of these figures.
 """
 
 import contextlib

@@ -1,10 +1,10 @@
 """Runs the long tier for `--minutes`: failed tests first, then those that have not run for the longest time.
 
 tests/long_runs.tsv has the last result of each test. It is committed, so that a new clone continues the rotation.
+It names no commits: tests also run on uncommitted changes, and on commits that are rebased later.
 """
 
 import math
-import subprocess
 import time
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ import pytest
 from tests.plugins.tiers import TESTS, name_of
 
 RECORD = TESTS / "long_runs.tsv"
-HEADER = "test\tresult\ttime (UTC)\tcommit"
+HEADER = "test\tresult\ttime (UTC)"
 OUT_OF_TIME = "the time is up"
 DEADLINE = pytest.StashKey[float]()
 
@@ -21,7 +21,6 @@ DEADLINE = pytest.StashKey[float]()
 class LastRun(NamedTuple):
     result: str
     time: str
-    commit: str
 
 
 def read_record(path):
@@ -46,8 +45,6 @@ class Recorder:
     def __init__(self):
         self.runs = read_record(RECORD)
         self.results = {}
-        git = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=TESTS, capture_output=True, text=True)
-        self.commit = git.stdout.strip() or "unknown"
 
     def pytest_runtest_logreport(self, report):
         name = getattr(report, "test_name", report.nodeid)  # the report of a crashed worker has no name
@@ -55,7 +52,7 @@ class Recorder:
             self.results[name] = OUT_OF_TIME if OUT_OF_TIME in report.longreprtext else report.outcome
         result = self.results.get(name, "passed")
         if report.when == "teardown" and result != OUT_OF_TIME:
-            self.runs[name] = LastRun(result, time.strftime("%Y-%m-%d %H:%M", time.gmtime()), self.commit)
+            self.runs[name] = LastRun(result, time.strftime("%Y-%m-%d %H:%M", time.gmtime()))
             write_record(self.runs, RECORD)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.plugins import budget
+from tests.plugins import costs
 from tests.plugins.tiers import file_of
 
 GROUPS = {
@@ -26,7 +26,7 @@ def group_of(path):
 def pytest_collection_modifyitems(config, items):
     tier = config.getoption("--tier")
     seconds = Counter()
-    for row in budget.read_table():
+    for row in costs.read_table():
         if tier != "quick" or row.tier == "quick":
             seconds[group_of(row.file)] += row.seconds
 

@@ -1,4 +1,4 @@
-"""The CPU budget of each tier, and the table of recorded costs that tests/unit/test_budget.py compares with it.
+"""The table of recorded CPU times, with which scheduling.py starts the most expensive files first.
 
 `--record-costs` updates the table from the figures of cpu_time.py.
 """
@@ -9,11 +9,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.plugins import cpu_time
-from tests.plugins.tiers import COLLECTED, QUICK_DIRECTORIES, SELECTS, TESTS, file_of, name_of, tier_of
+from tests.plugins.tiers import COLLECTED, TESTS, file_of, name_of, tier_of
 
-BUDGETS = {"quick": 500, "ci": 3000}
-"""CPU seconds. Two cores give 600 in five minutes and 3,600 in thirty. Lint, and in CI also the installation and
-the soak, need the rest."""
 TABLE = TESTS / "costs.tsv"
 HEADER = "file\ttier\ttests\tCPU seconds"
 
@@ -37,15 +34,11 @@ def write_table(rows, path=TABLE):
     path.write_text("\n".join([HEADER, *lines, ""]))
 
 
-def total(rows, tier):
-    return sum(row.seconds for row in rows if row.tier in SELECTS[tier])
-
-
 def names_by_row(items):
-    """Maps (file, tier) to the names of its tests. The long tier has no budget."""
+    """Maps (file, tier) to the names of its tests. The long tier has its own order."""
     names = defaultdict(list)
     for item in items:
-        if tier_of(item) in BUDGETS:
+        if tier_of(item) != "long":
             names[file_of(item), tier_of(item)].append(name_of(item))
     return names
 
@@ -60,17 +53,6 @@ def updated(rows, names, seconds):
         elif (file, tier) in old:
             result.append(old[file, tier])
     return result
-
-
-def unrecorded(rows, names):
-    """Returns the files whose cost is missing, or that have gained tests with real processes since it was recorded."""
-    counts = {(row.file, row.tier): row.tests for row in rows}
-    files = set()
-    for (file, tier), tests in names.items():
-        may_grow = file.startswith(QUICK_DIRECTORIES) and tier == "quick"  # a unit test costs milliseconds
-        if (file, tier) not in counts or (len(tests) > counts[file, tier] and not may_grow):
-            files.add(f"tests/{file}")
-    return sorted(files)
 
 
 def pytest_addoption(parser):
@@ -89,6 +71,4 @@ def pytest_runtestloop(session):
     skipped = {row.file for row in rows if (TESTS / row.file).exists()} - set(map(file_of, items))
     measured = updated(rows, names_by_row(items), config.cache.get(cpu_time.CACHE_KEY, {}))
     write_table([*measured, *(row for row in rows if row.file in skipped)])
-    for tier, seconds in BUDGETS.items():
-        print(f"{tier}: {total(read_table(), tier):.0f} of {seconds} CPU seconds")
     return True

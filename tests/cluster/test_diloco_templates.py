@@ -105,9 +105,9 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, proc
     assert json.loads(training.call(SLURM_FT, "status", "--json"))["run"]["weights_equal_at"] > 0
 
 
-@pytest.mark.tier("long")
-def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path):
-    training = Training(devcluster, tmp_path, replicas=2, processes=2)
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.tier("long"))])
+def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path, processes):
+    training = Training(devcluster, tmp_path, replicas=2, processes=processes)
     with training.started("monarch_diloco.py"):
         training.await_sync_of_all()
         os.kill(int(training.read("pid-1-0")), signal.SIGKILL)

@@ -33,7 +33,7 @@ OPTIONS = {
     "train_ddp": GPU,
     "train_fsdp": (*GPU, "--nodes-per-replica", "1"),
 }
-LONG = ("megatron_mi300x", "torchtitan_diloco", "torchtitan_hsdp", "train_fsdp")
+LONG = ("megatron_mi300x", "torchtitan_hsdp", "train_fsdp")
 
 
 def test_every_template_is_submitted_here() -> None:

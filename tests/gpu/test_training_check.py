@@ -33,8 +33,7 @@ def check(folder, variables, *options):
     return {part["name"]: part for part in report["training"]["parts"]}
 
 
-@LONG
-@pytest.mark.parametrize("name", PART_NAMES)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name == "replicas" else LONG) for name in PART_NAMES])
 def test_part_passes_on_a_lagging_gpu(tmp_path, name):
     needed = {"trainer": "transformers", "zero": "deepspeed"}.get(name)
     if needed and not importlib.util.find_spec(needed):

@@ -8,6 +8,8 @@
 - Allocations beyond the device's memory fail.
 - A collective with a lost peer blocks its stream until it is aborted, and then leaves garbage. It alerts the watchdog.
 - The ranks of a replica must launch their collectives in one order.
+- On ROCm, streams take turns among GPU_MAX_HW_QUEUES in-order queues, whatever their priority. A collective blocks its
+  own queue and those of the streams that wait for it, and so all later kernels, copies and events in them.
 
 With EMULATED_GPU_LAG, kernels still compute at once, but their streams and events report the end so many seconds later.
 A copy to the host that does not wait for a kernel that changes its source is then a violation. With

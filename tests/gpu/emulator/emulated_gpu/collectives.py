@@ -1,5 +1,6 @@
 """Runs the NCCL collectives of torch.distributed, which a replica uses internally, over gloo."""
 
+import contextlib
 import threading
 import time
 import warnings
@@ -31,6 +32,7 @@ class Communicator:
 
     def __init__(self):
         self.watchdog = watchdog.create(self._abort_kernels)
+        self._stream = lib.new_stream()
         self._changed = threading.Condition()
         self._aborting = False
         self._freed = False
@@ -59,6 +61,18 @@ class Communicator:
         with self._changed:
             self._changed.wait_for(lambda: done or self._aborting)
         return bool(done)
+
+    @contextlib.contextmanager
+    def running(self):
+        """Blocks the hardware queue of the collective's own stream, and that of the stream that waits for it."""
+        lib.wait_for_collectives()
+        task = lib.begin_task()
+        lib.occupy_queue(self._stream, task)
+        lib.occupy_queue(lib.current_stream_id(), task)
+        try:
+            yield
+        finally:
+            lib.end_task(task)
 
     def abort(self):
         self.watchdog.on_abort()
@@ -146,8 +160,8 @@ def make_kernel(operator):
         if integers:
             host_args[2] = torch.classes.c10d.ReduceOp()  # gloo cannot average integers
 
+        @communicator.running()
         def run():
-            lib.wait_for_collectives()
             result = operator(*host_args)
             if not communicator.complete(dist.Work.unbox(result[1] if isinstance(result, tuple) else result)):
                 for output in tree_leaves(host_args[0]):
@@ -172,8 +186,8 @@ def batch_isend_irecv(operations, original=dist.batch_isend_irecv):
     communicator.check_launch()
     backend = group._get_backend(torch.device("cuda"))
 
+    @communicator.running()
     def run():
-        lib.wait_for_collectives()
         transfers = {dist.isend: backend.send, dist.irecv: backend.recv}
         works = [transfers[each.op]([host_view(each.tensor)], each.group_peer, 0) for each in operations]
         for each, work in zip(operations, works, strict=True):

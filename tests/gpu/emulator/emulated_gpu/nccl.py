@@ -29,6 +29,7 @@ class Communicator:
             raise dist.DistBackendError("HSA_NO_SCRATCH_RECLAIM=1 must be set")
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._name = f"quorum {quorum}"
+        self._stream = lib.new_stream()
         self._connected = threading.Event()
         self._mutex = threading.Lock()
         self._aborted = False
@@ -87,6 +88,7 @@ class Communicator:
             lib.wait_for_collectives()
             with self._mutex:
                 task = lib.begin_task()
+                lib.occupy_queue(self._stream, task)
                 self._pending[task] = memory
                 self._queue.put((task, memory.clone(), options))
             if self._aborted:

@@ -14,6 +14,7 @@ from emulated_gpu import PERSONALITY
 from emulated_gpu.library import lib
 
 DEVICES = 2
+HARDWARE_QUEUES = 4
 CLOCK_RATE = 2e9
 MEMORY = int(os.environ.get("EMULATED_GPU_MEMORY", PERSONALITY.memory))
 driver = SimpleNamespace(pid=None, initialized_at="", rng=[bytes(16)] * DEVICES)
@@ -141,6 +142,8 @@ def distinct(function):
 def install(_):
     lib.set_capacity(MEMORY)
     lib.set_lag(float(os.environ.get("EMULATED_GPU_LAG", 0)), float(os.environ.get("EMULATED_GPU_COPY_RATE", 0)))
+    if PERSONALITY.hip:
+        lib.set_hardware_queues(int(os.environ.get("GPU_MAX_HW_QUEUES", HARDWARE_QUEUES)))
     torch.version.cuda = PERSONALITY.cuda
     torch.version.hip = PERSONALITY.hip
     bindings = {

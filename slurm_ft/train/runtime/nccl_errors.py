@@ -70,7 +70,7 @@ def abort_after(seconds: float, device: Any) -> Iterator[None]:
 
     That ends the blocked kernels. They leave garbage in their outputs, and the training thread continues with it.
     """
-    timer = threading.Timer(seconds, _abort_all, [device])
+    timer = threading.Timer(seconds, abort_all, [device])
     timer.daemon = True
     timer.start()
     try:
@@ -79,13 +79,17 @@ def abort_after(seconds: float, device: Any) -> Iterator[None]:
         timer.cancel()
 
 
-def _abort_all(device: Any) -> None:
+def abort_all(device: Any) -> None:
+    """Starts the abort that `abort_after` describes, unless it has been started before."""
+
     def abort(group: Any) -> None:
         with contextlib.suppress(RuntimeError):  # the script has destroyed the group
             sys.modules["torch"].cuda.set_device(device)
             group.abort()
 
     if not process_groups.can_report_errors():  # torch would take the abort for an error, and end the rank
+        return
+    if _aborted.is_set():
         return
     _aborted.set()
     log_warning("the just-in-time checkpoint is slow, perhaps behind a blocked collective, so those are aborted")

@@ -29,6 +29,7 @@ from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit import shares, trigger
 from slurm_ft.train.recovery.jit.buffers import LargeBuffers
+from slurm_ft.train.recovery.jit.device_reads import DeviceReads
 from slurm_ft.train.recovery.jit.hand_over import COPIES, HandOver, Ring
 from slurm_ft.train.recovery.jit.requests import PayloadRequests
 from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
@@ -48,8 +49,11 @@ EXCHANGE_TIMEOUT = 0.25
 After that, the thread counts as stuck in a collective."""
 POLL_INTERVAL = 0.005
 ABORT_AFTER = 10.0
-"""Seconds after which the last write aborts the collectives. ROCm's streams share hardware queues, so a blocked kernel
-may hold up the copies. The abort also keeps torch's monitor from ending a long write."""
+"""Seconds after which the last write aborts the collectives, so that torch's monitor does not end it."""
+BLOCKED_TIMEOUT = 1.0
+BLOCKED_TIMEOUT_WITH_HANDLER = 30.0
+"""Seconds for which a read from the GPU may be blocked before the collectives are aborted. A script with a SIGTERM
+handler gets longer: its collective may only wait for a slow rank, and an abort would cost it its own save."""
 CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer step"
 DEFERRED = "deferred."
 MAX_RECORD_BYTES = 256 << 20
@@ -102,6 +106,7 @@ class JitStore:
         self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
         self._rank = collectives.replica().rank
         self._device = sources.device()
+        self._reads = DeviceReads(self._device)
         hosts = catalog.training.hosts
         self._exchange = ByteExchange(collectives.device_for(self._device), ranks_per_node=hosts.count(hosts[0]))
         # A module's state is opaque, so a rank's cannot be derived from what an update has changed in another rank.
@@ -278,7 +283,7 @@ class JitStore:
 
     # The writing thread
 
-    def write(self, tick: Callable[[], None], stop: bool) -> tuple[int, int] | None:
+    def write(self, tick: Callable[[], None], stop: bool, is_early: bool = False) -> tuple[int, int] | None:
         """Hands the last commit over together with the other survivors. Returns its step and size."""
         with self._changed:
             waited = 0.0
@@ -295,7 +300,8 @@ class JitStore:
                 commit = _newest_arrived(commit, tick)
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
-            with self._aborting(stop), self._taking_turns(tick), torch.no_grad(), _own_stream(self._device):
+            aborting = self._aborting(tick, stop=stop, is_early=is_early)
+            with aborting, self._taking_turns(tick), torch.no_grad(), _own_stream(self._device):
                 return commit.step, self._write(commit, self._tick, stop)
         finally:
             with self._changed:
@@ -306,14 +312,28 @@ class JitStore:
     def _write_early(self) -> None:
         """Writes while a node is unreachable. Training continues afterwards if the node returns."""
         if not self._sources.calls_script:
-            self.write(lambda: None, stop=False)
+            self.write(lambda: None, stop=False, is_early=True)
 
-    def _aborting(self, stop: bool) -> contextlib.AbstractContextManager[None]:
-        """Aborts only if training is over, and if no aborted collective can reach a tensor that is to be written."""
-        is_over = stop or nccl_errors.has_failed()
-        if self._device.type == "cuda" and is_over and self._buffers.are_all_copied:
-            return nccl_errors.abort_after(ABORT_AFTER, self._device)
-        return contextlib.nullcontext()
+    @contextlib.contextmanager
+    def _aborting(self, tick: Callable[[], None], stop: bool, is_early: bool) -> Iterator[None]:
+        """Aborts only if the rank is about to end, and if no garbage can reach a tensor that is to be written.
+
+        No optimizer kernel is queued behind the collective: the commit has arrived, and `begin` holds the next update.
+        """
+
+        def is_over() -> bool:
+            return stop or nccl_errors.has_failed()
+
+        def patience() -> float:
+            return BLOCKED_TIMEOUT if is_over() else BLOCKED_TIMEOUT_WITH_HANDLER
+
+        may_abort = self._device.type == "cuda" and self._buffers.are_all_copied and not is_early
+        with contextlib.ExitStack() as stack:
+            if may_abort:
+                stack.enter_context(self._reads.aborting_if_blocked(patience, tick))
+            if may_abort and is_over():
+                stack.enter_context(nccl_errors.abort_after(ABORT_AFTER, self._device))
+            yield
 
     @contextlib.contextmanager
     def _taking_turns(self, tick: Callable[[], None]) -> Iterator[None]:
@@ -337,9 +357,10 @@ class JitStore:
         before = pickle.loads(retained[commit.exchange][self._rank])
         for payload in retained[commit.exchange].values():  # raises now what the restore would raise
             rank_state.advance(pickle.loads(payload), before, commit.own, self._strict)
-        large = self._state.large(commit.own, commit.captured.result().large_modules)
-        data, deferred = tensor_bytes.split((sources.deferred_state(), large))
-        tensors = (self._pinned or sources.tensors()) | commit.buffers
+        with self._reads.reading():
+            large = self._state.large(commit.own, commit.captured.result().large_modules)
+            data, deferred = tensor_bytes.split((sources.deferred_state(), large))
+            tensors = (self._pinned or sources.tensors()) | commit.buffers
         tensors |= {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
         in_record, assumed_equal = _divide_unreplicated(tensors)
@@ -357,8 +378,10 @@ class JitStore:
         }
 
         layout_digest = digest(entry.signature for entry in layout.entries)
-        # If these differ after all, each survivor writes a checkpoint of its own.
-        sample_digest = zlib.crc32(tensor_bytes.sample(assumed_equal))
+        with self._reads.reading():
+            self._check_unchanged(commit)
+            # If these differ after all, each survivor writes a checkpoint of its own.
+            sample_digest = zlib.crc32(tensor_bytes.sample(assumed_equal))
         instant = f"{commit.step}.{commit.stage}-{self._token}-{commit.exchange}"
         manifest = self.catalog.describe(
             f"step-{instant}-{layout_digest[:8]}{sample_digest:08x}",
@@ -370,6 +393,7 @@ class JitStore:
         )
         cutter = shares.Cutter(layout, tensors)
 
+        @self._reads.reading()
         def content(piece: str) -> memoryview:
             if piece == manifest.record:
                 packed = tensor_bytes.pack_unpinned(*tensor_bytes.split(in_record))
@@ -379,7 +403,6 @@ class JitStore:
             self._check_unchanged(commit)
             return share
 
-        self._check_unchanged(commit)
         # Other survivors may be at another commit, which needs the payloads of another exchange.
         small_pieces = {
             manifest._replace(exchange=self._exchange_folder(number)).of_rank(rank): payload

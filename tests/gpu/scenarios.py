@@ -33,7 +33,7 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import rng
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.training_state import TrainingState
-from tests.gpu import survivor_scenarios
+from tests.gpu import queue_scenarios, survivor_scenarios
 from tests.waiting import wait_until
 
 FORK = multiprocessing.get_context("fork")
@@ -367,7 +367,7 @@ def run_scenario(log, name, *args):
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     try:
-        (vars(survivor_scenarios) | globals())[name](*args)
+        (vars(survivor_scenarios) | vars(queue_scenarios) | globals())[name](*args)
     finally:
         for child in FORK.active_children():
             child.kill()

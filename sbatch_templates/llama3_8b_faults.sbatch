@@ -22,7 +22,8 @@
 export SLURM_FT_SITE=${SLURM_FT_SITE:-mi300x-infiniband}
 # module load rocm                     # load your modules and Python environment here
 
-# FAULT=kill also restarts and heals the replica. FAULT_EVERY=30d gives the baseline without faults.
-slurm-ft inject "$SLURM_JOB_ID" --wait 1800 --kind "${FAULT:-comm-abort}" --every "${FAULT_EVERY:-180s}" --for 24h --seed 1 &
+# Each fault aborts one replica's RCCL communicators: it leaves, restarts and heals while the others train.
+# FAULT_EVERY=30d gives the baseline without faults.
+slurm-ft inject "$SLURM_JOB_ID" --wait 1800 --kind "${FAULT:-replica-abort}" --every "${FAULT_EVERY:-180s}" --for 24h --seed 1 &
 
 exec slurm-ft run -- titan --config llama3_8b --seq-len 8192 --mode diloco --sync-steps 20 --steps 1000 --seed 1 "$@"

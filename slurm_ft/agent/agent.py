@@ -40,6 +40,7 @@ from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.sigterm import SigtermHold
 from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
+from slurm_ft.core.link_transitions import LINK_FAULT, PERMANENT
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
@@ -474,6 +475,8 @@ class Agent:
             self._link.send({"type": "pong", "round": message["round"]})
         elif message["type"] == "confirmed":
             self._spawn(self._confirm(message))
+        elif message["type"] == "sync_advice":
+            self._socket.broadcast(message)
         elif message["type"] == "who":  # the controller has restarted or missed a message
             self._send_hello()
             self._attempt.aggregator.resend_progress()  # first, because a failure is dated by the last known step
@@ -495,6 +498,8 @@ class Agent:
             return
         self._link.heartbeat_interval = message["every"]
         self._attempt = self._new_attempt(attempt)
+        if seconds := message.get("links_down", {}).get(self._host):
+            self._attempt.take_link_down(seconds)
         self._outlived_sigterm.clear()
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
@@ -635,8 +640,11 @@ class Agent:
         if not self._exit_code.done():
             self._exit_code.set_result(code)
 
-    async def _inject_when_started(self, message: Inject) -> None:
-        await self._start_done.wait()
+    async def _inject(self, message: Inject) -> str:
+        """Returns an error message, or ''."""
+        if message["kind"] == LINK_FAULT:
+            self._attempt.take_link_down(message.get("seconds") or PERMANENT)
+            return ""
         rank = message["rank"]
         while error := inject(message["kind"], rank, message.get("seconds"), self._ranks.signal, self._socket.send):
             awaits_fork = rank in self._ranks.numbers and rank not in self._ranks.pids
@@ -645,12 +653,17 @@ class Agent:
             await asyncio.sleep(FORK_POLL_INTERVAL)  # the zygote is still importing
         if not error:
             self._attempt.exits.injected.add(rank)
+        return error
+
+    async def _inject_when_started(self, message: Inject) -> None:
+        await self._start_done.wait()
+        error = await self._inject(message)
         self._link.report(
             {
                 "type": "injected",
                 "error": error,
                 "id": message["id"],
-                "rank": rank,
+                "rank": message["rank"],
                 "kind": message["kind"],
                 "seconds": message.get("seconds"),
             }

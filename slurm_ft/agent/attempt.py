@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
@@ -20,7 +22,7 @@ from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.wire import rank_packets
-from slurm_ft.wire.protocol import Heartbeat, Packet
+from slurm_ft.wire.protocol import Heartbeat, Packet, SyncFailed
 
 URGENT_PACKETS = ("waits", "can_save", "paused")
 """Packets whose news travels in heartbeats, and must not wait for the next regular one."""
@@ -72,6 +74,7 @@ class Attempt:
             on_change=link.request_heartbeat,
         )
         self.startup: StartupWatch | None = None
+        self._link_down_until = -math.inf
         self.set_ranks_per_host(spec.replica.ranks_per_host)
 
     @property
@@ -88,6 +91,12 @@ class Attempt:
         self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)
         self.aggregator.first_rank = self.first_rank
         self.checkpoints.savers.clear()
+
+    def take_link_down(self, seconds: float) -> None:
+        """Injects the fault `link` into all ranks. Those that are still starting get it with their Manager."""
+        self._link_down_until = time.monotonic() + seconds
+        for rank in self._socket.ranks():
+            self._socket.send(rank, {"type": "link", "seconds": seconds})
 
     def on_packet(self, rank: int, packet: Packet) -> None:
         """Handles one of rank_packets.py."""
@@ -116,8 +125,13 @@ class Attempt:
             self._ranks().crashed(rank, packet["code"], packet["m"])
         elif kind == "confirm":
             self._ask_for_confirmation(cast(rank_packets.Confirm, packet))
+        elif kind == "sync_failed":
+            self._link.outbox.flush()  # the controller must know of the commits before it
+            self._link.send(cast(SyncFailed, {**packet, "attempt": self.number}))
         else:
             self.aggregator.handle_packet(rank, packet)
+        if kind == "member" and self._link_down_until > time.monotonic():
+            self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
 

@@ -53,7 +53,7 @@ def _fault_list() -> str:
               help="Target rank within the replica. Node faults hit this rank's node.")  # fmt: skip
 @click.option("--kind", "kinds", callback=_validate_kinds, multiple=True, metavar="KIND",
               help="Fault kind from the list above. With --every it is repeatable and defaults to all kinds that "
-              "need no spare node, Slurm or memory limit.")  # fmt: skip
+              "need no spare node, Slurm or memory limit, except replica-abort.")  # fmt: skip
 @click.option(
     "--at-step", type=click.IntRange(min=0), metavar="N", help="Inject when the replica reaches training step N."
 )

@@ -165,6 +165,7 @@ class Controller:
             training=self.training,
             failures=self.failures,
             liveness=self.liveness,
+            injected_link_seconds=supervisor.injected_link_seconds,
         )
         supervisor.effects = self._effects
         self.stopper = Stopper(spec.policy, supervisor, self._effects, SaveRequests(self.peers), self._is_one_machine)

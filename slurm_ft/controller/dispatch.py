@@ -118,6 +118,8 @@ class Dispatcher:
             self.supervisor.flush_commits()
             refusal = outdated(self.supervisor.state, self.training.progress.members, peer.replica, message)
             self.confirmations.request(name, message, now, refusal)
+        elif message["type"] == "sync_failed":
+            self.peers.send(name, self.failures.links.advise(peer.replica, message, now))
         elif message["type"] == "pong":
             self.confirmations.pong(name, message, now)
         elif _is_report(message):

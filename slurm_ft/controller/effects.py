@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -33,6 +34,7 @@ class ClusterEffects:
     training: TrainingTracker
     failures: FailureDetector
     liveness: LivenessMonitor
+    injected_link_seconds: Callable[[str], float]
     cancelled: bool = False
     """Slurm is about to kill the job, so ranks get at most `kill_grace` to exit."""
 
@@ -68,6 +70,8 @@ class ClusterEffects:
         }
         if replica.step_to_skip is not None:
             command["given_up_step"] = replica.step_to_skip
+        if down := {host: seconds for host in replica.hosts if (seconds := self.injected_link_seconds(host))}:
+            command["links_down"] = down
         self.peers.send_to_replica(replica, command)
 
     def clear_ranks(self, replica: Replica) -> None:

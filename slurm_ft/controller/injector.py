@@ -93,6 +93,8 @@ class Injector:
             respond(error=f"there is no replica {replica}")
         elif request.kind == "srun":
             respond(error=self._kill_client(replicas[replica]))
+        elif request.kind == "link" and (len(replicas) == 1 or self._state().separate):
+            respond(error="this run has no link between replicas; `partition` disconnects a whole node")
         else:
             index = request.rank // replicas[replica].ranks_per_host
             if not self._peers.send_to_host(replica, index, {"type": "inject", **fault}):

@@ -84,6 +84,11 @@ class Supervisor:
     def get_state(self) -> RunState:
         return self.state
 
+    def injected_link_seconds(self, host: str) -> float:
+        """Returns how much longer the injected fault `link` lasts on a node, or 0."""
+        until = self.state.injected_links.get(host)
+        return 0.0 if until is None else max(0.0, until - self._clock())
+
     def record(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
         """Writes an event and applies it to the state, after any buffered commits and phases that precede it."""
         self.flush_phases()
@@ -152,11 +157,11 @@ class Supervisor:
             if isinstance(action, actions.LaunchStep) and (why := why or self.effects.hold()):
                 self.reasons[action.replica] += f", but the launch is on hold: {why}"
             elif not isinstance(action, actions.EndRun) or self.may_end(action.code):
-                self._perform(action)
+                self.perform(action)
                 has_acted = True
         return has_acted
 
-    def _perform(self, action: actions.Action) -> None:
+    def perform(self, action: actions.Action) -> None:
         match action:
             case actions.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)
@@ -204,7 +209,7 @@ class Supervisor:
                     request = save_request(self.state, "; ".join(hosts.values()), within)
                     self.record(Kind.SAVE_REQUESTED, **request | {"id": id})
             case move_decisions.StopRanks(replica, why):
-                self._perform(actions.EndStep(replica, State.PENDING, why, self._policy.kill_grace, Reason.MOVE))
+                self.perform(actions.EndStep(replica, State.PENDING, why, self._policy.kill_grace, Reason.MOVE))
             case move_decisions.SwapNode(replica, host, spare, planned):
                 self.record(Kind.HOST_REPLACED, replica, bad=host, spare=spare, **_nonempty(planned=planned))
             case move_decisions.EndMove():

@@ -169,6 +169,7 @@ class Startup:
             steps=previous_start.get("steps", {}) | {str(replica.id): replica.step for replica in previous.replicas},
             saved_steps={str(owner): step for owner, step in previous.saved_steps.items()},
             trained=previous.trained,
+            synced=previous.has_ever_synced,
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,
             relaunched=relaunched,

@@ -21,10 +21,10 @@ BATCH_PAUSE = 0.001
 def failed_members(state: RunState, members: Collection[int]) -> list[int]:
     """Returns the quorum `members` whose attempt has ended prematurely.
 
-    Returns none while the run is stopping, because the survivors do not continue.
+    While the run is stopping, the survivors do not continue. They only need to know of those that were cut off.
     """
     if state.stop or state.ended is not None:
-        return []
+        members = state.cut_off.intersection(members)
     return [replica.id for replica in state.replicas if replica.id in members and not _runs_or_is_done(replica)]
 
 

@@ -228,6 +228,8 @@ def _stop(now: float, replica: Replica, state: RunState, policy: Policy, why_end
         reason = Reason.PEERS_FINISHED
     if not why:
         return None
+    if replica.id in state.cut_off and not state.is_saving(replica):
+        return EndStep(replica.id, State.STOPPED, why, policy.kill_grace, reason), why
     if state.stop and state.save and replica.state in RANKS_RUN:
         return None, f"{why}; the ranks have {max(0.0, state.save.due - now):.0f} s left to save a checkpoint"
     grace = policy.stop_grace if replica.state in RANKS_RUN else policy.kill_grace

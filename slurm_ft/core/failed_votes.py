@@ -42,7 +42,7 @@ class FailedVotes:
             self._on_votes([event.replica], from_event(event))
         elif event.kind is Kind.TORCHFT_ERROR:
             self._on_error(str(event.data.get("error") or ""))
-        elif event.kind in (Kind.RANKS_STARTED, Kind.STEP_ENDING, Kind.AGENT_RECONNECTED):
+        elif event.kind in (Kind.RANKS_STARTED, Kind.STEP_ENDING, Kind.AGENT_RECONNECTED, Kind.INJECTED):
             # another incident explains the failures so far
             self._series = {}
             self._commits = {}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from slurm_ft.core import host_transitions, known_errors, nonfinite, repeated_failures, resumes
+from slurm_ft.core import host_transitions, known_errors, link_transitions, nonfinite, repeated_failures, resumes
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.replica_transitions import ran_long
@@ -35,6 +35,8 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
         state = replace(state, faulty=state.faulty | {past.host})
     if failure.nonfinite:
         state = nonfinite.mark_blamed(state, past.host, event.t)
+    if failure.link:
+        state = link_transitions.blamed(state, [past.host])
     return state
 
 

@@ -86,6 +86,8 @@ def _patterns() -> dict[str, re.Pattern[str]]:
 
 def classify(failure: Mapping[str, Any]) -> str:
     """Returns GPU, STORAGE or NETWORK for the data of a RANK_FAILED event, or '' if the program may be at fault."""
+    if failure.get("link"):
+        return NETWORK
     has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
     if has_other_cause or failure.get("signal") == "SIGKILL":
         return ""
@@ -100,7 +102,7 @@ def follows_peer_exit(failure: Mapping[str, Any]) -> bool:
 
 def lost_contact(failure: Mapping[str, Any]) -> str:
     """Returns the words which show that a rank has failed for lack of another one, or ''."""
-    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused"))
+    has_other_cause = any(failure.get(flag) for flag in ("injected", "hung", "oom", "refused", "link"))
     if has_other_cause or failure.get("signal") == "SIGKILL" or classify(failure) == GPU:
         return ""
     found = LOST_CONTACT.search(_error_text(failure))

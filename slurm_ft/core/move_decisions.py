@@ -108,7 +108,8 @@ def _free_spares(state: RunState) -> list[str]:
     needed = sum(
         len({*replica.suspects, *replica.unreachable}) for replica in state.replicas if replica.state not in FINAL
     )
-    return [host for host in state.spares if host not in state.unhealthy and host not in state.faulty][needed:]
+    unfit = {*state.unhealthy, *state.faulty, *state.bad_links}
+    return [host for host in state.spares if host not in unfit][needed:]
 
 
 def lack_of_spares(state: RunState, hosts: Collection[str]) -> Obstacle | None:

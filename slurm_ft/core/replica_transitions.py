@@ -197,6 +197,8 @@ def _fail(replica: Replica, event: Event, then: State) -> Replica:
 
 
 def _rank_failed(replica: Replica, event: Event) -> Replica:
+    if event.data.get("link"):  # a restart on that node would not help
+        return replace(_fail(replica, event, State.LOST), suspects=(str(event.data["host"]),))
     return _fail(replica, event, State.BROKEN)
 
 

@@ -118,6 +118,8 @@ def _has_lost_node(replica: Replica, policy: Policy) -> bool:
     """Missing heartbeats may only mean a hung agent, so one launch is tried on its node before it counts as lost."""
     if not replica.suspects:
         return False
+    if replica.failure and replica.failure.link:
+        return True
     launch_failed_in_outage = replica.outage is not None and replica.launch_failed
     return bool(replica.unreachable) or (launch_failed_in_outage and blame.node_is_missing(replica, policy))
 
@@ -150,7 +152,7 @@ def _unpark(now: float, replica: Replica, state: RunState, policy: Policy) -> Ch
     if state.spares and replica.suspects:
         # A node that has returned is a spare. If it is one of this replica's, it takes its own place again.
         returned = next((host for host in state.spares if host in replica.suspects), None)
-        spare = returned or state.spares[0]
+        spare = returned or state.good_spare or state.spares[0]
         bad_host = returned or replica.suspects[0]
         return TakeSpare(replica.id, bad_host, spare), f"spare node {spare} replaces {bad_host}"
     if not missing_nodes.may_park(now, replica, state, policy):

@@ -41,6 +41,7 @@ def failure_of(event: Event, launch: bool) -> Failure:
         launch=launch,
         hung=data.get("hung") is True,
         nonfinite=data.get("nonfinite") is True,
+        link=data.get("link") is True,
         diverged=data.get("parted") is True,
         refused=data.get("refused") is True,
         cause=known_errors.classify(data) if is_of_rank else "",
@@ -69,6 +70,8 @@ def _category(event: Event) -> str:
         return "hang"
     if data.get("nonfinite"):
         return "non-finite"
+    if data.get("link"):
+        return "link"
     if data.get("parted"):
         return "other weights"
     if data.get("oom"):
@@ -135,7 +138,7 @@ def _other_rank_failed(known: Failure, other: Failure) -> Failure | None:
 def _may_follow_node(failure: Failure) -> bool:
     """Returns whether it is a failure of the ranks, and has no explanation of its own."""
     is_of_ranks = failure.rank is not None or failure.hung
-    has_verdict = failure.refused or failure.nonfinite or failure.diverged
+    has_verdict = failure.refused or failure.nonfinite or failure.diverged or failure.link
     has_evidence = failure.cause == known_errors.GPU or failure.category == OUT_OF_MEMORY
     has_exit_code = failure.category.startswith("exit ") and failure.category not in TERMINATIONS
     has_own_error = has_exit_code and not failure.symptom and failure.cause not in known_errors.TRANSIENT

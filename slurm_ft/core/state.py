@@ -61,7 +61,8 @@ class Failure:
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
     any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the attempt has made no update
     since it loaded a state of slurm-ft's. `refused`: a rank has found that it would not continue the same training, so
-    the replica must not restart. `excused`: it is put down to the memory that the keepers held.
+    the replica must not restart. `excused`: it is put down to the memory that the keepers held. `link`: the node cannot
+    communicate with the other replicas.
 
     `category` is the stable name of its kind, and `lost_node` the node whose loss it is, if any. `symptom` describes it
     in short if the rank has only lost contact with another one. `consequence` is such a symptom that it has caused.
@@ -89,6 +90,7 @@ class Failure:
     symptom: str = ""
     consequence: str = ""
     number: int = 0
+    link: bool = False
 
     @property
     def unfit(self) -> bool:
@@ -384,6 +386,11 @@ class RunState:
         layout_confirmed: A rank has shown that the guessed layout suits the program.
         relaunch: The number of replicas with which the run is about to start again, if the guess was wrong.
         is_mesh: The run is a process mesh. Its client makes the decisions, and restarts single processes and nodes.
+        synced: Several replicas have committed together in this job.
+        synced_earlier: They have in an earlier job.
+        bad_links: How often each node has been blamed for failed sync steps since it last took part in a commit.
+        injected_links: When the injected fault `link` ends on each node.
+        cut_off: The replicas that a stop ends at once, so that the others can commit and save.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -419,6 +426,15 @@ class RunState:
     layout_confirmed: bool = False
     relaunch: int | None = None
     is_mesh: bool = False
+    synced: bool = False
+    synced_earlier: bool = False
+    bad_links: Mapping[str, int] = field(default_factory=dict)
+    injected_links: Mapping[str, float] = field(default_factory=dict)
+    cut_off: frozenset[int] = frozenset()
+
+    @property
+    def has_ever_synced(self) -> bool:
+        return self.synced or self.synced_earlier
 
     @property
     def training_is_finished(self) -> bool:
@@ -444,7 +460,7 @@ class RunState:
             for host, lost in self.lost.items()
             if not lost.away and (lost.suspected_of is None or self.ended != EXIT_PERMANENT)
         )
-        return self.faulty.union(self.unhealthy, replaced)
+        return self.faulty.union(self.unhealthy, self.bad_links, replaced)
 
     @property
     def bad_nodes(self) -> frozenset[str]:
@@ -459,7 +475,7 @@ class RunState:
     @property
     def good_spare(self) -> str:
         """The first spare that has not been found bad, or ''."""
-        return next((host for host in self.spares if host not in self.faulty), "")
+        return next((host for host in self.spares if host not in self.faulty and host not in self.bad_links), "")
 
     def replica_of(self, event: Event) -> Replica | None:
         """Returns None for an event of the whole run, or of a replica that this session does not have."""

@@ -18,6 +18,7 @@ from functools import reduce
 from slurm_ft.core import (
     failure_history,
     host_transitions,
+    link_transitions,
     move_transitions,
     nonfinite,
     phases,
@@ -83,6 +84,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         trained=bool(data.get("trained")),
         faulty=frozenset(data.get("bad_hosts", ())),
         is_mesh=bool(data.get("mesh")),
+        synced_earlier=bool(data.get("synced")),
     )
 
 
@@ -161,7 +163,7 @@ def _commits(state: RunState, event: Event) -> RunState:
         for number in numbers:
             if number < len(replicas):
                 replicas[number] = _with_commit(replicas[number], batch.last, train_step)
-    return replace(state, replicas=tuple(replicas))
+    return link_transitions.after_commits(replace(state, replicas=tuple(replicas)))
 
 
 def _phases(state: RunState, event: Event) -> RunState:
@@ -192,6 +194,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.STATE_GIVEN_UP: resumes.given_up,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     **host_transitions.HANDLERS,
+    **link_transitions.HANDLERS,
     **move_transitions.HANDLERS,
 }
 
@@ -204,7 +207,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     # These events are not in the state machine: they apply in any state, or never change it.
     match event.kind:
         case Kind.COMMIT:
-            return state.with_replica(_voted(replica, event))
+            return link_transitions.after_commits(state.with_replica(_voted(replica, event)))
         case Kind.PROGRESS:
             return state.with_replica(_with_training_step(replica, data.get("step")))
         case Kind.PHASE:

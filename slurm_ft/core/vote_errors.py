@@ -9,13 +9,35 @@ ABORTED = "process_group_abort"
 TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
 TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
 REFUSED = re.compile(r"non-finite|has a newer state")
-CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route", re.IGNORECASE)
+CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route|[nr]ccl", re.IGNORECASE)
+COMMUNICATION = re.compile(
+    r"^(Dist\w*|Transport|OS)Error|PeerGone|[nr]ccl|gloo|ibv_|NET/|connect|socket|network|unreachable|no route"
+    r"|broken pipe|abort|timeout|timed out|lost a peer|process group",
+    re.IGNORECASE,
+)
+"""The errors of a collective or a state transfer, as opposed to a decision not to commit."""
+LOCAL = re.compile(
+    r"port error|catastrophic|device fatal|network is down|no (such )?device|ibv_\w+ failed|ncclSystemError",
+    re.IGNORECASE,
+)
+REMOTE = re.compile(r"remote|peer|retry.exc|timed out|refused", re.IGNORECASE)
+NETWORK_SETTINGS = (
+    "check NCCL_IB_HCA, NCCL_IB_GID_INDEX and NCCL_SOCKET_IFNAME (NCCL_DEBUG=INFO shows their effect), "
+    "GLOO_SOCKET_IFNAME for gloo, and --state-interface for state transfers"
+)
+
+
+def is_local(error: str) -> bool:
+    """Returns whether an error points to the network card of the rank that has it, and not to a peer's."""
+    return bool(LOCAL.search(error)) and not REMOTE.search(error)
 
 
 def specificity(error: str) -> int:
     """Ranks errors as causes. After one rank's timeout or refusal, others report an abort or a closed connection."""
     if error in ("", ABORTED):
         return 0
+    if is_local(error):
+        return 5
     score = 1
     if TIMEOUT.search(error) or REFUSED.search(error):
         score += 1
@@ -32,8 +54,8 @@ def remedy(error: str) -> str:
         return "`slurm-ft report` names the nodes; if it names all, check the data and the learning rate"
     if "has a newer state" in error:
         return "this protects that state until its replica rejoins, fails or finishes"
-    if CONNECT.search(error):
-        return "check the network between the replicas, or select another with --state-interface"
+    if CONNECT.search(error) or is_local(error):
+        return NETWORK_SETTINGS
     if TRANSFER.search(error):
         return "if transfers stall, raise --timeout transfer=DURATION"
     if TIMEOUT.search(error) or error == ABORTED:

@@ -44,6 +44,8 @@ FAULTS = {
         Fault("gil-deadlock", _RANK, "make a thread of the rank hold the GIL forever"),
         Fault("oom", _RANK, "allocate memory up to the rank's cgroup limit; requires a limit"),
         Fault("comm-abort", _RANK, "abort the rank's communication with the other replicas"),
+        Fault("replica-abort", _RANK, "abort the rank's communicators within its replica, which restarts"),
+        Fault("link", _HOST, "fail the node's collectives with other replicas, for good or for --seconds"),
         Fault("agent", _HOST, "send SIGKILL to the agent"),
         Fault("srun", _HOST, "send SIGKILL to the srun client of the job step"),
         Fault("host", _HOST, "freeze the run's processes on the node permanently"),
@@ -57,11 +59,11 @@ FAULTS = {
 
 NEEDS_SLURM = frozenset({"srun"})
 NEEDS_LIMIT = frozenset({"oom"})
-NEEDS_SPARE = frozenset({"host", "partition"})
-DEFAULT_FAULTS = tuple(
-    "exit:1" if name == "exit" else name for name in FAULTS if name not in NEEDS_SLURM | NEEDS_LIMIT | NEEDS_SPARE
-)
-"""The default faults of a campaign: those that work on every cluster and need no spare node."""
+NEEDS_SPARE = frozenset({"host", "partition", "link"})
+ON_REQUEST = NEEDS_SLURM | NEEDS_LIMIT | NEEDS_SPARE | {"replica-abort"}
+"""Another default kind would change the schedule of every seed."""
+DEFAULT_FAULTS = tuple("exit:1" if name == "exit" else name for name in FAULTS if name not in ON_REQUEST)
+"""The default faults of a campaign. They work on every cluster and need no spare node."""
 
 
 def parse_fault(kind: str) -> tuple[Fault, int]:

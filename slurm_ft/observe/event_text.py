@@ -209,6 +209,12 @@ def describe_jit(data: Data) -> str:
     return f"{what} saved ({size}){jit_caveat(data)}"
 
 
+def _cut_off(data: Data) -> str:
+    if savers := data.get("savers"):
+        return f"sync steps are failing, so the checkpoint is left to {plural(len(savers), 'replica')}"
+    return "nothing was committed in this job, so there is nothing to save"
+
+
 def jit_caveat(data: Data) -> str:
     return "; it is the last snapshot, so any later steps will be repeated" if data.get("last_snapshot") else ""
 
@@ -232,6 +238,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.AGENT_RECONNECTED: lambda data: f"{data.get('host', '?')} has reconnected and keeps its ranks",
     Kind.HOST_REMOVED: lambda data: f"Slurm has removed {data.get('host', '?')} from the job",
     Kind.QUORUM_LOWERED: lambda _: "the remaining replicas may form a quorum to save a checkpoint",
+    Kind.CUT_OFF: _cut_off,
     Kind.STEP_ENDING: _step_ending,
     Kind.STEP_EXITED: _step_exited,
     Kind.HOST_REPLACED: lambda data: f"spare node {data.get('spare', '?')} replaces {data.get('bad', '?')}",

@@ -184,6 +184,7 @@ CAUSES = {
     "slow host": "straggler",
     "other weights": "diverged",
     "non-finite": "non-finite gradients",
+    "link": "link failed",
     "differ": "diverged",
     "failed votes": "failed repeatedly",
 }
@@ -323,7 +324,9 @@ class IncidentTracker:
             self._open_incident(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
 
     def _track_failed_votes(self, event: Event, t: float) -> None:
-        if notes.topic(event) is notes.Topic.VOTES_FAILING:
+        if notes.topic(event) is notes.Topic.VOTES_FAILING and VOTES in self._open:
+            self._open[VOTES].what = notes.text_of(event)
+        elif notes.topic(event) is notes.Topic.VOTES_FAILING:
             incident = Incident(VOTES, 0, t, notes.text_of(event), "failed votes")
             incident.record_stage("detected", event.t)
             self._open_incident(incident)

@@ -459,6 +459,27 @@ class Confirm(_Message):
     members: NotRequired[list[str]]  # the quorum's replica IDs in torchft
 
 
+class SyncFailure(TypedDict):
+    """What rank 0 says about a failed commit vote. See controller/detect/links.py."""
+
+    quorum_id: int
+    members: list[str]  # the quorum's replica IDs in torchft
+    step: int  # the quorum's sync step
+    own_step: int  # lower if the replica was not healed
+    error: str  # empty if the vote was refused, and communication has not failed
+    rank: int  # that had the error
+    store: str  # the address of the replica's store
+    round: int  # of the last `LinkTest`, or 0
+    passed: bool  # its result
+
+
+class SyncFailed(_Message, SyncFailure):
+    """Asks for `SyncAdvice`."""
+
+    type: Literal["sync_failed"]
+    attempt: int
+
+
 class Pong(_Message):
     type: Literal["pong"]
     round: float
@@ -476,7 +497,10 @@ class Disconnected(_Message):
     type: Literal["disconnected"]
 
 
-AgentMessage = Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | Pong | Superseded
+AgentMessage = (
+    Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | SyncFailed | Pong
+    | Superseded
+)  # fmt: skip
 
 
 # --- Controller to agent ---------------------------------------------------------------------------------------------
@@ -507,6 +531,7 @@ class Start(_Message):
     every: float  # heartbeat interval in seconds
     kept: bool  # ranks may restore their state from the keeper
     given_up_step: NotRequired[int]  # ranks must set their state of this training step aside
+    links_down: NotRequired[dict[str, float]]  # the remaining seconds of the injected fault `link`, by node
 
 
 class Clear(_Message):
@@ -596,6 +621,25 @@ class Confirmed(_Message):
     refusal: NotRequired[str]  # why the quorum must not commit
 
 
+class LinkTest(TypedDict):
+    """An all-reduce between two replicas, which meet at `store`. `index` is 0 for one of them and 1 for the other."""
+
+    round: int
+    store: str
+    index: int
+    timeout: float
+
+
+class SyncAdvice(_Message):
+    """The reply to `SyncFailed`. Unless it may `proceed`, the replica runs the `test`, if any, and asks again."""
+
+    type: Literal["sync_advice"]
+    quorum_id: int
+    proceed: bool
+    link_failed: NotRequired[bool]  # the failed try does not count against the limit of retries
+    test: NotRequired[LinkTest]
+
+
 class Assign(_Message):
     """Turns a standby agent into an agent of job step `step` of a replica."""
 
@@ -625,6 +669,7 @@ Command = (
     | PeriodicSave
     | Ping
     | Confirmed
+    | SyncAdvice
     | Assign
     | WriteJit
     | WriteJitEarly
@@ -675,7 +720,7 @@ class RankProceed(TypedDict):
     type: Literal["proceed"]
 
 
-InProcessFault = Literal["exit", "hang", "gil-deadlock", "oom", "comm-abort"]
+InProcessFault = Literal["exit", "hang", "gil-deadlock", "oom", "comm-abort", "replica-abort", "link"]
 
 
 class RankFault(TypedDict):
@@ -683,6 +728,7 @@ class RankFault(TypedDict):
 
     type: InProcessFault
     code: NotRequired[int]  # for `exit`
+    seconds: NotRequired[float]  # for `link`
 
 
 class RankDie(TypedDict):
@@ -695,6 +741,7 @@ RankCommand = (
     Abort
     | RankSave
     | RankConfirmed
+    | SyncAdvice
     | RankFault
     | RankKeeper
     | RankDonor

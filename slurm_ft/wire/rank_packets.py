@@ -7,6 +7,8 @@ computes with. It ignores unknown types.
 
 from typing import Any, Literal, NotRequired, TypedDict
 
+from slurm_ft.wire.protocol import SyncFailure
+
 
 class _Packet(TypedDict):
     m: float  # when it was sent, by the node's monotonic clock
@@ -204,6 +206,14 @@ class Waits(_Packet):
     """The rank is waiting for its peers, until its next packet."""
 
     type: Literal["waits"]
+
+
+class WaitEnded(_Packet):
+    type: Literal["wait_ended"]
+
+
+class SyncFailed(_Packet, SyncFailure):
+    type: Literal["sync_failed"]
 
 
 class Confirm(_Packet):

@@ -8,6 +8,7 @@ from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.links import LinkMonitor
 from slurm_ft.controller.detect.missing_ranks import MissingRanks
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
@@ -54,6 +55,7 @@ class FailureDetector:
         self._slow_attempts: dict[int, int] = {}  # the last attempt of each replica that was reported as slow
         self._positions: dict[int, dict[int, list[Position]]] = {}  # of the replicas that hang, by node
         self.votes = FailedVotes()
+        self.links = LinkMonitor(spec.policy, supervisor, training, hangs)
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
 
     def on_ranks_started(self, replica: Replica) -> None:
@@ -110,6 +112,7 @@ class FailureDetector:
         self.missing_ranks.reset_timers()
 
     def check(self, now: float) -> None:
+        self.links.check(now)
         self._check_hangs(now)
         self._check_missing_ranks(now)
         self.divergence.check(now)

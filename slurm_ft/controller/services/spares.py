@@ -37,6 +37,8 @@ IMMEDIATE = "--immediate=10"
 PROBE_SECONDS = 30.0
 """Timeout of one probe."""
 NEVER_PROBED = 0, 0.0
+FIRST_LINK_BACKOFF = 20.0
+MAX_LINK_BACKOFF = 1800.0
 
 
 class SpareWatch:
@@ -99,7 +101,11 @@ class ReturnWatch:
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             state = self._state()
-            lost = {host: loss.t for host, loss in state.lost.items() if loss.away and host not in state.removed}
+            lost = {
+                host: loss.t + link_backoff(state.bad_links.get(host, 0))
+                for host, loss in state.lost.items()
+                if loss.away and host not in state.removed
+            }
             if not lost:
                 continue
             is_urgent = any(replica.state is State.PARKED for replica in state.replicas)
@@ -137,6 +143,14 @@ class ReturnWatch:
         else:
             self._probes.pop(host, None)
             self._record(Kind.HOST_RETURNED, host=host)
+
+
+def link_backoff(failures: int) -> float:
+    """Returns the seconds for which a node stays out after its link has failed so often in a row.
+
+    Only a sync step shows that the link works again, and one that fails costs the other replicas a retry.
+    """
+    return min(FIRST_LINK_BACKOFF * 2.0 ** min(failures - 1, 30), MAX_LINK_BACKOFF) if failures else 0.0
 
 
 def _lacks_host(replica: Replica, state: RunState) -> bool:

@@ -121,6 +121,17 @@ def drop_inner_group(group: Any) -> None:
     assign(group, "_pg", None)
 
 
+def was_aborted(group: Any) -> bool:
+    """Returns whether torchft's NCCL group has been aborted. Its own `errored` would wait for the GPU."""
+    return getattr(group, "_errored", None) is not None
+
+
+def connect_pair(group: Any, store: Any, index: int, name: str) -> None:
+    """Connects a torchft process group to one peer, outside any quorum."""
+    assign(group, "_quorum_id", name)
+    assign(group, "_pg", group._create_pg(store, index, 2))
+
+
 class ClientProxy:
     """Wraps a ManagerClient. Subclasses override `request_quorum` to see each quorum before the Manager does."""
 

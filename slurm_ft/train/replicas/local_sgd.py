@@ -3,7 +3,7 @@
 A sync step fails when a peer dies during it. torchft's DiLoCo then rolls back, and every survivor loses a whole sync
 interval. These classes request a new quorum at once and synchronize the same work with the remaining replicas. With
 `fragment_sync_delay`, the retry includes the training steps since the first all-reduce began. After MAX_TRIES failures
-they behave like torchft.
+they behave like torchft, unless the controller has found a failed link: then it decides how long they retry.
 
 A peer may have committed the sync step that failed here, if it had all its data before the death. Committing the same
 step without that peer would make the two diverge unnoticed. So until the next commit, a quorum must contain every live
@@ -146,10 +146,11 @@ class _RetryingHook:
         self._hook(*hook_args)
         failures = view.commit_failures
         limit = view.max_retries
+        tries = 0
         try:
-            for _ in range(MAX_TRIES - 1):
-                has_failed = manager.syncs > syncs_before and not manager.committed
-                if not has_failed:
+            while manager.syncs > syncs_before and not manager.committed:
+                tries = 0 if manager.link_failed else tries + 1
+                if tries == MAX_TRIES:
                     break
                 logger.warning("the sync step failed; retrying")
                 report_retry()

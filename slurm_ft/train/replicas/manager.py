@@ -31,6 +31,7 @@ from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, Ma
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import fencing, lighthouse, survivors
+from slurm_ft.train.replicas.failed_syncs import FailedSyncs
 from slurm_ft.train.replicas.healing.barrier import HealBarrier, is_healing
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
@@ -137,6 +138,7 @@ class Manager(ManagerBase):
         heals: How often this rank has loaded a peer's state.
         syncs: The number of commit votes so far, including failed ones.
         committed: The result of the last vote.
+        link_failed: Whether that vote has failed, and the controller has put that down to a network link.
         required_members: IDs of replicas that may have committed a sync step that failed here. While one of them is
             alive, a quorum without it does not commit.
         computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
@@ -153,6 +155,7 @@ class Manager(ManagerBase):
     _provider: Provider | None = None
     _joiner: Joiner | None = None
     _watchdog: Watchdog | None = None
+    _failed_syncs: FailedSyncs | None = None
     _guard: IntervalGuard | None = None
     _server = DeferredServer()
     _weight: float | None = None  # of this replica in the average of the current sync step, once it is known
@@ -163,6 +166,7 @@ class Manager(ManagerBase):
     computes_before_quorum = False
     warming_up = False
     catching_up = False
+    link_failed = False
     interval: Interval | None = None
     contributes = True
     checks_gradients = True
@@ -208,6 +212,8 @@ class Manager(ManagerBase):
         if watched is not None and isinstance(view.process_group, groups):
             self._watchdog = Watchdog(self, watched)
         self._heal_barrier = HealBarrier(self, self._watchdog)
+        if watched is not None:
+            self._failed_syncs = FailedSyncs(view)
         torchft_patches.log_first_error_only(self)
         if directory is not None:
             pause.announce(pause.PEERS)
@@ -384,14 +390,19 @@ class Manager(ManagerBase):
         # gloo closes its sockets when the last Work is freed, and the traceback's frames reference one.
         e.__traceback__ = None
         if first:
-            report_vote_error(e)
+            self._on_first_error(e)
             self._abort_group()
 
     def reject(self, reason: str) -> None:
         """Votes against this sync step. The process group stays open, because peers may still be receiving."""
         if self.errored() is None:
             super().report_error(error := RuntimeError(reason))
-            report_vote_error(error)
+            self._on_first_error(error, is_refusal=True)
+
+    def _on_first_error(self, error: Exception, is_refusal: bool = False) -> None:
+        report_vote_error(error)
+        if self._failed_syncs is not None:
+            self._failed_syncs.on_error(error, is_refusal)
 
     def _abort_group(self) -> None:
         if (watched := survivors.watched(self)) is not None and watched.reductions is not None:
@@ -423,6 +434,8 @@ class Manager(ManagerBase):
         if self.interval is None:
             self._pause_for_move()
         self._gradients.reset()
+        if self._failed_syncs is not None:
+            self._failed_syncs.reset()
         if self._guard is not None:
             self._guard.check()
         self._may_heal = allow_heal
@@ -535,8 +548,19 @@ class Manager(ManagerBase):
             self.committed = bool(super().should_commit(timeout=timeout or (self._watchdog and NO_TIMEOUT)))
         self.syncs += 1
         self._after_vote()
+        self.link_failed = not self.committed and self._consult_controller()
         self._report_utilization(typical=self.committed and self.heals == heals)
         return self.committed
+
+    def _consult_controller(self) -> bool:
+        """Follows a failed vote, and may wait for tests of the network. Returns whether a link was at fault."""
+        if self._failed_syncs is None or len(self.members) < 2:
+            return False
+        with self._timer.waiting():
+            link_failed = self._failed_syncs.consult(self.last_quorum, self.current_step())
+        if link_failed and self._watchdog is not None:
+            self._watchdog.limit.on_link_failure()
+        return link_failed
 
     def _after_vote(self) -> None:
         if self.committed:

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent import futures
+from functools import partial
 from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
@@ -48,9 +49,20 @@ def install(module: Any, aborted: Callable[[], bool]) -> None:
     """
 
     def create(original: Any, owner: Any, store: Any, rank: int, size: int) -> Any:
-        group = _set_up(lambda: original(owner, store, rank, size), aborted)
-        if size > 1:
-            _relays[owner] = AbortRelay(store, size, owner.abort)
+        connect = partial(original, owner, store, rank, size)
+        if size == 1:
+            return _set_up(connect, aborted)
+        # A member that cannot connect must not keep the others waiting. NCCL blocks `store` meanwhile.
+        relay_store = store.clone()
+        peer_failed = threading.Event()
+        relay = AbortRelay(relay_store, size, peer_failed.set)
+        try:
+            group = _set_up(connect, lambda: aborted() or peer_failed.is_set())
+        except Exception:
+            relay.close(failed=True)
+            raise
+        relay.close(failed=False)
+        _relays[owner] = AbortRelay(relay_store, size, owner.abort)
         return group
 
     os.environ.setdefault(SETUP_TIMEOUT, str(DEFAULT_SETUP_SECONDS))
@@ -66,6 +78,8 @@ def _abort(original: Any, owner: Any, errored: bool = True) -> None:
     with relay.lock:
         relay.close(errored)
         original(owner, errored)
+        if _relays.get(owner) is relay:  # or the group of each link test would stay in memory
+            del _relays[owner]
 
 
 def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
@@ -80,7 +94,7 @@ def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
         threading.Thread(target=_connect, args=arguments, name="slurm-ft nccl setup", daemon=True).start()
         while not futures.wait([result], POLL_INTERVAL).done:
             if aborted() and result.cancel():
-                raise ConnectionAbortedError("a member of this quorum was lost")
+                raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")
             if time.monotonic() > deadline and result.cancel():
                 raise TimeoutError(f"the replicas did not connect within {seconds:g} s ({SETUP_TIMEOUT})")
     return result.result()

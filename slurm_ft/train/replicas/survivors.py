@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.runtime import managers, protection
@@ -80,7 +81,7 @@ class WatchedManager:
                 self.reductions.begin()
         _configuring.watched = self
         try:
-            return configure(*args, **kwargs)
+            result = configure(*args, **kwargs)
         finally:
             _configuring.watched = None
             with self._lock:
@@ -88,6 +89,10 @@ class WatchedManager:
                 self._preexisting = None
                 if self.aborted and not is_gloo(self._group):  # the group may have formed just before the abort
                     self._abort_locked()
+        if len(self.members) > 1 and (injected := link.error()):
+            self.abort()
+            raise injected
+        return result
 
     def abort_member(self, member: str) -> bool:
         """Aborts the process group if `member` is in the current quorum. Returns whether it is."""

@@ -77,6 +77,10 @@ class StallLimit:
             self._expired = stalled
         return exceeded
 
+    def on_link_failure(self) -> None:
+        """Takes back the doubling: no member was slow."""
+        self._expired = 0.0
+
     def on_vote(self, committed: bool) -> None:
         if committed:
             self._waits.append(0.0 if self._may_compile else self._longest)

@@ -232,8 +232,14 @@ def report_retry() -> None:
 
 def report_vote_error(error: BaseException) -> None:
     """Reports why the next commit vote will fail. torchft's own records do not say."""
+    send("torchft_error", error=describe_error(error))
+
+
+def describe_error(error: BaseException) -> str:
+    """Returns the error's type and first line. NCCL names the cause further down, so that is added."""
     first_line = str(error).strip().partition("\n")[0]
-    send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
+    cause = str(error).partition("\nLast error:")[2].strip().partition("\n")[0]
+    return f"{type(error).__name__}: {first_line} {cause}".strip()[:500]
 
 
 def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:

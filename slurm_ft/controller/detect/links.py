@@ -1,0 +1,314 @@
+"""Detects network links that fail between replicas whose processes live.
+
+After a communication error, each replica asks what to do until it is told to continue (train/replicas/failed_syncs.py).
+The first time, that is the answer at once. If errors repeat, an inquiry holds all members of the quorum, has pairs of
+them tested (core/link_search.py), and acts on the result (core/link_blame.py). During an outage, each retry of the sync
+step leads to another inquiry.
+
+Only the consequences are events. A new controller lets the replicas continue, and counts their next failures.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import link_blame, link_search, notes, vote_errors
+from slurm_ft.core.actions import SaveAndStop
+from slurm_ft.core.decide import LAST_SAVE_TIMEOUT
+from slurm_ft.core.events import Kind
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.link_blame import Evidence, has_committed
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RunState
+from slurm_ft.core.timeouts import torchft_defaults
+from slurm_ft.wire.protocol import LinkTest, SyncAdvice, SyncFailed
+
+MIN_TEST_TIMEOUT = 10.0
+REPORT_TIMEOUTS = 6
+"""An inquiry waits this many test timeouts for a member. One may notice an error long after another."""
+RETRY_PAUSE = 5.0
+"""Seconds between an inquiry that finds an outage and the next try."""
+MAX_REMEMBERED_QUORUMS = 64
+
+Attempts = frozenset[tuple[int, int]]
+"""The members of a quorum, as (replica, attempt)."""
+
+
+@dataclass
+class _Series:
+    """Failed sync steps among the same members, the first of which was `step`."""
+
+    step: int
+    failures: int = 0
+
+
+@dataclass
+class _Inquiry:
+    """The examination of one failed quorum. `pairs` are the tests of the current round, and `passed` their results."""
+
+    quorum_id: int
+    attempts: Attempts
+    evidence: Evidence
+    deadline: float
+    stores: dict[int, str] = field(default_factory=dict)
+    search: link_search.Search | None = None
+    round: int = 0
+    pairs: list[link_search.Pair] = field(default_factory=list)
+    passed: dict[int, bool] = field(default_factory=dict)
+
+
+@dataclass
+class _Outage:
+    """Lasts until a commit. `evidence` is that of its latest inquiry."""
+
+    since: float
+    evidence: Evidence
+    is_announced: bool = False
+
+
+@dataclass(frozen=True)
+class _Release:
+    """When the members of a quorum continue. `link_failed` makes the try free, so that DiLoCo keeps its work."""
+
+    at: float = -math.inf
+    link_failed: bool = False
+
+
+class LinkMonitor:
+    """Answers the replicas whose sync step has failed. Arguments named `now` are from time.monotonic()."""
+
+    def __init__(self, policy: Policy, supervisor: Supervisor, training: TrainingTracker, hangs: HangDetector) -> None:
+        self._policy = policy
+        self._supervisor = supervisor
+        self._training = training
+        self._hangs = hangs
+        self._test_timeout = max(MIN_TEST_TIMEOUT, torchft_defaults(policy)["process_group"])
+        self._series: dict[Attempts, _Series] = {}
+        self._releases: dict[int, _Release] = {}  # by quorum ID
+        self._inquiry: _Inquiry | None = None
+        self._outage: _Outage | None = None
+
+    @property
+    def _state(self) -> RunState:
+        return self._supervisor.state
+
+    def advise(self, replica: int, report: SyncFailed, now: float) -> SyncAdvice:
+        """Takes a replica's report, which it repeats while it waits, and returns what it is to do next."""
+        quorum_id = report["quorum_id"]
+        advice = SyncAdvice(type="sync_advice", quorum_id=quorum_id, proceed=False)
+        if self._stays(replica, report["attempt"]):
+            self._on_report(replica, report, now)
+            self.check(now)
+        if not self._stays(replica, report["attempt"]):  # it must not spoil another quorum before it is stopped
+            return advice
+        if release := self._releases.get(quorum_id):
+            advice["proceed"] = now >= release.at
+            advice["link_failed"] = release.link_failed
+        elif test := self._test_for(replica):
+            advice["test"] = test
+        return advice
+
+    def check(self, now: float) -> None:
+        """Advances the inquiry and the outage, if there are any."""
+        if self._inquiry is None and self._outage is None:
+            return
+        self._supervisor.flush_commits()
+        if self._outage and self._is_committed(self._outage.evidence.step):
+            self._outage = None
+        if self._state.stop:
+            self._prepare_stop()
+        elif self._inquiry:
+            self._hangs.reset_timers(now)
+            self._advance(self._inquiry, now)
+
+    def _stays(self, replica: int, attempt: int) -> bool:
+        return self._state.running.get(replica) == attempt and replica not in self._state.cut_off
+
+    def _are_present(self, attempts: Attempts) -> bool:
+        all_run = attempts <= self._state.running.items()
+        return all_run and not any(self._state.replicas[number].unreachable for number, _ in attempts)
+
+    def _is_committed(self, step: int) -> bool:
+        return any(has_committed(self._state.replicas[number], step) for number in self._state.running)
+
+    # Counting
+
+    def _on_report(self, replica: int, report: SyncFailed, now: float) -> None:
+        quorum_id = report["quorum_id"]
+        is_examined = self._inquiry is not None and self._inquiry.quorum_id == quorum_id
+        if not report["error"]:  # a refusal, which may have aborted the collectives of the other members
+            self._series.pop(self._attempts_of(report), None)
+            self._release(quorum_id, _Release())
+        elif not is_examined and quorum_id not in self._releases:
+            self._on_failed_quorum(report, now)
+        inquiry = self._inquiry
+        if inquiry is None or inquiry.quorum_id != quorum_id:
+            return
+        inquiry.stores[replica] = report["store"]
+        inquiry.evidence.steps[replica] = report["own_step"]
+        inquiry.evidence.errors[replica] = report["rank"], report["error"]
+        if inquiry.pairs and report["round"] == inquiry.round:
+            inquiry.passed[replica] = report["passed"]
+
+    def _attempts_of(self, report: SyncFailed) -> Attempts:
+        """Returns the members of the quorum, without those that have failed or belong to another run."""
+        names = set(report["members"])
+        members = self._training.progress.members.items()
+        return frozenset((number, self._state.replicas[number].attempt) for number, name in members if name in names)
+
+    def _on_failed_quorum(self, report: SyncFailed, now: float) -> None:
+        """Decides for all its members whether they retry at once."""
+        if self._inquiry:  # some members have moved on
+            self._release(self._inquiry.quorum_id, _Release())
+        attempts = self._attempts_of(report)
+        members = tuple(sorted(number for number, _ in attempts))
+        has_lost_member = len(members) < len(report["members"]) or not self._are_present(attempts)
+        if has_lost_member or self._state.training_is_finished:
+            self._release(report["quorum_id"], _Release(link_failed=self._outage is not None))
+            return
+        failures = self._count(attempts, report["step"])
+        if failures < link_blame.FAILURES_TO_TEST and not (self._outage or link_blame.on_trial(members, self._state)):
+            self._release(report["quorum_id"], _Release())
+            return
+        evidence = Evidence(members, report["step"], failures)
+        self._inquiry = _Inquiry(report["quorum_id"], attempts, evidence, self._deadline(now))
+
+    def _count(self, attempts: Attempts, step: int) -> int:
+        """Adds a failed sync step to the series of these members, and returns its length."""
+        self._supervisor.flush_commits()
+        self._series = {key: series for key, series in self._series.items() if self._are_present(key)}
+        series = self._series.setdefault(attempts, _Series(step))
+        all_committed = all(has_committed(self._state.replicas[number], series.step) for number, _ in attempts)
+        if all_committed and step != series.step:
+            series = self._series[attempts] = _Series(step)
+        series.failures += 1
+        return series.failures
+
+    def _release(self, quorum_id: int, release: _Release) -> None:
+        self._releases[quorum_id] = release
+        if len(self._releases) > MAX_REMEMBERED_QUORUMS:
+            del self._releases[next(iter(self._releases))]
+        if self._inquiry and self._inquiry.quorum_id == quorum_id:
+            self._inquiry = None
+
+    # Testing
+
+    def _deadline(self, now: float) -> float:
+        return now + REPORT_TIMEOUTS * self._test_timeout
+
+    def _advance(self, inquiry: _Inquiry, now: float) -> None:
+        evidence = inquiry.evidence
+        absent = [self._state.replicas[number] for number in evidence.members if number not in evidence.steps]
+        has_succeeded_elsewhere = any(has_committed(replica, evidence.step) for replica in absent)
+        is_round_complete = not absent and len(inquiry.passed) == 2 * len(inquiry.pairs)
+        needs_tests = evidence.failures >= link_blame.FAILURES_TO_TEST or self._outage is not None
+        if has_succeeded_elsewhere:
+            self._release(inquiry.quorum_id, _Release())
+        elif not self._are_present(inquiry.attempts):
+            self._release(inquiry.quorum_id, _Release(link_failed=True))
+        elif is_round_complete and needs_tests:
+            self._start_round(inquiry, now)
+        elif is_round_complete or now > inquiry.deadline:
+            self._conclude(inquiry, now)
+
+    def _start_round(self, inquiry: _Inquiry, now: float) -> None:
+        working = [pair for pair in inquiry.pairs if all(inquiry.passed[number] for number in pair)]
+        try:
+            if inquiry.search is None:
+                inquiry.search = link_search.largest_group(inquiry.evidence.members)
+                inquiry.pairs = next(inquiry.search)
+            else:
+                inquiry.pairs = inquiry.search.send(working)
+        except StopIteration as end:
+            inquiry.evidence.group = end.value
+            self._conclude(inquiry, now)
+            return
+        if not inquiry.round and self._outage is None:
+            self._supervisor.note(f"sync step {inquiry.evidence.step} has failed again; testing pairs of replicas")
+        inquiry.round += 1
+        inquiry.passed = {}
+        inquiry.deadline = self._deadline(now)
+
+    def _test_for(self, replica: int) -> LinkTest | None:
+        inquiry = self._inquiry
+        pair = next((pair for pair in inquiry.pairs if replica in pair), None) if inquiry else None
+        if inquiry is None or pair is None:
+            return None
+        store = inquiry.stores[pair[0]]
+        return LinkTest(round=inquiry.round, store=store, index=pair.index(replica), timeout=self._test_timeout)
+
+    # Acting
+
+    def _conclude(self, inquiry: _Inquiry, now: float) -> None:
+        evidence = inquiry.evidence
+        state = self._state
+        culprits = link_blame.culprits(evidence, state)
+        hosts = {number: evidence.host_of(state.replicas[number], state) for number in culprits}
+        obstacle = link_blame.why_indispensable(culprits, evidence, state, self._policy) if culprits else ""
+        if culprits and not obstacle:
+            self._outage = None
+            self._release(inquiry.quorum_id, _Release(link_failed=True))
+            for number, host in hosts.items():
+                self._remove(number, host, evidence)
+            return
+
+        outage = self._outage = self._outage or _Outage(now, evidence)
+        outage.evidence = evidence
+        pause = RETRY_PAUSE if evidence.is_conclusive else 0.0
+        self._release(inquiry.quorum_id, _Release(now + pause, link_failed=evidence.tests_have_failed))
+        if evidence.is_conclusive:
+            self._wait_or_end(outage, list(hosts.values()), obstacle, now)
+
+    def _remove(self, replica: int, host: str, evidence: Evidence) -> None:
+        rank, error = evidence.error_of(replica)
+        self._training.sample(replica, last=True)
+        self._supervisor.record(
+            Kind.RANK_FAILED,
+            replica,
+            attempt=self._state.replicas[replica].attempt,
+            rank=rank,
+            host=host,
+            what=f"{host} cannot communicate with the other replicas ({error})",
+            link=True,
+            injected=self._supervisor.injected_link_seconds(host) > 0,
+        )
+
+    def _wait_or_end(self, outage: _Outage, hosts: list[str], obstacle: str, now: float) -> None:
+        patience = link_blame.patience(self._state, self._policy)
+        end = link_blame.verdict(outage.evidence, hosts, self._state)
+        if now - outage.since >= patience:
+            within = max(self._policy.save_within, LAST_SAVE_TIMEOUT)
+            self._supervisor.perform(SaveAndStop(end.code, end.why, within, end.reason_code))
+            self._cut_off(outage.evidence, hosts)
+        elif not outage.is_announced:
+            outage.is_announced = True
+            error = outage.evidence.error
+            unclear = f"sync steps keep failing, and no single replica is at fault ({error})"
+            what = f"{end.why}, but {obstacle}" if hosts else unclear
+            text = f"{what}; the replicas keep their state and retry for up to {patience:g} s"
+            if not outage.evidence.tests_have_failed:
+                text += f"; {vote_errors.remedy(error)}"
+            self._supervisor.record(Kind.NOTE, **notes.votes_failing(text, now - outage.since))
+
+    def _prepare_stop(self) -> None:
+        """Gives up the search, for which a time limit or a preemption leaves no time."""
+        inquiry = self._inquiry
+        if self._outage and self._outage.evidence.is_conclusive:
+            self._cut_off(self._outage.evidence, [])
+        elif inquiry:
+            self._cut_off(inquiry.evidence, [])
+        if inquiry:
+            self._release(inquiry.quorum_id, _Release(link_failed=True))
+
+    def _cut_off(self, evidence: Evidence, hosts: list[str]) -> None:
+        """Has all replicas stopped at once, except for those that are to save."""
+        self._outage = None
+        has_work_to_save = any(progress.committed for progress in self._training.progress.replicas.values())
+        savers = link_blame.savers(evidence, self._state) if has_work_to_save else []
+        if has_work_to_save and not savers:  # the replica that has the state is not known yet
+            return
+        others = [number for number in self._state.running if number not in savers]
+        self._supervisor.record(Kind.CUT_OFF, replicas=others, savers=savers, hosts=hosts)

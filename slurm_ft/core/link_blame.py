@@ -1,0 +1,148 @@
+"""Decides who is at fault when sync steps keep failing although all processes live, and what becomes of the run.
+
+controller/detect/links.py gathers the evidence. A replica at fault leaves like one that has lost a node. If none is, or
+the run cannot do without it, that is an outage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from slurm_ft.core import vote_errors
+from slurm_ft.core.actions import EndRun
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import FINAL, Replica, RunState, State
+from slurm_ft.errors import EXIT_FAILED, EXIT_TRY_AGAIN
+
+FAILURES_TO_TEST = 2
+"""DiLoCo discards its interval after three tries, so the tests come before the third."""
+FAILURES_WITHOUT_PROOF = 5
+"""If no test fails, so many sync steps must. Their timeout doubles each time, which a slow replica outlasts."""
+SETUP_PATIENCE = 30.0
+"""Replaces `outage_timeout` in a run whose replicas have never committed together."""
+
+
+@dataclass
+class Evidence:
+    """What is known about one failed sync step.
+
+    Attributes:
+        members: The replicas of its quorum.
+        step: The sync step.
+        failures: How many have failed among these members, while one of them has not committed.
+        steps: The sync step of each member's own state. Those that have not reported yet are missing.
+        errors: Each member's most telling error, with the rank that had it.
+        group: The most members that can communicate (link_search.py), or None if no pair was tested.
+    """
+
+    members: tuple[int, ...]
+    step: int
+    failures: int
+    steps: dict[int, int] = field(default_factory=dict)
+    errors: dict[int, tuple[int, str]] = field(default_factory=dict)
+    group: list[int] | None = None
+
+    @property
+    def tests_have_failed(self) -> bool:
+        return self.group is not None and len(self.group) < len(self.members)
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether more retries are unlikely to help."""
+        return self.tests_have_failed or self.failures >= FAILURES_WITHOUT_PROOF
+
+    @property
+    def error(self) -> str:
+        return max((error for _, error in self.errors.values()), key=vote_errors.specificity, default="")
+
+    def error_of(self, replica: int) -> tuple[int, str]:
+        return self.errors.get(replica, (0, "it does not respond"))
+
+    def host_of(self, replica: Replica, state: RunState) -> str:
+        """Returns the node to blame. Each rank communicates only with the same rank of other replicas."""
+        rank, _ = self.error_of(replica.id)
+        known = (host for host in replica.hosts if host in state.bad_links)
+        return next(known, replica.hosts[rank // replica.ranks_per_host])
+
+
+def on_trial(members: Collection[int], state: RunState) -> list[int]:
+    """Returns the members that try a node again whose link has failed. One failed sync step counts against them."""
+    return [number for number in members if not state.bad_links.keys().isdisjoint(state.replicas[number].hosts)]
+
+
+def culprits(evidence: Evidence, state: RunState) -> list[int]:
+    """Returns the members at fault, or [] if that is unclear. The cases are in the order of their certainty."""
+    members = evidence.members
+    if evidence.group and evidence.tests_have_failed:
+        return [number for number in members if number not in evidence.group]
+    if evidence.group is None and (retried := on_trial(members, state)):
+        return retried
+    # With a wrong setting, the first member to notice it aborts the others, and so seems to be the only one.
+    if not evidence.is_conclusive or not state.has_ever_synced:
+        return []
+    own_errors = [number for number, (_, error) in evidence.errors.items() if vote_errors.is_local(error)]
+    if 0 < len(own_errors) <= len(members) / 2:
+        return sorted(own_errors)
+    # The others have committed without these, as when only the network for state transfers is down.
+    joining = [number for number in members if not has_committed(state.replicas[number], evidence.step - 1)]
+    return joining if not evidence.tests_have_failed and len(joining) < len(members) / 2 else []
+
+
+def has_committed(replica: Replica, step: int) -> bool:
+    """Returns whether the replica's current attempt has committed this sync step or a later one."""
+    return replica.committed is not None and replica.committed >= step
+
+
+def holders(evidence: Evidence, state: RunState) -> list[int]:
+    """Returns the running replicas that have the state for the failed sync step, or a newer one."""
+    return [
+        number
+        for number in state.running
+        if evidence.steps.get(number, -1) >= evidence.step or has_committed(state.replicas[number], evidence.step - 1)
+    ]
+
+
+def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunState, policy: Policy) -> str:
+    """Returns why the run cannot continue without these replicas, or ''."""
+    others = [replica for replica in state.replicas if replica.id not in leaving]
+    current = holders(evidence, state)
+    # A link can fail so late in a sync step that only its own replica commits. The others still have that work.
+    has_state = any(
+        replica.id in current or (replica.is_donor and has_committed(replica, evidence.step - 2)) for replica in others
+    )
+    if not has_state:
+        return "no other replica has the training state"
+    spares = [host for host in state.spares if host not in state.unhealthy and host not in state.bad_links]
+    remaining = sum(replica.state not in FINAL | {State.PARKED} for replica in others)
+    if remaining + min(len(spares), len(leaving)) < policy.min_replicas:
+        return f"no spare node is left, and --min-replicas is {policy.min_replicas}"
+    return ""
+
+
+def savers(evidence: Evidence, state: RunState) -> list[int]:
+    """Returns the replicas that stay for the checkpoint of a stop. It may need a commit, so they must be connected."""
+    current = holders(evidence, state)
+    group = evidence.group or []
+    if evidence.tests_have_failed and not set(group).isdisjoint(current):
+        return group
+    by_experience = sorted(current, key=lambda number: state.replicas[number].committed is None)
+    return by_experience[:1]
+
+
+def patience(state: RunState, policy: Policy) -> float:
+    """Returns the seconds for which an outage may last."""
+    return policy.outage_timeout if state.has_ever_synced else min(SETUP_PATIENCE, policy.outage_timeout)
+
+
+def verdict(evidence: Evidence, hosts: Collection[str], state: RunState) -> EndRun:
+    """Returns how a run ends whose outage has lasted too long. `hosts` are the nodes at fault, if they are known."""
+    error = evidence.error
+    if hosts:
+        why = f"{', '.join(hosts)} cannot communicate with the other replicas ({error})"
+        return EndRun(EXIT_TRY_AGAIN, why, Reason.NODES_LOST)
+    if state.synced:
+        return EndRun(EXIT_TRY_AGAIN, f"the replicas can no longer communicate ({error})", Reason.NODES_LOST)
+    # The next job would have the same settings.
+    return EndRun(EXIT_FAILED, f"the replicas cannot communicate ({error}); {vote_errors.NETWORK_SETTINGS}")

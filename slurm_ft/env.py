@@ -78,6 +78,7 @@ STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
 STATE_INTERFACE = "SLURM_FT_STATE_INTERFACE"
 STATE_ADDRESS = "SLURM_FT_STATE_ADDRESS"
 MESH = "SLURM_FT_MESH"
+MESH_RANK = "SLURM_FT_MESH_RANK"
 LOG_LEVEL = "SLURM_FT_LOG_LEVEL"
 
 LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
@@ -139,6 +140,7 @@ VARIABLES = (
     Variable(COPY, "launcher", "the node-local copy of the Python environment, with `--stage`"),
     Variable(CHECK, "check", "the checks that `slurm-ft check --hosts` runs on each node (JSON)"),
     Variable(HURRY, "check", "set if training is waiting for the health check, which should skip tests over 5 s"),
+    Variable(MESH_RANK, "mesh", "1 while a mesh process runs as a rank, which has no controller to ask"),
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
     Variable(PRESET, "agent", "the run's preset, with the options that apply to it (JSON), or empty"),

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
+from slurm_ft.controller.lighthouse.held_back import Ruling
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, State
@@ -146,8 +147,11 @@ class OutageSimulation(Simulation):
     def _refusal(self, names, reachable):
         sent = []
         peers = SimpleNamespace(names=names, send=lambda name, message: sent.append(message["type"]))
-        head = Confirmations(peers, SimpleNamespace(renewed_at=math.inf), self.replicas * self.hosts // 2 + 1)
-        head.request(reachable[0], {"id": "vote", "received": self.now}, self.now)
+        peers.get = lambda name: SimpleNamespace(replica=0)
+        no_holders = SimpleNamespace(judge=lambda *_: Ruling(), outsiders=lambda _: [])
+        majority = self.replicas * self.hosts // 2 + 1
+        head = Confirmations(peers, SimpleNamespace(renewed_at=math.inf), majority, no_holders)
+        head.request(reachable[0], {"id": "vote", "received": self.now, "members": [], "is_minority": True}, self.now)
         for name in reachable:
             head.pong(name, {"round": self.now}, self.now)
         return "" if "confirmed" in sent else "not confirmed"

@@ -472,10 +472,11 @@ class Agent:
         elif message["type"] == "periodic_save":
             self._attempt.checkpoints.request_periodic(message["id"], self._ranks.numbers, message["signal"])
         elif message["type"] == "ping":
-            self._link.send({"type": "pong", "round": message["round"]})
+            self._link.outbox.flush()
+            self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})
         elif message["type"] == "confirmed":
             self._spawn(self._confirm(message))
-        elif message["type"] == "sync_advice":
+        elif message["type"] == "sync_advice" or message["type"] == "final_turn":
             self._socket.broadcast(message)
         elif message["type"] == "who":  # the controller has restarted or missed a message
             self._send_hello()
@@ -490,7 +491,8 @@ class Agent:
             refusal = "the quorum may have come from a replaced Lighthouse"
         elif self._to_clear >= self._attempt.number:  # a frozen rank wakes up for its stack dump
             refusal = "this attempt has failed"
-        self._socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": refusal})
+        wait = message.get("wait", False) and refusal == message.get("refusal")
+        self._socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": refusal, "wait": wait})
 
     def _start_attempt(self, message: Start) -> None:
         attempt = message["attempt"]

@@ -22,10 +22,12 @@ from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.wire import rank_packets
-from slurm_ft.wire.protocol import Heartbeat, Packet, SyncFailed
+from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet
 
 URGENT_PACKETS = ("waits", "can_save", "paused")
 """Packets whose news travels in heartbeats, and must not wait for the next regular one."""
+QUESTIONS = ("confirm", "sync_failed", "final_save")
+"""Packets for the controller, which a rank repeats until it has a reply."""
 
 
 class Attempt:
@@ -123,28 +125,15 @@ class Attempt:
             self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":
             self._ranks().crashed(rank, packet["code"], packet["m"])
-        elif kind == "confirm":
-            self._ask_for_confirmation(cast(rank_packets.Confirm, packet))
-        elif kind == "sync_failed":
+        elif kind in QUESTIONS:
             self._link.outbox.flush()  # the controller must know of the commits before it
-            self._link.send(cast(SyncFailed, {**packet, "attempt": self.number}))
+            self._link.send(cast(AgentMessage, {**packet, "attempt": self.number}))
         else:
             self.aggregator.handle_packet(rank, packet)
         if kind == "member" and self._link_down_until > time.monotonic():
             self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
-
-    def _ask_for_confirmation(self, packet: rank_packets.Confirm) -> None:
-        self._link.send(
-            {
-                "type": "confirm",
-                "id": packet["id"],
-                "received": packet["received"],
-                "step": packet["step"],
-                "members": packet["members"],
-            }
-        )
 
     def on_exit(self, rank_exit: Exit) -> Exit:
         """Reports all that the rank has said, which must precede its exit in the event log. Returns the exit to

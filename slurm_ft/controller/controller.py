@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.last_write import LastWrite
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
@@ -38,6 +39,7 @@ from slurm_ft.controller.exits import EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.injector import Injector
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
+from slurm_ft.controller.lighthouse.held_back import HeldBack
 from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
@@ -132,6 +134,7 @@ class Controller:
         policy = spec.policy
         supervisor = self.supervisor
         hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported, policy.startup_timeout)
+        self._hangs = hangs
         self._prober = HostProber(self.tasks.spawn)
         self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)
         self.failures = FailureDetector(self.paths, spec, supervisor, self.peers, self.training, hangs, self._clock)
@@ -192,8 +195,10 @@ class Controller:
     def _create_inputs(self, session: str) -> None:
         """Creates the parts that feed the others: from the agents' messages, and at startup from the event log."""
         majority = 0 if self._is_one_machine else self._agent_count // 2 + 1  # one machine cannot be partitioned
+        policy = self._spec.policy
+        held_back = HeldBack(policy, self.supervisor, self.training, self._hangs, self.stopper.save, self._clock)
         self.dispatcher = Dispatcher(
-            policy=self._spec.policy,
+            policy=policy,
             supervisor=self.supervisor,
             lease=self.lease,
             recorder=self.recorder,
@@ -203,7 +208,8 @@ class Controller:
             steps=self.steps,
             standbys=self.standbys,
             deputy=self.deputy,
-            confirmations=Confirmations(self.peers, self.lease, majority),
+            confirmations=Confirmations(self.peers, self.lease, majority, held_back),
+            final_saves=FinalSaves(policy, self.supervisor, self.peers, self.training, self._hangs, self._clock),
             training=self.training,
             failures=self.failures,
             checkpoints=self.checkpoints,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TypeGuard, get_args
 
 from slurm_ft.controller.agents import AgentKey, Peer, Peers
+from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind
@@ -16,7 +17,7 @@ from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.host_probe import HostProber
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.layout_check import LayoutCheck
-from slurm_ft.controller.lighthouse.confirmations import Confirmations, outdated
+from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.preemption import PreemptionCheck
@@ -53,6 +54,7 @@ class Dispatcher:
     standbys: Standbys
     deputy: Deputy
     confirmations: Confirmations
+    final_saves: FinalSaves
     training: TrainingTracker
     failures: FailureDetector
     checkpoints: CheckpointManager
@@ -115,13 +117,15 @@ class Dispatcher:
         elif message["type"] == "progress":
             self.training.on_progress(peer.replica, message, now)
         elif message["type"] == "confirm":
-            self.supervisor.flush_commits()
-            refusal = outdated(self.supervisor.state, self.training.progress.members, peer.replica, message)
-            self.confirmations.request(name, message, now, refusal)
+            self.confirmations.request(name, message, now)
+        elif message["type"] == "final_save":
+            turn = self.final_saves.turn(peer.replica, message, now)
+            self.peers.send(name, {"type": "final_turn", "id": message["id"], "turn": turn})
         elif message["type"] == "sync_failed":
             self.peers.send(name, self.failures.links.advise(peer.replica, message, now))
         elif message["type"] == "pong":
-            self.confirmations.pong(name, message, now)
+            if message["told"] <= self.deliveries.last(peer.key):  # otherwise a commit may be missing
+                self.confirmations.pong(name, message, now)
         elif _is_report(message):
             verdict = self.deliveries.accept(peer.key, message["n"])
             if verdict is Verdict.NEXT:

@@ -121,6 +121,11 @@ class Supervisor:
         if groups := self.commits.take_common():
             self._apply(Kind.COMMITS, None, to_record(groups))
 
+    def flush_all_commits(self) -> None:
+        """Records all buffered commits, for a decision that depends on who is ahead."""
+        if groups := self.commits.take():
+            self._apply(Kind.COMMITS, None, to_record(groups))
+
     def _apply(self, kind: Kind, replica: int | None, data: Mapping[str, Any]) -> None:
         """The only place that changes the state of a running controller, so the log always explains it."""
         event = Event(self._clock(), kind, replica, data)

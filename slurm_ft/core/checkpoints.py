@@ -33,12 +33,14 @@ class Writes:
     """The writes of one session.
 
     `open` holds the CHECKPOINT_STARTED events without an end. `final_writer` is the replica that completed each owner's
-    final checkpoint, and `final_error` says why an owner's final checkpoint is missing.
+    final checkpoint, and `final_error` says why an owner's final checkpoint is missing. `final_ids` are the final
+    checkpoints that a writer has completed, or given up with an error.
     """
 
     open: tuple[Event, ...] = ()
     final_writer: Mapping[int, int | None] = field(default_factory=dict)
     final_error: Mapping[int, str] = field(default_factory=dict)
+    final_ids: frozenset[str] = frozenset()
 
     def active(self, running: Mapping[int, int]) -> list[Event]:
         """Returns the open writes whose ranks still run. `running` maps replicas to their attempts."""
@@ -50,6 +52,8 @@ class Writes:
         started = event.kind is Kind.CHECKPOINT_STARTED
         others = tuple(e for e in self.open if e.replica != event.replica or not _replaces(data, e.data))
         after = replace(self, open=(*others, event) if started else others)
+        if data.get("final") and (data.get("complete") or data.get("error")):
+            after = replace(after, final_ids=self.final_ids | {str(data.get("id"))})
         another_wrote_final = self.final_writer.get(owner, event.replica) != event.replica
         if not data.get("final") or another_wrote_final:
             return after

@@ -70,6 +70,7 @@ class Kind(StrEnum):
     ADOPTED = "adopted"
     STOP_REQUESTED = "stop_requested"
     QUORUM_LOWERED = "quorum_lowered"
+    HELD_BACK = "held_back"  # replicas may not commit, because this one has a newer state
     CUT_OFF = "cut_off"  # a stop leaves out the replicas that cannot communicate with those that save
     RUN_ENDED = "run_ended"
     SAVE_REQUESTED = "save_requested"

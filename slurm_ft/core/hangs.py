@@ -172,6 +172,13 @@ class HangDetector:
         self._reporting.add(replica)
         self._step_times[replica] = StepTimes(now)
 
+    def excuse(self, replica: int, now: float) -> None:
+        """Restarts the timer of a replica that waits as it was told to. That is no evidence against its peers."""
+        self._waited_at[replica] = now
+        if times := self._step_times.get(replica):
+            times.moved_at = now
+            times.pauses.append((now, math.inf))
+
     def reset_timers(self, now: float) -> None:
         """Restarts all hang timers after a stall that the replicas did not cause."""
         for times in self._step_times.values():
@@ -231,7 +238,7 @@ class HangDetector:
 
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
         """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
-        if self._all_ranks_wait(replica):
+        if self.all_ranks_wait(replica):
             self._waited_at[replica.id] = now
         times = self._step_times.get(replica.id)
         active_at = max(self._waited_at.get(replica.id, -math.inf), times.moved_at if times else -math.inf)
@@ -248,7 +255,7 @@ class HangDetector:
         stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
         stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
-        waiting = frozenset(r.id for r in replicas if self._all_ranks_wait(r))
+        waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting)
         if not hung and self._quorum_possible(state, now):
             hung = deadlocked(self._step_times, training, now, self._hang_after)
@@ -259,7 +266,7 @@ class HangDetector:
     def _optimizer_runs(self, replica: int, now: float) -> bool:
         return now - self._stepped_at.get(replica, -math.inf) <= self._hang_after
 
-    def _all_ranks_wait(self, replica: Replica) -> bool:
+    def all_ranks_wait(self, replica: Replica) -> bool:
         """Returns whether all ranks of the replica wait for a quorum. If only some do, another rank may be hung."""
         return replica.state in RANKS_RUN and sum(self._waits.get(replica.id, {}).values()) >= replica.ranks
 

@@ -7,7 +7,7 @@ If none does, `lacking` tells run_end.py that other nodes would cure the failure
 
 from __future__ import annotations
 
-from slurm_ft.core import known_errors
+from slurm_ft.core import holders, known_errors
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 
@@ -45,7 +45,7 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
         others_can_save = state.has_donor or replica.survivors_armed
         return not others_can_save
     is_synced_with_peers = state.uses_torchft and len(state.replicas) > 1 and replica.state is State.TRAINING
-    if is_synced_with_peers and not state.has_donor:
+    if is_synced_with_peers and holders.is_last_holder(replica, state):
         return True  # a spare would have no peer to heal from
     # Without enough spares, stopping the ranks gains nothing.
     reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL)
@@ -55,7 +55,7 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
 def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> float:
     """Returns when to stop waiting for the replica's unreachable nodes. It must have one."""
     last_heard = min(replica.unreachable.values())
-    holds_last_copy = not state.has_donor and not replica.survivors_armed
+    holds_last_copy = holders.is_last_holder(replica, state) and not replica.survivors_armed
     if holds_last_copy and policy.reconnect_timeout:  # 0 turns the wait off
         return last_heard + max(policy.reconnect_timeout, policy.outage_timeout)
     return last_heard + policy.reconnect_timeout

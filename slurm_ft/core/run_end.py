@@ -42,8 +42,11 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     has_committed = replica.committed is not None
     missed = _missed_steps(replica, state)
     is_near_end = has_committed and missed <= 1
-    if is_near_end and (missed < 1 or not replica.phases):
-        return ""  # it has the final weights, or may be writing a checkpoint without reporting that phase
+    has_final_weights = has_committed and missed < 1
+    # Without a final save, the script may leave its result to this replica, and need not report that as a phase.
+    may_write_result = (is_near_end and not replica.phases) or replica.id in state.held_writers
+    if has_final_weights or (may_write_result and not state.writes.final_ids):
+        return ""
 
     ago = now - state.first_done
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))

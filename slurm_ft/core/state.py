@@ -226,6 +226,11 @@ class Replica:
         return len(self.hosts) * self.ranks_per_host
 
     @property
+    def sync_steps(self) -> int:
+        """The number of sync steps in the state that this attempt has last committed, or 0 if it has committed none."""
+        return 0 if self.committed is None else self.committed + 1
+
+    @property
     def writing(self) -> bool:
         """Whether any rank last reported that it is writing a checkpoint."""
         return CHECKPOINT in self.phases.values()
@@ -391,6 +396,8 @@ class RunState:
         bad_links: How often each node has been blamed for failed sync steps since it last took part in a commit.
         injected_links: When the injected fault `link` ends on each node.
         cut_off: The replicas that a stop ends at once, so that the others can commit and save.
+        held_writers: A majority with replica 0 that waits for a newer state. Should its holders exit without a final
+            checkpoint, these replicas finish the training themselves, because the result may be left to replica 0.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -431,6 +438,7 @@ class RunState:
     bad_links: Mapping[str, int] = field(default_factory=dict)
     injected_links: Mapping[str, float] = field(default_factory=dict)
     cut_off: frozenset[int] = frozenset()
+    held_writers: frozenset[int] = frozenset()
 
     @property
     def has_ever_synced(self) -> bool:

@@ -156,14 +156,27 @@ def _weights(state: RunState, event: Event) -> RunState:
 
 def _commits(state: RunState, event: Event) -> RunState:
     replicas = list(state.replicas)
+    committers: list[int] = []
     for numbers, batch in from_record(event):
         if not batch.committed:
             continue
+        committers += numbers
         train_step = batch.train[1] if batch.train else None
         for number in numbers:
             if number < len(replicas):
                 replicas[number] = _with_commit(replicas[number], batch.last, train_step)
-    return link_transitions.after_commits(replace(state, replicas=tuple(replicas)))
+    return _after_commits(replace(state, replicas=tuple(replicas)), committers)
+
+
+def _held_back(state: RunState, event: Event) -> RunState:
+    writers = event.data.get("replicas", ()) if event.data.get("may_write") else ()
+    return replace(state, held_writers=state.held_writers.union(writers))
+
+
+def _after_commits(state: RunState, replicas: Iterable[int]) -> RunState:
+    if state.held_writers and state.first_done is None:  # those that commit have been healed
+        state = replace(state, held_writers=state.held_writers.difference(replicas))
+    return link_transitions.after_commits(state)
 
 
 def _phases(state: RunState, event: Event) -> RunState:
@@ -176,6 +189,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.RUN_ENDED: lambda state, event: replace(state, ended=int(event.data["code"])),
     Kind.QUORUM: lambda state, _: replace(state, uses_torchft=True),
     Kind.COMMITS: _commits,
+    Kind.HELD_BACK: _held_back,
     Kind.PHASES: _phases,
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
     Kind.LAYOUT: _layout,
@@ -207,7 +221,8 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     # These events are not in the state machine: they apply in any state, or never change it.
     match event.kind:
         case Kind.COMMIT:
-            return link_transitions.after_commits(state.with_replica(_voted(replica, event)))
+            state = state.with_replica(_voted(replica, event))
+            return _after_commits(state, [replica.id]) if data.get("committed") else state
         case Kind.PROGRESS:
             return state.with_replica(_with_training_step(replica, data.get("step")))
         case Kind.PHASE:

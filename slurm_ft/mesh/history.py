@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import __version__
-from slurm_ft.controller.lighthouse.confirmations import outdated
+from slurm_ft.controller.lighthouse.held_back import proposal_of
 from slurm_ft.controller.loop import Supervisor as EventSource
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import holders
 from slurm_ft.core.decide import explain_mesh
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
@@ -208,9 +209,10 @@ class History:
 
     def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str:
         """Returns why `slurm-ft run` would refuse this commit of a replica, or ''."""
-        self._events.flush_commits()
+        self._events.flush_all_commits()
         members = {peer: member for peer in peers if (member := self.torchft_id(peer))}
-        return outdated(self._events.state, members, number, request)
+        newer = holders.newer_holders(proposal_of(number, request, members), members, self._events.state)
+        return holders.describe(newer[0]) if newer else ""
 
     def left_behind(self, number: int, why: str) -> None:
         self._left_behind[number] = why

@@ -97,7 +97,7 @@ def _variables(identity: RankContext) -> dict[str, str]:
     if (network := _fast_network()).address:
         variables = {GLOO: network.interface, **variables, env.STATE_ADDRESS: network.address}
     # The client confirms each quorum that lacks a replica, which may have a newer state (train/replicas/fencing.py).
-    return variables | {env.MAJORITY: str(identity.replicas)}
+    return variables | {env.MAJORITY: str(identity.replicas), env.MESH_RANK: "1"}
 
 
 @functools.cache

@@ -209,6 +209,11 @@ def describe_jit(data: Data) -> str:
     return f"{what} saved ({size}){jit_caveat(data)}"
 
 
+def _held_back(data: Data) -> str:
+    others = plural(len(data.get("replicas") or ()), "replica")
+    return f"its state of sync step {data.get('step', '?')} is the newest, so {others} must wait to heal from it"
+
+
 def _cut_off(data: Data) -> str:
     if savers := data.get("savers"):
         return f"sync steps are failing, so the checkpoint is left to {plural(len(savers), 'replica')}"
@@ -238,6 +243,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.AGENT_RECONNECTED: lambda data: f"{data.get('host', '?')} has reconnected and keeps its ranks",
     Kind.HOST_REMOVED: lambda data: f"Slurm has removed {data.get('host', '?')} from the job",
     Kind.QUORUM_LOWERED: lambda _: "the remaining replicas may form a quorum to save a checkpoint",
+    Kind.HELD_BACK: _held_back,
     Kind.CUT_OFF: _cut_off,
     Kind.STEP_ENDING: _step_ending,
     Kind.STEP_EXITED: _step_exited,

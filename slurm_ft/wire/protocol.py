@@ -450,13 +450,31 @@ class StandbyReady(_Message):
 
 
 class Confirm(_Message):
-    """Asks the controller to confirm a minority quorum."""
+    """Asks the controller to confirm a quorum that lacks a replica."""
 
     type: Literal["confirm"]
     id: str
     received: float  # when the rank got the quorum, by the node's clock
-    step: NotRequired[int]  # the sync step to commit
-    members: NotRequired[list[str]]  # the quorum's replica IDs in torchft
+    step: int  # the sync step to commit
+    members: list[str]  # the quorum's replica IDs in torchft
+    is_minority: bool
+    hands_over: bool  # any replica can write the final model
+
+
+class FinalSaveCall(TypedDict):
+    """What rank 0 says while it waits in a final save. See `train.replicas.final_save.wait_for_turn`."""
+
+    id: str
+    step: int
+    is_first: bool
+    silent: list[str]  # the torchft IDs whose heartbeats have stopped
+
+
+class FinalSave(_Message, FinalSaveCall):
+    """Asks for a `FinalTurn`."""
+
+    type: Literal["final_save"]
+    attempt: int
 
 
 class SyncFailure(TypedDict):
@@ -483,6 +501,7 @@ class SyncFailed(_Message, SyncFailure):
 class Pong(_Message):
     type: Literal["pong"]
     round: float
+    told: int  # sequence number of the last report sent
 
 
 class Superseded(_Message):
@@ -499,7 +518,7 @@ class Disconnected(_Message):
 
 AgentMessage = (
     Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | SyncFailed | Pong
-    | Superseded
+    | FinalSave | Superseded
 )  # fmt: skip
 
 
@@ -619,6 +638,16 @@ class Confirmed(_Message):
     id: str
     received: float
     refusal: NotRequired[str]  # why the quorum must not commit
+    wait: NotRequired[bool]  # the refusal may be lifted, and another quorum would be of no use yet
+
+
+Turn = Literal["write", "wait", "leave"]
+
+
+class FinalTurn(_Message):
+    type: Literal["final_turn"]
+    id: str
+    turn: Turn
 
 
 class LinkTest(TypedDict):
@@ -669,6 +698,7 @@ Command = (
     | PeriodicSave
     | Ping
     | Confirmed
+    | FinalTurn
     | SyncAdvice
     | Assign
     | WriteJit
@@ -697,6 +727,7 @@ class RankConfirmed(TypedDict):
     type: Literal["confirmed"]
     id: str
     refusal: str  # empty if the quorum may commit
+    wait: NotRequired[bool]
 
 
 class RankKeeper(TypedDict):
@@ -741,6 +772,7 @@ RankCommand = (
     Abort
     | RankSave
     | RankConfirmed
+    | FinalTurn
     | SyncAdvice
     | RankFault
     | RankKeeper

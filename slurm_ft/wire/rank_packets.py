@@ -7,7 +7,7 @@ computes with. It ignores unknown types.
 
 from typing import Any, Literal, NotRequired, TypedDict
 
-from slurm_ft.wire.protocol import SyncFailure
+from slurm_ft.wire.protocol import FinalSaveCall, SyncFailure
 
 
 class _Packet(TypedDict):
@@ -217,13 +217,19 @@ class SyncFailed(_Packet, SyncFailure):
 
 
 class Confirm(_Packet):
-    """Asks whether a minority quorum may commit."""
+    """Asks whether a quorum that lacks a replica may commit."""
 
     type: Literal["confirm"]
     id: str
     received: float
     step: int
     members: list[str]
+    is_minority: bool
+    hands_over: bool
+
+
+class FinalSave(_Packet, FinalSaveCall):
+    type: Literal["final_save"]
 
 
 class Weights(_Packet):

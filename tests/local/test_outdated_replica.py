@@ -51,9 +51,6 @@ def test_no_step_is_committed_again_while_the_peer_exports(run, fault):
     before = len(votes(run, 1))
     os.kill(int((run.folder / "frozen").read_text()), fault)
 
-    def refused():
-        return any("replica 0 has a newer state" in e.data["error"] for e in run.events(Kind.TORCHFT_ERROR, 1))
-
-    run.wait_until(lambda: refused() or any(committed for _, committed in votes(run, 1)[before:]))
+    run.wait_until(lambda: run.events(Kind.HELD_BACK, 0) or any(committed for _, committed in votes(run, 1)[before:]))
     assert run.finished() == 0
     assert [step for step, committed in votes(run, 1) if committed] == [0, 1, 2]

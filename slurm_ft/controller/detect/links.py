@@ -115,7 +115,7 @@ class LinkMonitor:
         """Advances the inquiry and the outage, if there are any."""
         if self._inquiry is None and self._outage is None:
             return
-        self._supervisor.flush_commits()
+        self._supervisor.flush_all_commits()
         if self._outage and self._is_committed(self._outage.evidence.step):
             self._outage = None
         if self._state.stop:
@@ -178,7 +178,7 @@ class LinkMonitor:
 
     def _count(self, attempts: Attempts, step: int) -> int:
         """Adds a failed sync step to the series of these members, and returns its length."""
-        self._supervisor.flush_commits()
+        self._supervisor.flush_all_commits()
         self._series = {key: series for key, series in self._series.items() if self._are_present(key)}
         series = self._series.setdefault(attempts, _Series(step))
         all_committed = all(has_committed(self._state.replicas[number], series.step) for number, _ in attempts)

@@ -100,10 +100,10 @@ class Saver:
             step = int(progress.latest.get("step", self._polls))
             ahead = STEPS_AHEAD if self._store is not None else 0
             self._periodic = self._by_step(step + ahead) or self._periodic
-            request = self._coordinate(self.waiting)
+            request = self._coordinate(self._answerable)
         else:
             by_step = self._by_step(int(step))
-            request = self._coordinate(self.waiting) or by_step
+            request = self._coordinate(self._answerable) or by_step
         if not request:
             return False
         pending = self._open(step, request)
@@ -184,6 +184,11 @@ class Saver:
         return self.requested or self.periodic
 
     @property
+    def _answerable(self) -> str:
+        """An outdated replica answers only once it is healed, or its state would become the newest checkpoint."""
+        return "" if self.waiting and managers.is_outdated() else self.waiting
+
+    @property
     def requested(self) -> str:
         """The ID of the unanswered request that the run is waiting for, or ""."""
         return "" if self._requested in self._done else self._requested
@@ -220,9 +225,10 @@ class Saver:
         removable = removable and _has_keep_saves_option()  # on_save(keep=) covers only what its callback writes
         return PendingCheckpoint(f"own-{step}.{count}", step, own=True, final=final, removable=removable)
 
-    def track(self, step: int, folder: str, write: Future[bool], final: bool) -> None:
+    def track(self, step: int, folder: str, write: Future[bool], final: bool, id: str = "") -> None:
         """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
         pending = self._current or self._open(step, final=final)
+        pending.id = id or pending.id
         pending.writes[folder] = write
         pending.final |= final
         if not write.done():

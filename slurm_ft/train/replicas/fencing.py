@@ -1,23 +1,25 @@
-"""The rank's side of fencing, which gives each sync step one result across network partitions.
+"""The rank's side of fencing, which gives each sync step one result.
 
 Lineage. torchft heals a replica only if its step is behind, so two different results of one step would both survive.
 Ranks therefore send the Lighthouse a version instead of the step: the step, then the ID of the quorum that committed
 it. torchft's own comparison now heals every replica whose state differs from the newest, without extra messages.
 
-Confirmation. A Lighthouse on an isolated head node still forms quorums from the replicas it can reach. A quorum without
-a majority of the run's replicas commits only after the controller has confirmed it
-(controller/lighthouse/confirmations.py).
+Confirmation. The Lighthouse forms a quorum from whoever asks: from restarted replicas while the one with the newest
+state evaluates, or from those that an isolated head node can reach. So a quorum that lacks a replica makes its first
+commit only after the controller has confirmed it (controller/lighthouse/confirmations.py). A majority that has kept
+training goes on if the controller does not answer.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import queue
 import time
 import uuid
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.train.patches.torchft_internals import ClientProxy
@@ -28,8 +30,11 @@ BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
 RESEND_INTERVAL = 0.5
 """Also the pause after a refusal, because each failed vote starts a new quorum."""
+MAJORITY_PATIENCE = 3.0
+"""Seconds for which a majority that has kept training waits for a silent controller."""
+NO_REPLY = "the controller did not confirm this quorum"
 
-_replies: dict[str, queue.SimpleQueue[str]] = {}
+_replies: dict[str, queue.SimpleQueue[Mapping[str, Any]]] = {}
 
 
 def version(step: int, lineage: int) -> int:
@@ -69,14 +74,28 @@ class Quorum:
         return getattr(self._result, name)
 
 
+class Standing(NamedTuple):
+    """What a request for confirmation says about its replica. `patience` limits the wait for a first reply."""
+
+    is_minority: bool = True
+    hands_over: bool = False
+    patience: float = math.inf
+
+
 class FencedClient(ClientProxy):
-    """Wraps torchft's ManagerClient. Quorums of fewer than `majority` replicas need confirmation."""
+    """Wraps torchft's ManagerClient. `majority` is the smallest quorum that no partition can form twice."""
 
     def __init__(self, client: Any, majority: int, ranks: int) -> None:
         super().__init__(client)
         self._majority = majority
         self._ranks = ranks
         self._confirmed: int | None = None
+        self._replicas = int(os.environ.get(env.NUM_REPLICA_GROUPS) or majority)
+        self._has_committed = False
+        self.was_refused = False
+        """Whether the controller has refused this replica since its last commit. Only rank 0 knows."""
+        self.hands_over = False
+        """Whether any replica can write the final model (final_save.py)."""
         self.lineage = 0
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
 
@@ -89,13 +108,20 @@ class FencedClient(ClientProxy):
 
     @property
     def _needs_confirmation(self) -> bool:
-        return bool(self.quorum.replica_world_size < self._majority and self._confirmed != self.quorum.quorum_id)
+        return bool(self.quorum.replica_world_size < self._replicas and self._confirmed != self.quorum.quorum_id)
+
+    @property
+    def _has_kept_training(self) -> bool:
+        """Whether its state comes from a running training, and not from a checkpoint."""
+        if self._has_committed and not self.was_refused:
+            return True
+        return bool(self.quorum.lineage > 0 and self.quorum.heal)
 
     def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
         # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
             limit = default_timeouts().get("timeout", 60.0)
-            if reason := refusal(self.quorum, step, min(timeout.total_seconds(), limit) / 2):
+            if reason := self._ask(step, min(timeout.total_seconds(), limit) / 2):
                 print(f"slurm-ft: step {step} is not committed: {reason}", flush=True)
                 progress.report_vote_error(RuntimeError(reason))
                 vote = False
@@ -104,34 +130,55 @@ class FencedClient(ClientProxy):
         committed = bool(self.inner.should_commit(rank, step, vote, timeout=timeout))
         if committed:
             self.lineage = self.quorum.quorum_id % BASE
+            self._has_committed = True
+            self.was_refused = False
         return committed
 
+    def _ask(self, step: int, timeout: float) -> str:
+        """Returns why the quorum must not commit, or ''."""
+        is_minority = self.quorum.replica_world_size < self._majority
+        may_go_on = not is_minority and self._has_kept_training
+        standing = Standing(is_minority, self.hands_over, MAJORITY_PATIENCE if may_go_on else math.inf)
+        reason = refusal(self.quorum, step, timeout, standing)
+        if reason == NO_REPLY:
+            return "" if may_go_on else reason
+        self.was_refused = bool(reason)
+        return reason
 
-def refusal(quorum: Quorum, step: int, timeout: float) -> str:
-    """Asks the controller whether `quorum` may commit sync step `step`. Returns why not, or ''."""
+
+def refusal(quorum: Quorum, step: int, timeout: float, standing: Standing | None = None) -> str:
+    """Asks the controller whether `quorum` may commit sync step `step`. Returns why not, or ''.
+
+    While the replica with a newer state is busy, this waits, so that a script does not spend its data on failed votes.
+    """
     channel = progress.channel()
     if channel is None:  # a process forked from the rank has no agent to ask
         return ""
     progress.COMMANDS["confirmed"] = _on_reply
+    is_minority, hands_over, patience = standing or Standing()
     request = uuid.uuid4().hex
-    deadline = time.monotonic() + timeout
-    replies = queue.SimpleQueue[str]()  # filled by the thread that listens to the agent
-    _replies[request] = replies
+    question = {"received": quorum.received, "step": step, "members": list(quorum.replica_ids)}
+    began = time.monotonic()
+    replies = _replies[request] = queue.SimpleQueue()  # filled by the thread that listens to the agent
+    reason = ""
     try:
-        while time.monotonic() < deadline:
-            channel.send("confirm", id=request, received=quorum.received, step=step, members=list(quorum.replica_ids))
+        while time.monotonic() - began < (timeout if reason else min(timeout, patience)):
+            channel.send("confirm", id=request, is_minority=is_minority, hands_over=hands_over, **question)
             try:
-                reason = replies.get(timeout=RESEND_INTERVAL)
+                reply = replies.get(timeout=RESEND_INTERVAL)
             except queue.Empty:
                 continue
+            holder_has_moved = reason not in ("", reply["refusal"])
+            reason = str(reply["refusal"])
             if reason:
                 time.sleep(RESEND_INTERVAL)
-            return reason
-        return "the controller did not confirm this quorum"
+            if holder_has_moved or not reply.get("wait"):
+                return reason
+        return reason or NO_REPLY
     finally:
         del _replies[request]
 
 
 def _on_reply(packet: Mapping[str, Any]) -> None:
     if replies := _replies.get(packet["id"]):
-        replies.put(packet["refusal"])
+        replies.put(packet)

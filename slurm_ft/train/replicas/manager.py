@@ -45,7 +45,7 @@ from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic, pause, protection, rendezvous, utilization
 from slurm_ft.train.runtime.address import own_address, state_address, url_host
-from slurm_ft.train.runtime.progress import report_phase, report_vote_error
+from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 from slurm_ft.train.state.codec import deserialize
@@ -212,7 +212,7 @@ class Manager(ManagerBase):
         if watched is not None and isinstance(view.process_group, groups):
             self._watchdog = Watchdog(self, watched)
         self._heal_barrier = HealBarrier(self, self._watchdog)
-        if watched is not None:
+        if watched is not None and has_controller():
             self._failed_syncs = FailedSyncs(view)
         torchft_patches.log_first_error_only(self)
         if directory is not None:
@@ -256,6 +256,16 @@ class Manager(ManagerBase):
         """The quorum that committed this state (see fencing.py). It is not in `state_dict()`, because quorum IDs mean
         nothing in another job."""
         return self._fence.lineage if self._fence else 0
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the controller has refused this replica's last sync step. Only rank 0 knows."""
+        return self._fence is not None and self._fence.was_refused
+
+    def announce_handover(self) -> None:
+        """Declares that any replica can write the final model, so that none needs to repeat a step for that."""
+        if self._fence:
+            self._fence.hands_over = True
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         super().load_state_dict(state_dict)
@@ -635,7 +645,8 @@ class Manager(ManagerBase):
         if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
         would_start_over = not quorum.max_step and RankInfo.from_environ().is_restart
-        if would_start_over and (others := self._live_outsiders()):
+        is_confirmed = self._fence is not None  # the controller then knows who has a state
+        if would_start_over and not is_confirmed and (others := self._live_outsiders()):
             message = f"{', '.join(others)} may hold the trained state, and is not in this quorum"
             self._view.logger.warn(message)
             self.report_error(RuntimeError(message))

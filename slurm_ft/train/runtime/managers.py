@@ -17,6 +17,11 @@ def has_manager() -> bool:
     return bool(_managers)
 
 
+def is_outdated() -> bool:
+    """Returns whether this replica waits for a newer state than its own. Only rank 0 knows."""
+    return any(getattr(manager, "is_outdated", False) for manager in list(_managers))
+
+
 def catching_up() -> bool:
     """Returns whether this replica has joined a running training, and does not have its state yet."""
     return any(getattr(manager, "catching_up", False) for manager in list(_managers))

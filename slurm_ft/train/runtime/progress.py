@@ -140,6 +140,11 @@ def channel() -> Channel | None:
     return _channel
 
 
+def has_controller() -> bool:
+    """Returns whether a controller answers this rank. The client of a mesh only confirms quorums."""
+    return channel() is not None and "SLURM_FT_MESH_RANK" not in os.environ
+
+
 def send(kind: str, **fields: Any) -> None:
     """Sends a packet to the agent. Does nothing outside a slurm-ft rank."""
     if agent := channel():

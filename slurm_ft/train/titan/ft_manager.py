@@ -83,4 +83,5 @@ class FTManager(FTManagerBase):
         manager.replica = config.replica_id
         manager.replicas = config.group_size
         manager.receive_in_place()
+        manager.announce_handover()
         return manager

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
 import logging
 import os
 import sys
 import threading
-import time
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +20,7 @@ from typing import Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.last_save import last_save
@@ -31,7 +29,7 @@ from slurm_ft.train.recovery.resume import Recovery, Store
 from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps
 from slurm_ft.train.recovery.saver import saver as request_saver
 from slurm_ft.train.recovery.stamp import Stamp
-from slurm_ft.train.replicas import lighthouse, survivors
+from slurm_ft.train.replicas import final_save
 from slurm_ft.train.runtime import pause, protection
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.runtime.progress import report_phase
@@ -47,22 +45,11 @@ from slurm_ft.util import private
 logger = logging.getLogger(__name__)
 
 KEEP_SAVES = 2
-POLL_SECONDS = 0.2
-WRITER_TIMEOUT = 10.0
-"""Seconds without a heartbeat after which the next replica writes the final model, unless an agent reports it first."""
 
 
 def _checkpoint(step: int, path: str = "") -> Candidate:
     """Without a path torchtitan locates the checkpoint; step -1 then means the initial weights, if any."""
     return Candidate(DISK, step, path=path)
-
-
-class _Turn(enum.Enum):
-    """What a replica does about the final model."""
-
-    WAIT = enum.auto()
-    WRITE = enum.auto()
-    DONE = enum.auto()
 
 
 class _Loaded(NamedTuple):
@@ -377,26 +364,30 @@ class Storage:
         trainer = self._trainer
         report_phase("checkpoint")
         self.wait()
-        if trainer.manager is not None and not trainer.manager.committed:  # it resumed at the last step
-            trainer.manager.start_quorum(allow_heal=False)
-        while (turn := trainer.group.broadcast(self._final_turn)) is _Turn.WAIT:
-            time.sleep(POLL_SECONDS)
-        if turn is _Turn.WRITE:
-            self._write_final()
-            mark_finished(self._info, trainer.config.training.steps)
+        report_phase("train")
+        if trainer.manager is not None and not trainer.manager.committed and not final_save.has_handover():
+            trainer.manager.start_quorum(allow_heal=False)  # it resumed at the last step, and needs an order of writers
+        with trainer.group.patiently():
+            is_writer = trainer.group.broadcast(self._wait_for_turn)
+        if not is_writer:
+            return
+        report_phase("checkpoint")
+        self._write_final()
+        mark_finished(self._info, trainer.config.training.steps)
         report_phase("train")
 
-    def _final_turn(self) -> _Turn:
-        """It is a replica's turn once all replicas before it in the last quorum are lost."""
+    def _wait_for_turn(self) -> bool:
         manager = self._trainer.manager
-        ahead = manager.last_quorum.replica_ids[: manager.participating_rank()] if manager else []
-        ahead = [name for name in ahead if name not in survivors.lost]
-        status = lighthouse.fetch_status(lighthouse.configured_url()) if ahead else None
-        if status is not None:
-            ahead = [name for name in ahead if status.heartbeats.get(name, 0.0) < WRITER_TIMEOUT]
-        if is_finished(self._info, self._trainer.config.training.steps):  # checked last: a writer exits when it is done
-            return _Turn.DONE
-        return _Turn.WAIT if ahead else _Turn.WRITE
+        if manager is None:
+            return True
+        quorum = manager.last_quorum
+        return final_save.wait_for_turn(
+            id="",
+            step=manager.current_step(),
+            member=ManagerView(manager).replica_id,
+            ahead=quorum.replica_ids[: manager.participating_rank()] if quorum else None,
+            is_written=lambda: is_finished(self._info, self._trainer.config.training.steps),
+        )
 
     def _write_final(self) -> None:
         trainer = self._trainer

@@ -1,21 +1,24 @@
-"""When a controller confirms a minority quorum."""
+"""When a controller confirms a quorum."""
 
 from types import SimpleNamespace
 
 import pytest
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.lighthouse.confirmations import Confirmations, outdated
+from slurm_ft.controller.lighthouse.confirmations import Confirmations
+from slurm_ft.controller.lighthouse.held_back import Ruling
 
 
-def confirmed(nodes, replies, renewed_at, lost=0, round=10.0):
+def confirmed(nodes, replies, renewed_at, lost=0, round=10.0, is_minority=True, outsiders=()):
     sent = []
     peers = Peers(SimpleNamespace(send=lambda name, message: sent.append(message)))
     for number in range(nodes - lost):
         peers.add(b"%d" % number, Peer(number, 1, 0, f"node{number}", 0.0))
-    confirmations = Confirmations(peers, SimpleNamespace(renewed_at=renewed_at), nodes // 2 + 1)
-    confirmations.request(b"0", {"id": "first", "received": 0.0}, 10.0)
-    confirmations.request(b"0", {"id": "later", "received": 0.0}, 10.1)
+    no_holders = SimpleNamespace(judge=lambda *_: Ruling(), outsiders=lambda _: outsiders)
+    request = {"received": 0.0, "members": [], "is_minority": is_minority}
+    confirmations = Confirmations(peers, SimpleNamespace(renewed_at=renewed_at), nodes // 2 + 1, no_holders)
+    confirmations.request(b"0", {"id": "first", **request}, 10.0)
+    confirmations.request(b"0", {"id": "later", **request}, 10.1)
     for number in range(replies):
         confirmations.pong(b"%d" % number, {"round": round}, 10.2)
     confirmations.advance(1000.0)
@@ -36,23 +39,6 @@ def test_replies_from_before_the_request_do_not_count():
     assert confirmed(3, 3, 11, round=9.0) == []
 
 
-@pytest.mark.parametrize(
-    ("peer", "members", "quorum", "refused"),
-    [
-        ({"committed": 6}, {0: "a", 1: "b"}, ["b"], True),
-        ({"committed": 5}, {0: "a", 1: "b"}, ["b"], False),  # only the newest commit was missed
-        ({"committed": None}, {0: "a", 1: "b"}, ["b"], False),
-        ({"committed": 6}, {0: "a", 1: "b"}, ["a", "b"], False),  # the program has rolled both back
-        ({"committed": 6}, {1: "b"}, ["b"], False),  # the peer has failed
-        ({"committed": 6, "unreachable": {"node0": 1.0}}, {0: "a", 1: "b"}, ["b"], False),
-    ],
-)
-def test_only_a_newer_state_outside_the_quorum_blocks_a_commit(peer, members, quorum, refused):
-    replicas = [SimpleNamespace(**{"unreachable": {}, "committed": 4} | fields) for fields in (peer, {})]
-    assert bool(outdated(SimpleNamespace(replicas=replicas), members, 1, {"step": 5, "members": quorum})) is refused
-
-
-@pytest.mark.parametrize(("failure", "refused"), [(None, False), ("SIGKILL", True)])
-def test_late_starter_may_train_alone_unless_it_has_restarted(failure, refused):
-    replicas = [SimpleNamespace(unreachable={}, committed=step, failure=failure) for step in (6, None)]
-    assert bool(outdated(SimpleNamespace(replicas=replicas), {0: "a"}, 1, {"step": 0, "members": ["b"]})) is refused
+@pytest.mark.parametrize(("outsiders", "replies", "first"), [([], 0, True), ([2], 2, False), ([2], 3, True)])
+def test_a_majority_waits_only_for_the_commits_of_absent_replicas(outsiders, replies, first):
+    assert ("first" in confirmed(3, replies, 0, is_minority=False, outsiders=outsiders)) is first

@@ -1,4 +1,4 @@
-"""A rank in a minority quorum commits only with the controller's confirmation."""
+"""When a rank needs the controller's confirmation to commit."""
 
 from datetime import timedelta
 from types import SimpleNamespace
@@ -13,9 +13,10 @@ class ManagerClient:
 
     def __init__(self, members):
         self.members = members
+        self.id = 7
 
     def _quorum(self, **options):
-        return SimpleNamespace(max_step=options["step"], quorum_id=7, replica_world_size=self.members)
+        return SimpleNamespace(max_step=options["step"], quorum_id=self.id, replica_world_size=self.members, heal=False)
 
     def should_commit(self, rank, step, vote, timeout):
         return vote
@@ -32,3 +33,37 @@ def test_minority_commits_only_if_confirmed(monkeypatch, members, refusal, commi
     client.request_quorum(step=3)
     assert client.should_commit(0, 3, True, timedelta(seconds=60)) is committed
     assert client.lineage == (7 if committed else 0)
+
+
+@pytest.mark.parametrize(
+    ("members", "replies", "commits"),
+    [
+        (2, ["a newer state"], [False]),
+        (2, [fencing.NO_REPLY], [False]),
+        (2, ["", fencing.NO_REPLY], [True, True]),
+        (1, ["", fencing.NO_REPLY], [True, False]),
+        (2, ["", "a newer state", fencing.NO_REPLY], [True, False, False]),
+    ],
+    ids=["refused", "restarted", "kept training", "minority", "known to be outdated"],
+)
+def test_only_a_majority_that_kept_training_commits_without_the_controller(monkeypatch, members, replies, commits):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
+    pending = iter(replies)
+    monkeypatch.setattr(fencing, "refusal", lambda *_: next(pending))
+    client = fencing.FencedClient(ManagerClient(members), majority=2, ranks=1)
+    for step, committed in enumerate(commits, 3):
+        client.inner.id += 1
+        client.request_quorum(step=step)
+        assert client.should_commit(0, step, True, timedelta(seconds=60)) is committed
+
+
+@pytest.mark.parametrize(("members", "questions"), [(3, 0), (2, 1)])
+def test_healthy_steps_do_not_ask_the_controller(monkeypatch, members, questions):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
+    asked = []
+    monkeypatch.setattr(fencing, "refusal", lambda *question: asked.append(question) or "")
+    client = fencing.FencedClient(ManagerClient(members), majority=2, ranks=1)
+    for step in range(3, 9):
+        client.request_quorum(step=step)
+        assert client.should_commit(0, step, True, timedelta(seconds=60))
+    assert len(asked) == questions

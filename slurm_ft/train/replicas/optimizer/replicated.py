@@ -16,7 +16,8 @@ from __future__ import annotations
 import json
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
@@ -29,15 +30,17 @@ from torch.nn.parallel import DistributedDataParallel
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.recovery.saver import local_saver
+from slurm_ft.train.replicas import final_save
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
-from slurm_ft.train.runtime import managers
+from slurm_ft.train.runtime import collectives, managers
 from slurm_ft.train.runtime.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -49,6 +52,9 @@ GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xp
 """The process group class that connects the replicas, by device type."""
 LOOP_KEY = "slurm_ft"
 """The key of the step, data position and loss scale in `state_dict()`. torch's optimizers ignore it."""
+
+_final_saves = Counter[int]()
+"""How many this process has begun at each step. A script may run several trainings."""
 
 
 class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
@@ -201,7 +207,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         Args:
             path: The checkpoint's directory or URL.
             blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
-            final: Whether the checkpoint is the final result of the training.
+            final: Whether the checkpoint is the final result of the training. With `blocking`, all replicas then wait
+                until the write has ended, and another one takes over if the writer is lost.
 
         Returns:
             The absolute path of the checkpoint.
@@ -209,10 +216,11 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self.sync.state.roll_back(final=False)
         folder = absolute(os.fspath(path))
         written = Future[bool]()
-        if not self._is_writer(final):
+        id = self._handover_id() if final and blocking else ""
+        if not (self._wait_for_turn(id) if id else self._is_writer(final)):
             written.set_result(False)
         if saver := local_saver():
-            saver.track(self.current_step(), folder, written, final)
+            saver.track(self.current_step(), folder, written, final, id)
         if written.done():
             return folder
         report_phase("checkpoint")
@@ -229,7 +237,23 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             return False
         if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
             return RankInfo.from_environ().replica == 0
-        return self.sync.is_first() and self.current_step() > 0
+        ahead = self.sync.writers_ahead()
+        is_next = _decided_by_rank_0(lambda: ahead is not None and not final_save.remaining(ahead))
+        return is_next and self.current_step() > 0
+
+    def _handover_id(self) -> str:
+        """Returns an ID for this final save that is equal in all replicas, or '' if they cannot wait for each other."""
+        saver = local_saver()
+        # A request reaches the replicas at different steps.
+        if not final_save.has_handover() or (saver and saver.is_answering) or self.sync.active_preview():
+            return ""
+        _final_saves[self.current_step()] += 1
+        return f"final-{self.current_step()}.{_final_saves[self.current_step()]}"
+
+    def _wait_for_turn(self, id: str) -> bool:
+        ahead = self.sync.writers_ahead() if self.manager.last_quorum else None
+        member = ManagerView(self.manager).replica_id
+        return _decided_by_rank_0(lambda: final_save.wait_for_turn(id, self.current_step(), member, ahead))
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
@@ -240,6 +264,12 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         """
         self._undo_preview()
         self._checkpoints.load(os.fspath(path))
+
+
+def _decided_by_rank_0(decide: Callable[[], bool]) -> bool:
+    ranks = collectives.replica()
+    with ranks.patiently():
+        return ranks.broadcast(decide)
 
 
 def _before_scale(scaler: Any) -> None:

@@ -138,12 +138,13 @@ class SyncStep:
         self._overlap_from = 0  # the value of `_commits` from which that is tried again
         self._nonfinite_steps = NonFiniteStreak()
         self._exact: bool | None = None  # what the agent was last told about the data
-        self._first: bool | None = None  # see is_first
+        self._writers: list[str] | None = None  # see writers_ahead
         self._rows: list[Row] = []
         self._used: list[float] = []
         self._summary: State | None = None
         manager.computes_before_quorum = True
         manager.checks_gradients = False
+        manager.announce_handover()
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         # Connections that open while a quorum's process group forms count as its own, and its abort would close them.
         replica().barrier()
@@ -184,9 +185,14 @@ class SyncStep:
         """This replica's index in the quorum, and the quorum's size."""
         return self.manager.last_quorum.replica_rank, self.manager.last_quorum.replica_world_size
 
-    def is_first(self) -> bool:
-        """Returns whether this is the first up-to-date replica of the quorum. One that has just jumped is not."""
-        return bool(self.manager.participating_rank() == 0) if self._first is None else self._first
+    def writers_ahead(self) -> list[str] | None:
+        """Returns the up-to-date members of the last quorum that precede this one, or None if it is not up to date
+        itself. One that has just jumped is not."""
+        if self._writers is None:  # the last step was not applied
+            position = self.manager.participating_rank()
+            return None if position is None else list(self.manager.last_quorum.replica_ids[:position])
+        own = self._view.replica_id
+        return self._writers[: self._writers.index(own)] if own in self._writers else None
 
     @property
     def failed(self) -> bool:
@@ -401,9 +407,10 @@ class SyncStep:
         self.phase = Phase.COMPUTING
         self._committed_in = self.manager.last_quorum.quorum_id if committed else None
         self.applies &= committed
-        self._first = None
+        self._writers = None
         if self.applies:
-            self._first = self.member[0] == next(index for index, row in enumerate(self._rows) if row.age)
+            members = zip(self.manager.last_quorum.replica_ids, self._rows, strict=True)
+            self._writers = [name for name, row in members if row.age]
             self._reducer.write(self._used, self.batches)
             if self._rows[self.member[0]].batches:
                 self._nonfinite_steps.reset()

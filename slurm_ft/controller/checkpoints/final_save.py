@@ -1,0 +1,124 @@
+"""Chooses the one replica that writes the final model, and the next one if that is lost.
+
+The replicas that hold the last state ask for their turn until the write has ended (train/replicas/final_save.py). The
+checkpoint events say who writes and whether that has ended, so a new controller continues the same save.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.hangs import GRACE_FACTOR, HangDetector
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.wire.protocol import FinalSave, Turn
+
+FIRST_WRITER_PATIENCE = 10.0
+"""Seconds for which the turn is kept for the replica that writes the other checkpoints."""
+MAY_STILL_WRITE = RANKS_RUN | {State.BROKEN, State.CLEARING, State.LOST, State.ENDING}
+"""A writer is replaced only once its processes are gone, so that two never share a directory."""
+
+
+@dataclass(frozen=True)
+class _Writer:
+    replica: int
+    attempt: int
+    id: str
+    since: float
+
+
+class FinalSaves:
+    """`clock` is that of the event log, and `now` is from time.monotonic()."""
+
+    def __init__(
+        self,
+        policy: Policy,
+        supervisor: Supervisor,
+        peers: Peers,
+        training: TrainingTracker,
+        hangs: HangDetector,
+        clock: Callable[[], float],
+    ) -> None:
+        self._supervisor = supervisor
+        self._peers = peers
+        self._training = training
+        self._hangs = hangs
+        self._clock = clock
+        self._write_timeout = GRACE_FACTOR * policy.hang_after or policy.save_timeout
+        self._chosen: _Writer | None = None
+        self._first_asked: dict[str, float] = {}  # by the ID of the save
+
+    @property
+    def _state(self) -> RunState:
+        return self._supervisor.state
+
+    def turn(self, number: int, request: FinalSave, now: float) -> Turn:
+        """Returns what a replica is to do, which has called the final save."""
+        self._supervisor.flush_all_commits()
+        if self._has_ended(request["id"]):
+            return "leave"
+        if self._state.running.get(number) != request["attempt"]:
+            return "wait"  # it is being stopped
+        self._hangs.excuse(number, now)
+        writer = self._writer()
+        if writer is None:
+            return self._offer(self._state.replicas[number], request)
+        if writer.replica == number:
+            return "write" if writer.id == request["id"] else "wait"
+        self._check(writer, request["silent"])
+        # Once the write is in the log, the exit of another replica cannot pass for the success of the run.
+        is_under_way = self._state.is_writing(self._state.replicas[writer.replica])
+        return "leave" if self._state.stop and is_under_way else "wait"
+
+    def _has_ended(self, id: str) -> bool:
+        ended = self._state.writes.final_ids
+        return id in ended if id else bool(ended)
+
+    def _writer(self) -> _Writer | None:
+        """Returns the replica that is writing, or is about to."""
+        candidates = [self._chosen] if self._chosen and not self._has_ended(self._chosen.id) else []
+        for event in self._state.writes.open:
+            if event.data.get("final") and event.replica is not None:
+                candidates.append(_Writer(event.replica, event.data["attempt"], event.data["id"], event.t))
+        return next(filter(self._may_still_write, candidates), None)
+
+    def _may_still_write(self, writer: _Writer) -> bool:
+        replica = self._state.replicas[writer.replica]
+        return replica.attempt == writer.attempt and replica.state in MAY_STILL_WRITE
+
+    def _offer(self, replica: Replica, request: FinalSave) -> Turn:
+        state = self._state
+        if self._peers.missing:  # an earlier controller may have chosen one of those
+            return "wait"
+        own_steps = max(request["step"], replica.sync_steps)  # it may have loaded its best checkpoint
+        live = [other for other in state.replicas if other.state in RANKS_RUN]
+        is_superseded = any(other.sync_steps > own_steps for other in live)
+        has_newer_model = state.writes.final_writer and any(other.sync_steps > own_steps for other in state.replicas)
+        if is_superseded and replica.committed is None:
+            return "wait"  # it has resumed at the end, and can still stand in for those that have trained
+        if is_superseded or has_newer_model:
+            return "leave"  # its loop has ended early, and its heartbeat would delay the quorums of the others
+
+        waited = self._clock() - self._first_asked.setdefault(request["id"], self._clock())
+        first_may_come = any(other.id < replica.id and other.sync_steps == replica.sync_steps for other in live)
+        if first_may_come and not request["is_first"] and waited < FIRST_WRITER_PATIENCE and not state.stop:
+            return "wait"
+        if self._chosen and self._chosen.id == request["id"]:
+            self._supervisor.note(f"replica {replica.id} writes the final model for replica {self._chosen.replica}")
+        self._chosen = _Writer(replica.id, replica.attempt, request["id"], self._clock())
+        return "write"
+
+    def _check(self, writer: _Writer, silent: list[str]) -> None:
+        """Fails a writer that is frozen, cut off or stuck. `silent` has the torchft IDs that send no heartbeats."""
+        seconds = self._clock() - writer.since
+        has_joined = self._state.replicas[writer.replica].committed is not None  # or it has sent no heartbeat yet
+        is_silent = has_joined and self._training.progress.of(writer.replica).member in silent
+        if writer.replica in self._state.running and (is_silent or seconds > self._write_timeout):
+            what = f"hang: the final model was not written within {seconds:.0f} s"
+            origin = {"attempt": writer.attempt, "rank": None}
+            self._supervisor.record(Kind.RANK_FAILED, writer.replica, **origin, what=what, hung=True)

@@ -1,0 +1,158 @@
+"""Holds back a quorum that would overrule a newer state (core/holders.py), and sees to it that the wait ends.
+
+A new controller starts the timeouts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import holders
+from slurm_ft.core.checkpoints import SHARED
+from slurm_ft.core.events import Kind
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.holders import Proposal
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import Replica, RunState
+from slurm_ft.wire.protocol import Confirm
+
+SAVE_AFTER = 60.0
+"""Seconds after which a holder that has not joined is asked to save, or half the outage timeout if that is less."""
+
+
+class Ruling(NamedTuple):
+    """Why a quorum must not commit, or ''. With `wait`, another quorum would be of no use yet."""
+
+    refusal: str = ""
+    wait: bool = False
+
+
+@dataclass
+class _Hold:
+    """The time for which one state has kept other replicas waiting."""
+
+    attempt: int
+    sync_steps: int
+    since: float
+    saved_step: int | None  # of the run's newest checkpoint at that time
+    was_asked_to_save: bool = False
+    has_expired: bool = False
+
+
+def proposal_of(sender: int, request: Confirm, members: Mapping[int, str]) -> Proposal:
+    """`members` has the torchft ID of each replica."""
+    names = set(request["members"])
+    quorum = frozenset(number for number, name in members.items() if name in names)
+    return Proposal(sender, request["step"], quorum, request["is_minority"], request["hands_over"])
+
+
+class HeldBack:
+    """`save(why, timeout)` requests a checkpoint. `clock` is that of the event log."""
+
+    def __init__(
+        self,
+        policy: Policy,
+        supervisor: Supervisor,
+        training: TrainingTracker,
+        hangs: HangDetector,
+        save: Callable[[str, float], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._policy = policy
+        self._supervisor = supervisor
+        self._training = training
+        self._hangs = hangs
+        self._save = save
+        self._clock = clock
+        self._holds: dict[int, _Hold] = {}  # by holder
+        self._held: dict[int, tuple[int, _Hold]] = {}  # the attempt of each replica that waits, and for what
+
+    @property
+    def _state(self) -> RunState:
+        return self._supervisor.state
+
+    def outsiders(self, request: Confirm) -> list[int]:
+        """Returns the replicas that may have committed without this quorum, and can be asked."""
+        names = set(request["members"])
+        running = self._state.running
+        absent = (number for number, name in self._training.progress.members.items() if name not in names)
+        return [number for number in absent if number in running and not self._state.replicas[number].unreachable]
+
+    def judge(self, sender: int, request: Confirm) -> Ruling:
+        self._supervisor.flush_all_commits()
+        state = self._state
+        members = self._training.progress.members
+        proposal = proposal_of(sender, request, members)
+        running = state.running
+        if sender not in running:
+            return Ruling("this attempt has failed")
+        peers = [number for number in members if number in running or state.replicas[number].has_finished]
+        newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
+        if not newer:
+            return Ruling(self._restart_for_checkpoint(proposal))
+        self._note_held(proposal, newer[0])
+        return Ruling(holders.describe(newer[0]), wait=not any(map(self._hangs.all_ranks_wait, newer)))
+
+    def _hold_of(self, holder: Replica) -> _Hold:
+        hold = self._holds.get(holder.id)
+        if hold is None or (hold.attempt, hold.sync_steps) != (holder.attempt, holder.sync_steps):
+            saved_step = self._state.saved_steps.get(SHARED)
+            hold = self._holds[holder.id] = _Hold(holder.attempt, holder.sync_steps, self._clock(), saved_step)
+        return hold
+
+    def _counts(self, holder: Replica, proposal: Proposal) -> bool:
+        """Returns whether the holder is still waited for, and asks it to save in time."""
+        state = self._state
+        hold = self._hold_of(holder)
+        waited = self._clock() - hold.since
+        if hold.has_expired:
+            return False
+        is_being_saved = any(map(state.is_saving, state.replicas)) and waited < self._policy.save_timeout
+        if holder.has_finished or state.writes.final_ids or is_being_saved:
+            return True
+        if waited >= min(SAVE_AFTER, self._policy.outage_timeout / 2) and not hold.was_asked_to_save and not state.stop:
+            hold.was_asked_to_save = True
+            self._save(f"the other replicas cannot heal from replica {holder.id}", self._policy.outage_timeout - waited)
+        if waited >= self._policy.outage_timeout or self._blocks_last_save(hold, proposal):
+            hold.has_expired = True
+            self._supervisor.note(
+                f"warning: replica {holder.id} has not shared its state of sync step {holder.committed} within "
+                f"{waited:.0f} s, so the others continue without it; --outage-timeout sets this limit"
+            )
+        return not hold.has_expired
+
+    def _blocks_last_save(self, hold: _Hold, proposal: Proposal) -> bool:
+        """Returns whether a stop is running out of time, and the sender has work that is better than no checkpoint."""
+        state = self._state
+        if not state.stop or state.save is None or state.replicas[proposal.sender].committed is None:
+            return False
+        half_time = state.save.due - self._policy.save_within / 2
+        return self._clock() >= half_time and state.saved_steps.get(SHARED) == hold.saved_step
+
+    def _note_held(self, proposal: Proposal, holder: Replica) -> None:
+        hold = self._hold_of(holder)
+        members = sorted({proposal.sender, *proposal.quorum})
+        held = {number: (self._state.replicas[number].attempt, hold) for number in members}
+        if any(self._held.get(number) != entry for number, entry in held.items()):
+            self._held |= held
+            may_write = 0 in members and not proposal.is_minority and not holder.has_finished
+            newest = {"step": holder.committed, "may_write": may_write}
+            self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
+
+    def _restart_for_checkpoint(self, proposal: Proposal) -> str:
+        """Restarts the members if the state that they have waited for in vain is on disk. Returns why, or ''."""
+        state = self._state
+        attempt, hold = self._held.pop(proposal.sender, (0, None))
+        if hold is None or attempt != state.running.get(proposal.sender):
+            return ""
+        is_healed = proposal.step >= hold.sync_steps
+        has_own_work = any(state.replicas[number].committed is not None for number in proposal.quorum)
+        if is_healed or has_own_work or state.saved_steps.get(SHARED) == hold.saved_step or state.training_is_finished:
+            return ""
+        what = f"it must load the newer checkpoint of training step {state.saved_steps[SHARED]}"
+        self._supervisor.record(Kind.RANK_FAILED, proposal.sender, attempt=attempt, rank=None, what=what)
+        return what

@@ -1,0 +1,94 @@
+"""The ending of `titan` and `ReplicatedOptimizer`: one replica writes the final model, and the others stand by.
+
+The controller chooses the writer (controller/checkpoints/final_save.py). Where there is none, as in a mesh, the members
+of the last quorum take turns in their order.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import queue
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.train.replicas import lighthouse, survivors
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.rank_info import RankInfo
+
+POLL_INTERVAL = 0.25
+STATUS_INTERVAL = 2.0
+SILENCE = 10.0
+"""Seconds without a heartbeat after which a writer counts as lost, unless an agent reports it first."""
+MAX_SILENT = 64
+"""The Lighthouse never forgets an ID, so only the latest to fall silent are reported."""
+CONTROLLER_TIMEOUT = 120.0
+"""Seconds without a reply after which the first replica writes anyway. A head failover takes less."""
+
+
+def has_handover() -> bool:
+    """Returns whether there are several replicas, and a controller that knows them all."""
+    return progress.has_controller() and env.MAJORITY in os.environ and RankInfo.from_environ().replicas > 1
+
+
+def wait_for_turn(
+    id: str, step: int, member: str, ahead: Sequence[str] | None, is_written: Callable[[], bool] | None = None
+) -> bool:
+    """Returns True if this replica is to write now, or False once it is no longer needed. Call it in rank 0.
+
+    Args:
+        id: The ID under which the writer reports the checkpoint, or '' if the program has only one final save.
+        step: The number of sync steps in this replica's state.
+        member: Its ID in torchft.
+        ahead: The IDs of the replicas that come first, or None if this one has no place in that order.
+        is_written: Whether the model is on disk. It is needed where there is no controller.
+    """
+    if has_handover():
+        return _ask_controller(id, step, member, is_first=ahead is not None and not remaining(ahead))
+    assert ahead is not None and is_written is not None
+    while True:
+        ahead = remaining(ahead)
+        is_next = not ahead or set(ahead) <= set(_silent_peers(member))
+        if is_written():  # checked last, because a writer exits when it is done
+            return False
+        if is_next:
+            return True
+        time.sleep(POLL_INTERVAL)
+
+
+def remaining(members: Sequence[str]) -> list[str]:
+    """Returns the members that the agent has not reported as lost."""
+    return [name for name in members if name not in survivors.lost]
+
+
+def _ask_controller(id: str, step: int, member: str, is_first: bool) -> bool:
+    """Returns whether to write. Only the first replica gives up on a silent controller, and writes. The others cannot
+    know whether that has succeeded, and their agents end them if no controller returns."""
+    replies = queue.SimpleQueue[Mapping[str, Any]]()
+    progress.COMMANDS["final_turn"] = replies.put
+    timeout = CONTROLLER_TIMEOUT if is_first else math.inf
+    began = checked_at = time.monotonic()
+    silent: list[str] = []
+    while time.monotonic() - began < timeout:
+        if time.monotonic() - checked_at > STATUS_INTERVAL:
+            silent = _silent_peers(member)
+            checked_at = time.monotonic()
+        progress.send("final_save", id=id, step=step, is_first=is_first, silent=silent)
+        try:
+            while (reply := replies.get(timeout=POLL_INTERVAL))["id"] != id or reply["turn"] == "wait":
+                timeout = math.inf  # another replica may have got the turn
+        except queue.Empty:
+            continue
+        return bool(reply["turn"] == "write")
+    return True
+
+
+def _silent_peers(member: str) -> list[str]:
+    """Returns the replicas whose heartbeats have stopped, unless the script has shut all its Managers down."""
+    status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+    if status.heartbeats.get(member, math.inf) > lighthouse.MAX_HEARTBEAT_AGE:
+        return []
+    silent = sorted((age, name) for name, age in status.heartbeats.items() if age > SILENCE)
+    return [name for _, name in silent[:MAX_SILENT]]

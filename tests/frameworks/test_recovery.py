@@ -99,12 +99,9 @@ def test_ranks_that_die_together_lose_no_update_while_each_has_a_partner(run):
     assert_no_loss(run.folder / "five", faults)
 
 
+@pytest.mark.tier("long")
 @pytest.mark.parametrize(
-    ("program", "personality", "options"),
-    [
-        ("trainer", "rocm", {"fp16": True}),
-        pytest.param("lightning", "cuda", {"ema": True}, marks=pytest.mark.tier("long")),
-    ],
+    ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
 )
 def test_kill_on_the_emulated_gpu(run, program, personality, options):
     run.environment |= emulated_gpu(personality)

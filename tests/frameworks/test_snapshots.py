@@ -61,7 +61,7 @@ def assert_repeats_only_after(folder, step):
 
 
 @pytest.mark.parametrize(
-    "program", [pytest.param("keep", marks=LONG), "trainer", pytest.param("lightning", marks=LONG)]
+    "program", ["keep", pytest.param("trainer", marks=LONG), pytest.param("lightning", marks=LONG)]
 )
 def test_by_default_a_killed_rank_costs_the_steps_since_the_last_snapshot(run, program):
     faults = "1:7:forward:wait 1:7:forward"

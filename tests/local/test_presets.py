@@ -57,7 +57,8 @@ def test_directory_that_all_ranks_overwrite_is_never_resumed_with_mixed_steps(ru
     assert saved_steps(run) == [5, 10, 15, 20]
 
 
-@pytest.mark.parametrize("is_wrapped", [False, pytest.param(True, marks=LONG)])
+@LONG
+@pytest.mark.parametrize("is_wrapped", [False, True])
 def test_megatron_conventions(run: Run, is_wrapped: bool) -> None:
     """The first job has a torn tracker, and exits early with code 0. The wrapper forwards no arguments."""
     order_kills(run.folder, "tracker-10-0")

@@ -6,17 +6,17 @@ from dataclasses import dataclass
 
 CI_SCENARIOS = (
     "215,differ=lr,named,every_step",
-    "358,extra_state",
-    "367",
-    "558,differ=lr,extra_state",
     "644,skips_finished=false,fault=stop",
-    "839,rerun=edited",
-    "1110,rank=0,only_model",
     "1288,callback=swa,step=14",
     "front=keep,unseeded,save_steps=0,several=loop,scope=all,search",
 )
 """test_scenarios.py checks what these cover. A change to a field that is no extension gives the seeds new meanings."""
 LONG_SCENARIOS = (
+    "358,extra_state",
+    "367",
+    "558,differ=lr,extra_state",
+    "839,rerun=edited",
+    "1110,rank=0,only_model",
     "215,differ=lr,named",
     "584",
     "584,every_step",

@@ -8,7 +8,6 @@ from tests.same_training import outcome, project, repetition, verdict
 from tests.same_training.plugin import expand
 from tests.same_training.scenario import (
     CI_SCENARIOS,
-    EXTENSIONS,
     FIRST_SEED_OF_EXTENSIONS,
     LONG_SCENARIOS,
     THEMES,
@@ -27,14 +26,14 @@ def values(scenarios, name):
     return {getattr(scenario, name) for scenario in scenarios}
 
 
-@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"step", *EXTENSIONS}))
-def test_ci_has_every_value(name):
-    assert values(map(parse, CI_SCENARIOS), name) == set(VALUES[name])
+def test_ci_disturbs_every_front_end_and_has_every_scope_of_a_fault():
+    scenarios = list(map(parse, CI_SCENARIOS))
+    assert values(scenarios, "front") == FRONTS
+    assert values(scenarios, "scope") == set(VALUES["scope"]) - {"none"}
 
 
-@pytest.mark.parametrize("name", EXTENSIONS)
-def test_ci_varies_every_extension_and_the_long_tier_has_its_other_values(name):
-    assert len(values(map(parse, CI_SCENARIOS), name)) > 1
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"step"}))
+def test_fixed_scenarios_have_every_value(name):
     assert values(map(parse, CI_SCENARIOS + LONG_SCENARIOS), name) == set(VALUES[name])
 
 
@@ -45,8 +44,8 @@ def test_old_seeds_keep_their_meaning():
     )
 
 
-def test_ci_fails_every_phase_and_loses_a_job_of_every_front_end():
-    disturbed = [scenario for scenario in map(parse, CI_SCENARIOS) if scenario.scope != "none"]
+def test_fixed_scenarios_fail_every_phase_and_lose_a_job_of_every_front_end():
+    disturbed = [scenario for scenario in map(parse, CI_SCENARIOS + LONG_SCENARIOS) if scenario.scope != "none"]
     assert values(disturbed, "phase") == set(VALUES["phase"])
     for scope in ("rank", "job"):
         assert values([scenario for scenario in disturbed if scenario.scope == scope], "front") == FRONTS

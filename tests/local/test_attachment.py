@@ -60,8 +60,8 @@ def unattached(run):
     "command",
     [
         "bash train.sh",
-        "env A=1 python manager.py ./train.py",
-        "python train.py again",
+        pytest.param("env A=1 python manager.py ./train.py", marks=pytest.mark.tier("long")),
+        pytest.param("python train.py again", marks=pytest.mark.tier("long")),
         pytest.param("python manager.py python -m train", marks=pytest.mark.tier("long")),
         pytest.param("env bare/bin/python train.py", marks=pytest.mark.tier("long")),
     ],
@@ -84,8 +84,8 @@ def test_training_process_is_the_rank(run, command):
     ("prefix", "cause"),
     [
         ("env python -I", "whose flags make Python skip the hook"),
-        (f"env -i {PYTHON}", "lacks slurm-ft's variables"),
-        ("env -u RANK python", "whose RANK was unset"),
+        pytest.param(f"env -i {PYTHON}", "lacks slurm-ft's variables", marks=pytest.mark.tier("long")),
+        pytest.param("env -u RANK python", "whose RANK was unset", marks=pytest.mark.tier("long")),
     ],
     ids=["isolated", "empty environment", "no rank"],
 )

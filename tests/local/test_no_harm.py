@@ -135,7 +135,11 @@ while not Path("finish").exists():
 """
 
 
-@pytest.mark.parametrize("wrapper", [(), ("bash", "-c", '"$@"; exit $?', "-")], ids=["direct", "wrapped"])
+@pytest.mark.parametrize(
+    "wrapper",
+    [pytest.param((), marks=pytest.mark.tier("long")), ("bash", "-c", '"$@"; exit $?', "-")],
+    ids=["direct", "wrapped"],
+)
 def test_without_hooks_the_program_is_unmodified_and_its_own_calls_work(run, wrapper):
     run.program.write_text(WITHOUT_HOOKS)
     run.environment = {name: value for name, value in run.environment.items() if name != "PYTHONHASHSEED"}

@@ -178,7 +178,12 @@ def test_killed_head_stops_the_run_gracefully(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("number", "code"),
-    [(signal.SIGTERM, 143), (signal.SIGINT, 130), (signal.SIGHUP, 129), (signal.SIGUSR2, 75)],
+    [
+        (signal.SIGTERM, 143),
+        pytest.param(signal.SIGINT, 130, marks=pytest.mark.tier("long")),
+        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.tier("long")),
+        (signal.SIGUSR2, 75),
+    ],
 )
 def test_signal_to_the_head_stops_the_run_gracefully(run: Run, number: int, code: int) -> None:
     run.start("--replicas=2")

@@ -217,7 +217,7 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
         pytest.param("diloco", "committed", marks=pytest.mark.tier("long")),
         pytest.param("diloco", "voting giving", marks=pytest.mark.tier("long")),
         pytest.param("local_sgd", "reducing healing", marks=pytest.mark.tier("long")),
-        ("local_sgd", "voting giving"),
+        pytest.param("local_sgd", "voting giving", marks=pytest.mark.tier("long")),
     ],
 )
 def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: str, kill_points: str) -> None:

@@ -30,7 +30,14 @@ def can_sanitize() -> bool:
     return subprocess.run([toolchain.compiler(), *options], capture_output=True, timeout=60).returncode == 0
 
 
-@pytest.mark.parametrize("platform", ["host", pytest.param("cuda", marks=pytest.mark.tier("long")), "rocm"])
+@pytest.mark.parametrize(
+    "platform",
+    [
+        pytest.param("host", marks=pytest.mark.tier("long")),
+        pytest.param("cuda", marks=pytest.mark.tier("long")),
+        "rocm",
+    ],
+)
 def test_random_calls_neither_crash_nor_leak(platform: str) -> None:
     if not can_sanitize():
         pytest.skip("the compiler has no sanitizers")

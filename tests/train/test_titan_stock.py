@@ -58,7 +58,7 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
             2, ("validated", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"
         ),
         pytest.param(1, ("moe", *DILOCO), id="moe", marks=pytest.mark.tier("long")),
-        pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step"),
+        pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step", marks=pytest.mark.tier("long")),
     ],
 )
 def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, ranks, arguments):
@@ -140,7 +140,9 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
     in_fork(workers.assert_final_model, run.folder / "titan" / "final" / "step-3", run.folder / "weights.1.0")
 
 
-@pytest.mark.parametrize("mode", [PER_STEP, ("--sync-steps", "50")], ids=["per-step", "diloco"])
+@pytest.mark.parametrize(
+    "mode", [pytest.param(PER_STEP, marks=pytest.mark.tier("long")), ("--sync-steps", "50")], ids=["per-step", "diloco"]
+)
 @only_0_3
 def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     run = start_run(2, min_replicas=2)
@@ -152,7 +154,7 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     in_fork(workers.assert_final_model, final, run.folder / "weights.1.0")
 
 
-@pytest.mark.parametrize("steps", ["4", "6"], ids=["final", "periodic"])
+@pytest.mark.parametrize("steps", [pytest.param("4", marks=pytest.mark.tier("long")), "6"], ids=["final", "periodic"])
 def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     run = start_run(1)
     options = ("llama", *PER_STEP, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")

@@ -40,10 +40,9 @@ from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.sigterm import SigtermHold
 from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
-from slurm_ft.core.link_transitions import LINK_FAULT, PERMANENT
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.timeouts import HANG_AFTER, startup_limit
+from slurm_ft.core.timeouts import HANG_AFTER, PERMANENT, startup_limit
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
 from slurm_ft.launch.clusters import backend_of
@@ -644,7 +643,7 @@ class Agent:
 
     async def _inject(self, message: Inject) -> str:
         """Returns an error message, or ''."""
-        if message["kind"] == LINK_FAULT:
+        if message["kind"] == "link":
             self._attempt.take_link_down(message.get("seconds") or PERMANENT)
             return ""
         rank = message["rank"]

@@ -7,10 +7,7 @@ from dataclasses import replace
 
 from slurm_ft.core.events import Event, Kind, get_int, get_number
 from slurm_ft.core.state import RANKS_RUN, RunState
-
-LINK_FAULT = "link"
-PERMANENT = 1e9
-"""The seconds of an injected fault that lasts until the job ends. JSON has no infinity."""
+from slurm_ft.core.timeouts import PERMANENT
 
 
 def blamed(state: RunState, hosts: Iterable[str]) -> RunState:
@@ -39,7 +36,7 @@ def _injected(state: RunState, event: Event) -> RunState:
     """Remembers the fault `link`, which outlasts the ranks and the agent of its node."""
     data = event.data
     replica = state.replica_of(event)
-    if replica is None or data.get("kind") != LINK_FAULT or data.get("error"):
+    if replica is None or data.get("kind") != "link" or data.get("error"):
         return state
     index = (get_int(data, "rank") or 0) // replica.ranks_per_host
     ends = dict.fromkeys(replica.hosts[index : index + 1], event.t + (get_number(data, "seconds") or PERMANENT))

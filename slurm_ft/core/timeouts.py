@@ -24,6 +24,8 @@ MIN_STARTUP_TIMEOUT = 120.0
 """The minimum time in seconds that a program gets for imports and for loading its data and model."""
 GPU_RELEASE_TIMEOUT = 30.0
 """The most seconds that a restart waits for the driver to release the GPU memory of the previous ranks."""
+PERMANENT = 1e9
+"""The seconds of an injected fault that lasts until the job ends. JSON has no infinity."""
 
 MAX_JOIN_FRACTION = 0.8
 """Limits the join timeout to this fraction of `quorum_timeout`, so that ranks waiting for a late peer do not fail."""

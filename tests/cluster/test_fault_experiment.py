@@ -7,59 +7,107 @@ from collections import defaultdict
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.run_folder.paths import RunPaths
 from tests.cluster.test_templates import SLURM_FT, Folder
+from tests.event_logs import logged
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.waiting import wait_until
 
-OPTIONS = ("--replicas=2", "--min-replicas=2", "--gpus-per-node=2", "--keeper=both", "--time=30", "--run-dir=run")
+OPTIONS = ("--replicas=2", "--gpus-per-node=2", "--time=30", "--run-dir=run", "--local-run-dir", "--no-wait")
 # The space makes `submit` skip its check of the config, which would import torchtitan once more.
 TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
 
 
-@pytest.mark.tier("long")
-def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path):
-    folder = Folder(devcluster, tmp_path)
-    paths = RunPaths(tmp_path / "run")
-    folder.environ |= emulated_gpu("rocm", driver=True) | {"FAULT_EVERY": "10s"}
-    del folder.environ["HSA_NO_SCRATCH_RECLAIM"]  # the template's profile must set it
+class Experiment:
+    def __init__(self, devcluster, tmp_path):
+        self.folder = Folder(devcluster, tmp_path)
+        self.paths = RunPaths(tmp_path / "run")
+        self.script = tmp_path / "llama3_8b_faults.sbatch"
+        self.folder.environ |= emulated_gpu("rocm", driver=True) | {"FAULT_EVERY": "10s"}
+        del self.folder.environ["HSA_NO_SCRATCH_RECLAIM"]  # the template's profile must set it
+        self.folder.call(SLURM_FT, "templates", "copy", "llama3_8b_faults")
 
-    def events(kind):
-        return [event for event in read_expanded(paths.events) if event.kind is kind] if paths.events.exists() else []
+    def submit(self, *options):
+        self.folder.call(SLURM_FT, "submit", *OPTIONS, *options, "--", self.script.name, *TINY)
 
-    def log(replica, attempt, rank):
-        file = paths.rank_log(replica, attempt, rank)
+    def events(self, kind, replica=None):
+        return logged(self.paths.events, kind, replica)
+
+    def commits(self, replica):
+        return [vote for vote in self.events(Kind.COMMIT, replica) if vote.data["committed"]]
+
+    def log(self, replica, attempt, rank):
+        file = self.paths.rank_log(replica, attempt, rank)
         return file.read_text() if file.exists() else ""
 
-    def wait_for(pattern, *rank):
-        wait_until(lambda: re.search(pattern, log(*rank), re.DOTALL), 400, pattern, lambda: events(Kind.RUN_ENDED))
+    def wait_until(self, condition, what):
+        return wait_until(condition, 400, what, lambda: self.events(Kind.RUN_ENDED))
 
-    folder.call(SLURM_FT, "templates", "copy", "llama3_8b_faults")
-    try:
-        folder.call(
-            SLURM_FT, "submit", *OPTIONS, "--local-run-dir", "--no-wait", "--", "llama3_8b_faults.sbatch", *TINY
-        )
-        wait_for("the sync step failed; retrying.*sum of weights", 0, 1, 0)
-        folder.call(SLURM_FT, "inject", "run", "--replica=1", "--rank=1", "--kind=kill")
-        wait_for("sum of weights", 1, 2, 1)
-        folder.call(SLURM_FT, "stop", "run")
-        wait_until(lambda: events(Kind.RUN_ENDED), 200)
-    finally:
-        if not events(Kind.RUN_ENDED):
-            folder.call("scancel", "--name=llama3_8b_faults")
-    assert len(events(Kind.RANKS_STARTED)) == 3, "only the kill causes a restart"
-    assert events(Kind.SAVE_ENDED)[-1].data["complete"]
-    assert re.search("resuming from (live|snapshot) memory", log(1, 2, 0))
-    for rank in range(2):
-        text = log(0, 1, rank) + log(1, 1, rank) + log(1, 2, rank)
-        sums = defaultdict(list)
-        assert not re.findall(f"{VIOLATION}.*|without the keeper.*|grad_norm: +(?:0.0000|nan)", text)
-        for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", text):
-            sums[commit].append(float(total))
-        assert all(len(set(totals)) == 1 for totals in sums.values()) and max(map(len, sums.values())) == 2
-    # The run gives its --on-event command only 10 s at the end, which a loaded machine can exceed.
-    on_event = re.search("--on-event='(.*)'", (tmp_path / "llama3_8b_faults.sbatch").read_text())[1]
-    assert json.dumps(on_event) in paths.spec.read_text()
-    folder.call("env", f"SLURM_FT_RUN={paths.root}", "sh", "-c", on_event)
-    assert "comm-abort" in (paths.root / "report.html").read_text()
+    def wait_for(self, pattern, *rank):
+        self.wait_until(lambda: re.search(pattern, self.log(*rank), re.DOTALL), pattern)
+
+    def stop(self):
+        self.folder.call(SLURM_FT, "stop", "run")
+        wait_until(lambda: self.events(Kind.RUN_ENDED), 200)
+
+    def assert_equal_weights(self):
+        attempts = [(start.replica, start.data["attempt"]) for start in self.events(Kind.RANKS_STARTED)]
+        for rank in range(2):
+            text = "".join(self.log(*attempt, rank) for attempt in attempts)
+            sums = defaultdict(list)
+            assert not re.findall(f"{VIOLATION}.*|without the keeper.*|grad_norm: +(?:0.0000|nan)", text)
+            for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", text):
+                sums[commit].append(float(total))
+            assert all(len(set(totals)) == 1 for totals in sums.values()) and max(map(len, sums.values())) == 2
+
+    def report(self):
+        """The run gives its --on-event command only 10 s at the end, which a loaded machine can exceed."""
+        on_event = re.search("--on-event='(.*)'", self.script.read_text())[1]
+        assert json.dumps(on_event) in self.paths.spec.read_text()
+        self.folder.call("env", f"SLURM_FT_RUN={self.paths.root}", "sh", "-c", on_event)
+        return (self.paths.root / "report.html").read_text()
+
+
+@pytest.fixture
+def experiment(devcluster, tmp_path):
+    experiment = Experiment(devcluster, tmp_path)
+    yield experiment
+    if not experiment.events(Kind.RUN_ENDED):
+        experiment.folder.call("scancel", "--name=llama3_8b_faults")
+
+
+def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
+    def has_returned_to_a_peer_that_went_on(failure):
+        replica = failure.replica
+        attempt = failure.data["attempt"] + 1
+        sources = [e.data.get("source") for e in experiment.events(Kind.PHASE, replica) if e.data["attempt"] == attempt]
+        own = {vote.data["step"]: vote.data["attempt"] for vote in experiment.commits(replica)}
+        returned_at = min((step for step in own if own[step] == attempt), default=0)
+        peers = {vote.data["step"] for vote in experiment.commits(1 - replica)}
+        return "peer" in sources and {returned_at - 1, returned_at} <= peers and returned_at - 1 not in own
+
+    experiment.submit("--min-replicas=1")
+    experiment.wait_until(
+        lambda: any(map(has_returned_to_a_peer_that_went_on, experiment.events(Kind.RANK_FAILED))), "a replica returns"
+    )
+    experiment.stop()
+    assert {event.data["kind"] for event in experiment.events(Kind.INJECTED)} == {"replica-abort"}
+    assert len(experiment.events(Kind.RANKS_STARTED)) <= 2 + len(experiment.events(Kind.INJECTED))
+    experiment.assert_equal_weights()
+    report = experiment.report()
+    assert "training replicas over time" in report and "loss over time" in report
+
+
+@pytest.mark.tier("long")
+def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(experiment):
+    experiment.folder.environ["FAULT"] = "comm-abort"
+    experiment.submit("--min-replicas=2", "--keeper=both")
+    experiment.wait_for("the sync step failed; retrying.*sum of weights", 0, 1, 0)
+    experiment.folder.call(SLURM_FT, "inject", "run", "--replica=1", "--rank=1", "--kind=kill")
+    experiment.wait_for("sum of weights", 1, 2, 1)
+    experiment.stop()
+    assert len(experiment.events(Kind.RANKS_STARTED)) == 3, "only the kill causes a restart"
+    assert experiment.events(Kind.SAVE_ENDED)[-1].data["complete"]
+    assert re.search("resuming from (live|snapshot) memory", experiment.log(1, 2, 0))
+    experiment.assert_equal_weights()
+    assert "comm-abort" in experiment.report()

@@ -1,0 +1,61 @@
+"""Real replicas keep the newest state, and write one final model. tests/virtual searches the variants."""
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from tests.local import replicated
+
+pytest.importorskip("torchft")
+
+TWO_RESTART_AND_ONE_IS_LATE = """
+def after_step(step):
+    if (step, ATTEMPT) == (10, 1):
+        Path(f"arrived-{REPLICA}").touch()
+        for replica in range(3):
+            wait_for(f"arrived-{replica}")
+        wait_for("evaluated") if REPLICA == 2 else os.kill(os.getpid(), 9)
+    if (step, REPLICA) == (29, 0):
+        wait_for("final/.metadata")
+"""
+
+FIRST_WRITER_FAILS = """
+from slurm_ft.train.recovery.checkpoint_writer import ReplacingWriter
+
+def write_data(*arguments, write=ReplacingWriter.write_data):
+    if RANK == 1 and not os.path.exists("has-failed"):
+        Path("has-failed").touch()
+        FAULT
+    return write(*arguments)
+
+ReplacingWriter.write_data = write_data
+"""
+
+
+def test_neither_restarted_nor_late_replicas_repeat_a_step(run):
+    replicated.start(run, "--replicas=3", "--save-every=6", steps=30, hooks=TWO_RESTART_AND_ONE_IS_LATE)
+    assert run.wait_until(lambda: run.events(Kind.HELD_BACK, 2), 200)[0].data["replicas"] == [0, 1]
+    (run.folder / "evaluated").touch()
+    assert run.ended()[0] == 0
+    results = {
+        (vote.data["step"], vote.data["quorum_id"]) for vote in run.events(Kind.COMMIT) if vote.data["committed"]
+    }
+    assert sorted(step for step, _ in results) == list(range(30))
+    assert len([event for event in run.events(Kind.CHECKPOINT_STARTED) if event.data.get("final")]) == 1
+    replicated.assert_trained(run.folder / "final", 30)
+
+
+def test_the_next_replica_writes_the_model_when_a_rank_of_the_writer_is_killed(run):
+    hooks = FIRST_WRITER_FAILS.replace("FAULT", "os.kill(os.getpid(), 9)")
+    replicated.start(run, "--replicas=2", "--ranks-per-node=2", steps=5, hooks=hooks)
+    assert run.ended()[0] == 0
+    assert sorted(event.replica for event in run.events(Kind.CHECKPOINT_STARTED)) == [0, 1]
+    replicated.assert_trained(run.folder / "final", 5)
+
+
+@pytest.mark.tier("long")
+def test_a_failed_write_releases_all_replicas(run):
+    (run.folder / "may-fail").touch()
+    hooks = FIRST_WRITER_FAILS.replace("FAULT", "raise OSError(122, 'Disk quota exceeded')")
+    replicated.start(run, "--replicas=2", "--ranks-per-node=2", steps=5, hooks=hooks)
+    code, log = run.ended()
+    assert code == 1 and "the final checkpoint is missing" in log and "Disk quota exceeded" in log

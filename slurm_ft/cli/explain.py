@@ -52,7 +52,7 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
     queue = "" if run_status.started is not None else describe_job(paths, run_status)
     shown = explain.lines(explained, reading.status, ledger, alive, queue)
     shown += unhealthy_node_lines(ledger.state.unhealthy_nodes, reading.status.cluster)
-    shown += explain.lost_host_lines(ledger.state.lost, run_status.ended is None and not ledger.state.is_mesh)
+    shown += explain.lost_host_lines(ledger.state, run_status.ended is None and not ledger.state.is_mesh)
     if not ledger.state.is_mesh:  # it has no use for most of the options
         shown += ["", *policy_view.lines(policy, ledger, used)] if with_policy else []
         shown += policy_view.warning_lines(policy, ledger, used)

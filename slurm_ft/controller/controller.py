@@ -117,7 +117,7 @@ class Controller:
         self.tasks = Tasks(crash)
         self.files = IOThread("files")
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
-        self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock)
+        self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock, run_dir=str(paths.root))
         self.peers = Peers(server, heartbeat_interval(self._agent_count))
         launcher.note = self.supervisor.note
 

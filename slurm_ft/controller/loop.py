@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from slurm_ft.controller.save_requests import save_request
-from slurm_ft.core import actions, decide, move_decisions, phases
+from slurm_ft.core import actions, decide, move_decisions, phases, run_end
 from slurm_ft.core.commits import OpenCommits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_state import Method
@@ -57,13 +57,18 @@ class Effects(Protocol):
 
 
 class Supervisor:
-    """Holds the run's state and acts on it. `write` persists an event.
+    """Holds the run's state and acts on it. `write` persists an event. `run_dir` names the run in advice.
 
     If the effects themselves depend on the Supervisor, pass None and set `effects` afterwards.
     """
 
     def __init__(
-        self, policy: Policy, effects: Effects | None, write: Callable[[Event], None], clock: Callable[[], float]
+        self,
+        policy: Policy,
+        effects: Effects | None,
+        write: Callable[[Event], None],
+        clock: Callable[[], float],
+        run_dir: str = "RUN",
     ) -> None:
         self.state = RunState()
         self.commits = OpenCommits()
@@ -78,6 +83,7 @@ class Supervisor:
         self._policy = policy
         self._write = write
         self._clock = clock
+        self._run_dir = run_dir
         if effects is not None:
             self.effects = effects
 
@@ -170,8 +176,9 @@ class Supervisor:
         match action:
             case actions.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)
-            case actions.TakeSpare(replica, bad, spare, trial):
-                self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial))
+            case actions.TakeSpare(replica, bad, spare, trial, lender):
+                loan = {} if lender is None else {"lender": lender}
+                self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial), **loan)
             case actions.GiveUpState(replica, step, why):
                 self.record(Kind.STATE_GIVEN_UP, replica, step=step, why=why)
             case actions.DropAgent(replica, host):
@@ -184,6 +191,8 @@ class Supervisor:
                 self.record(Kind.QUORUM_LOWERED)
             case actions.Park(replica, why):
                 self.record(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
+            case actions.Strand(replica, why):
+                self.record(Kind.STRANDED, replica, why=why, **self._advice(self.state.replicas[replica]))
             case actions.Delay(replica, until, why):
                 self.record(Kind.DELAYED, replica, until=until, why=why)
             case actions.StartRanks(replica, attempt, level, free):
@@ -193,7 +202,9 @@ class Supervisor:
                 self.effects.clear_ranks(self.state.replicas[replica])
             case actions.EndStep(replica, then, why, grace, reason):
                 before = self.state.replicas[replica]
-                self.record(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why, reason_code=reason)
+                ending = {"step": before.step, "then": str(then), "why": why, "reason_code": reason}
+                advice = self._advice(before) if then is State.FAILED else {}
+                self.record(Kind.STEP_ENDING, replica, **ending, **advice)
                 if before.pid is not None:
                     self.effects.end_step(before, grace)
             case actions.EndSave(id, outcome):
@@ -202,6 +213,9 @@ class Supervisor:
                 self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=reason)
             case _:
                 self._perform_move(action)
+
+    def _advice(self, leaving: Replica) -> dict[str, object]:
+        return _nonempty(advice=run_end.how_to_regrow(leaving, self.state, self._policy, self._run_dir))
 
     def _perform_move(self, action: move_decisions.Action) -> None:
         match action:

@@ -22,12 +22,16 @@ class LaunchStep:
 
 @dataclass(frozen=True)
 class TakeSpare:
-    """Replace a bad node with a spare node. The replica has no job step at this point."""
+    """Replace a bad node with a spare node. The replica has no job step at this point.
+
+    `lender` is the parked replica that has the spare, if any. It gets the bad node in exchange.
+    """
 
     replica: int
     bad: str
     spare: str
     trial: bool = False
+    lender: int | None = None
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,14 @@ class LowerQuorum:
 @dataclass(frozen=True)
 class Park:
     """Make the replica wait for its missing node, because no spare node is left."""
+
+    replica: int
+    why: str
+
+
+@dataclass(frozen=True)
+class Strand:
+    """Tell the user that the run continues without a parked replica, whose nodes will not return."""
 
     replica: int
     why: str
@@ -130,6 +142,7 @@ Action = (
     | TakeSpare
     | GiveUpState
     | Park
+    | Strand
     | Delay
     | StartRanks
     | ClearRanks

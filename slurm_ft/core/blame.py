@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from slurm_ft.core import known_errors, repeated_failures, restart_levels, resumes
+from slurm_ft.core import known_errors, lending, repeated_failures, restart_levels, resumes
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy, Situation
 from slurm_ft.core.spec import Policy
@@ -23,6 +23,7 @@ class Suspect(NamedTuple):
 
 def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tuple[Remedy, str]:
     """Returns the remedy for the replica's last failure, and the node that a spare would replace."""
+    state = lending.with_loans(now, replica, state, policy)
     failure = replica.failure
     outage = replica.outage
     # Without a spare it makes no difference which node is to blame.
@@ -58,7 +59,7 @@ def node_is_missing(replica: Replica, policy: Policy) -> bool:
 def _bad_node(now: float, replica: Replica, state: RunState, policy: Policy) -> str:
     """Returns a node of the replica against which there is evidence, and not only a suspicion; or ''."""
     if node_is_missing(replica, policy):
-        return replica.suspects[0]
+        return lending.next_to_replace(replica, state)
     failure = replica.failure
     if failure and (failure.cause == known_errors.GPU or failure.nonfinite) and failure.host in replica.hosts:
         return failure.host

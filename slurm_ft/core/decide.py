@@ -9,6 +9,7 @@ This module starts and stops replicas, and leaves these questions to others:
 
     restart_decisions.py    whether and how a failed replica restarts
     missing_nodes.py        how long to wait for a node that is unreachable or down
+    lending.py              which nodes a parked replica takes, and when it lends its own
     run_end.py              when the run ends, and with which exit code
     move_decisions.py       when a healthy replica leaves a drained, slow or unwanted node
 """
@@ -18,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from slurm_ft.core import missing_nodes, move_decisions, restart_decisions, run_end, saves
+from slurm_ft.core import lending, missing_nodes, move_decisions, restart_decisions, run_end, saves
 from slurm_ft.core.actions import (
     Action,
     Choice,
@@ -56,6 +57,9 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
     if give_up := restart_decisions.give_up_state(now, for_recovery, policy):
         return [give_up], {give_up.replica: give_up.why}
     why_end = run_end.why_run_must_end(now, for_recovery, policy)
+    needs_replicas = not why_end and not state.training_is_finished
+    if needs_replicas and (take := lending.fill_parked(now, for_recovery, policy)):
+        return [take], {take.replica: f"spare node {take.spare} replaces {take.bad}"}
     actions, reasons = _supervise(now, for_recovery, policy, why_end)
     move, move_reasons = move_decisions.decide(now, state, policy, stopping=bool(why_end))
     if move:
@@ -147,6 +151,8 @@ def _choose_for_all(now: float, state: RunState, policy: Policy, why_end: str) -
         reasons[replica.id] = reason
         if action is not None:
             actions.append(action)
+            if isinstance(action, TakeSpare | DropAgent) and state.parked:
+                break  # the next call sees which nodes are left to borrow
             state = _reserve_spares(state, replica, action)
     return actions, reasons
 

@@ -49,6 +49,7 @@ class Kind(StrEnum):
     HOST_REPLACED = "host_replaced"
     DELAYED = "delayed"
     PARKED = "parked"
+    STRANDED = "stranded"  # the nodes that a parked replica lacks will not return
     HOST_RETURNED = "host_returned"
     HOST_REMOVED = "host_removed"
     HOST_PLACED = "host_placed"  # Kubernetes has scheduled the pod of a logical node

@@ -35,6 +35,8 @@ def spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     spare = event.data["spare"]
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
     state = move_transitions.reclaim(state, spare)
+    if "lender" in event.data:
+        state = state.with_replica(_after_loan(state.replicas[event.data["lender"]], lent=spare, bad=bad))
     if event.data.get("planned"):
         return _end_straggler(move_transitions.spare_taken(state, event), bad, event.t)
     if bad == spare or before.state is State.PARKED:  # in `lost` since parking, unless it has returned
@@ -51,6 +53,16 @@ def spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
         suspected_of=suspected_of,
     )
     return replace(state, lost={**state.lost, bad: entry})
+
+
+def _after_loan(lender: Replica, lent: str, bad: str) -> Replica:
+    """The lender waits for the bad node in place of the one that it has lent."""
+    return replace(
+        lender,
+        hosts=tuple(bad if host == lent else host for host in lender.hosts),
+        suspects=(*lender.suspects, bad),
+        untested=tuple(host for host in lender.untested if host != lent),
+    )
 
 
 def make_spare(state: RunState, host: str) -> RunState:

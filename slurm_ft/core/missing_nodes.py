@@ -1,13 +1,13 @@
 """Decides how long a replica waits for a node that is unreachable or down.
 
 There are two waits. While a node is *unreachable*, the ranks keep running, because they hold the training state and the
-network may recover. Once the job step is gone and no spare is left, the replica is *parked* until a node returns.
-If none does, `lacking` tells run_end.py that other nodes would cure the failure.
+network may recover. Once the job step is gone and no spare is left, the replica is *parked* until a node returns or
+lending.py finds one. Otherwise, `lacking` tells run_end.py that other nodes would cure the failure.
 """
 
 from __future__ import annotations
 
-from slurm_ft.core import holders, known_errors
+from slurm_ft.core import holders, known_errors, lending
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 
@@ -48,8 +48,8 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
     if is_synced_with_peers and holders.is_last_holder(replica, state):
         return True  # a spare would have no peer to heal from
     # Without enough spares, stopping the ranks gains nothing.
-    reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL)
-    return len(state.spares) - reserved < len(replica.unreachable)
+    reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL | {State.PARKED})
+    return len(lending.with_loans(now, replica, state, policy).spares) - reserved < len(replica.unreachable)
 
 
 def reconnect_deadline(replica: Replica, state: RunState, policy: Policy) -> float:
@@ -82,6 +82,33 @@ def may_park(now: float, replica: Replica, state: RunState, policy: Policy) -> b
 def _is_awaited(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
     """Returns whether it is worth pausing the run for the replica's missing nodes."""
     in_time = replica.outage is not None and now - replica.outage.first < policy.outage_timeout
-    away = {host for host, lost in state.lost.items() if lost.away}
-    may_return = {*replica.suspects, *away} - state.removed
+    may_return = {host for host in (*replica.suspects, *state.lost) if not state.is_gone(host)}
     return in_time and len(may_return) + len(state.spares) >= len(replica.suspects)
+
+
+def is_stranded(replica: Replica, state: RunState) -> bool:
+    """Returns whether a parked replica would stay incomplete even if every node returned that still can."""
+    gone = sum(map(state.is_gone, replica.suspects))
+    if not gone:
+        return False
+    awaited = {host for other in state.parked for host in other.suspects}
+    future_spares = {host for host in (*state.spares, *state.lost) if not state.is_gone(host)} - awaited
+    return len(future_spares) < gone
+
+
+def describe_wait(replica: Replica, state: RunState) -> str:
+    """Says what will become of each node that a parked replica lacks."""
+
+    def fate(host: str) -> str:
+        if host in state.removed:
+            return "Slurm has removed {} from the job"
+        if state.is_gone(host):
+            return "the run no longer uses {}"
+        if host in state.bad_links:
+            return "{} will be tried again later, in case the link has recovered"
+        return "the replica waits for {}"
+
+    groups: dict[str, list[str]] = {}
+    for host in replica.suspects:
+        groups.setdefault(fate(host), []).append(host)
+    return "; ".join(text.format(", ".join(hosts)) for text, hosts in groups.items())

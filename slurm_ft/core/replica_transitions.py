@@ -322,10 +322,16 @@ def _parked(replica: Replica, event: Event) -> Replica:
     return replica.to(State.PARKED, event.t, why=str(event.data.get("why", "")))
 
 
+def _stranded(replica: Replica, event: Event) -> Replica:
+    return replace(replica, is_stranded=True)
+
+
 def _host_replaced(replica: Replica, event: Event) -> Replica:
     """Swaps in a spare node and resets the failure streak. A planned move is no restart."""
     bad = event.data["bad"]
     spare = str(event.data["spare"])
+    # If the launch fails, a borrowed node is no more suspect than the replica's own.
+    untested = () if "lender" in event.data else (spare,)
     return replace(
         replica,
         hosts=tuple(spare if host == bad else host for host in replica.hosts),
@@ -333,7 +339,7 @@ def _host_replaced(replica: Replica, event: Event) -> Replica:
         streak=0,
         restarts=replica.restarts if event.data.get("planned") else (*replica.restarts, (event.t, SPARE)),
         unreachable={host: t for host, t in replica.unreachable.items() if host != bad},
-        untested=(*_without(replica.untested, bad), spare),
+        untested=(*_without(replica.untested, bad), *untested),
         trials={**replica.trials, spare: event.t} if event.data.get("trial") else replica.trials,
     )
 
@@ -341,7 +347,7 @@ def _host_replaced(replica: Replica, event: Event) -> Replica:
 def _unparked(replica: Replica, event: Event) -> Replica:
     """Swaps in a spare node, and unparks the replica if no other node is missing."""
     replaced = _host_replaced(replica, event)
-    return replaced if replaced.suspects else replaced.to(State.PENDING, event.t, why="")
+    return replaced if replaced.suspects else replaced.to(State.PENDING, event.t, why="", is_stranded=False)
 
 
 # --- The table -------------------------------------------------------------------------------------------------------
@@ -371,7 +377,7 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
         Kind.PARKED: _parked,
         **_END,
     },
-    State.PARKED: {Kind.HOST_REPLACED: _unparked, **_END},
+    State.PARKED: {Kind.HOST_REPLACED: _unparked, Kind.STRANDED: _stranded, **_END},
     State.LAUNCHING: {
         **_WITH_A_STEP,
         Kind.AGENT_JOINED: _agent_joined,

@@ -5,7 +5,8 @@
    give their memory back.
 3. blame.py sums up what is known about the failure, and restart_levels.py picks the cheapest remedy within the budgets:
    in place, in a new job step, or on a spare node.
-4. A replica that lacks a node and has no spare is parked for as long as missing_nodes.py allows.
+4. A replica that lacks a node and has no spare is parked for as long as missing_nodes.py allows. Its other nodes
+   then serve as spares (lending.py).
 5. If nothing else is left and the state that it resumes from may be the cause, that state is given up, once.
 6. A replica without a remedy is given up. run_end.py decides what that means for the run.
 
@@ -14,7 +15,7 @@ A restart takes several calls, because each returns one action and the next sees
 
 from __future__ import annotations
 
-from slurm_ft.core import blame, missing_nodes
+from slurm_ft.core import blame, lending, missing_nodes
 from slurm_ft.core.actions import (
     Choice,
     ClearRanks,
@@ -24,7 +25,7 @@ from slurm_ft.core.actions import (
     LaunchStep,
     Park,
     StartRanks,
-    TakeSpare,
+    Strand,
 )
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy
@@ -44,7 +45,7 @@ def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Cho
         case State.CLEARING if replica.jit.writing or now < _clearing_deadline(replica, policy):
             return None, "waiting for the remaining ranks to exit"
         case State.PARKED:
-            return _unpark(now, replica, state, policy)
+            return _stay_parked(now, replica, state, policy)
     return _apply_remedy(now, replica, state, policy)
 
 
@@ -103,8 +104,8 @@ def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy)
     if cannot_restart:
         return Park(replica.id, what), what
     if remedy.level == SPARE:
-        spare = state.good_spare or state.spares[0]
-        return TakeSpare(replica.id, bad_host, spare, remedy.trial), f"{what}; spare node {spare} replaces {bad_host}"
+        take = lending.take_spare(replica, bad_host, lending.with_loans(now, replica, state, policy), remedy.trial)
+        return take, f"{what}; spare node {take.spare} replaces {bad_host}"
     return _restart_by_step(now, replica, policy, remedy, what)
 
 
@@ -148,18 +149,16 @@ def _give_up(replica: Replica, state: RunState, policy: Policy, why: str) -> Cho
     return EndStep(replica.id, State.FAILED, why, policy.kill_grace, reason), why
 
 
-def _unpark(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
-    if state.spares and replica.suspects:
-        # A node that has returned is a spare. If it is one of this replica's, it takes its own place again.
-        returned = next((host for host in state.spares if host in replica.suspects), None)
-        spare = returned or state.good_spare or state.spares[0]
-        bad_host = returned or replica.suspects[0]
-        return TakeSpare(replica.id, bad_host, spare), f"spare node {spare} replaces {bad_host}"
+def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
+    """Applies unless `lending.fill_parked` has a node for a replica."""
     if not missing_nodes.may_park(now, replica, state, policy):
         return _give_up(replica, state, policy, f"{replica.why}; the missing node did not return")
 
-    waits = f"{replica.why}; no spare node is left, so the replica waits for {', '.join(replica.suspects)}"
+    shortage = "too few spare nodes are left" if state.spares else "no spare node is left"
+    lack = f"{shortage}, and {missing_nodes.describe_wait(replica, state)}"
+    waits = f"{replica.why}; {lack}"
     active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)
-    if active >= policy.min_replicas:
-        return None, f"{waits} while the other replicas continue"
-    return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"
+    if active < policy.min_replicas:
+        return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"
+    is_news = not replica.is_stranded and missing_nodes.is_stranded(replica, state)
+    return Strand(replica.id, lack) if is_news else None, f"{waits}; the other replicas continue"

@@ -6,11 +6,13 @@ all finish.
 
 from __future__ import annotations
 
+import shlex
+
 from slurm_ft.core import blame, missing_nodes
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN
 
@@ -30,6 +32,20 @@ def why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
         why = f"only {left} of {total} replicas are left and --min-replicas is {policy.min_replicas}"
         return _final_refusal(state) or (why if total > 1 else state.replicas[0].why or why)
     return ""
+
+
+def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: str) -> str:
+    """Returns how to get back a replica that is out for the rest of the job, or '' if the run ends anyway."""
+    others = [other for other in state.replicas if other.id != leaving.id and not other.is_given_up]
+    left = [other for other in others if other.state is not State.PARKED]
+    continues = len(left) >= policy.min_replicas and any(other.state not in FINAL for other in left)
+    if not continues or state.stop or state.training_is_finished:
+        return ""
+    folder = shlex.quote(run_dir)
+    return (
+        f"to continue at full size, save and end the run with `slurm-ft stop {folder}`, "
+        f"then submit it again with `--run-dir {folder}`"
+    )
 
 
 def why_left_behind(now: float, replica: Replica, state: RunState, policy: Policy) -> str:

@@ -176,6 +176,7 @@ class Replica:
         step_to_skip: The training step of that state, until the replica has resumed from another one or made progress.
         awaits_keepers: After an OOM kill, its failure is not judged until the keepers have given their memory back.
         was_excused: Whether a failure was put down to that memory. Only one is, so that free restarts cannot loop.
+        is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
     """
 
     id: int
@@ -220,6 +221,7 @@ class Replica:
     step_to_skip: int | None = None
     awaits_keepers: bool = False
     was_excused: bool = False
+    is_stranded: bool = False
 
     @property
     def ranks(self) -> int:
@@ -239,6 +241,11 @@ class Replica:
     def complete(self) -> bool:
         """Whether the agents of all its nodes are ready for the next attempt."""
         return len(self.agents) == len(self.hosts)
+
+    @property
+    def missing(self) -> frozenset[str]:
+        """Its nodes that are suspect or unreachable."""
+        return frozenset((*self.suspects, *self.unreachable))
 
     @property
     def is_donor(self) -> bool:
@@ -484,6 +491,14 @@ class RunState:
     def good_spare(self) -> str:
         """The first spare that has not been found bad, or ''."""
         return next((host for host in self.spares if host not in self.faulty and host not in self.bad_links), "")
+
+    @property
+    def parked(self) -> list[Replica]:
+        return [replica for replica in self.replicas if replica.state is State.PARKED]
+
+    def is_gone(self, host: str) -> bool:
+        """Returns whether it is pointless to wait for a node: Slurm has removed it, or it was replaced as bad."""
+        return host in self.removed or (host in self.lost and not self.lost[host].away)
 
     def replica_of(self, event: Event) -> Replica | None:
         """Returns None for an event of the whole run, or of a replica that this session does not have."""

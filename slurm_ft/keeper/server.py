@@ -118,6 +118,8 @@ def handle_request(
     wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
     if operation == "get":
         claim = packet.get("claim") is True
+        if claim:
+            store.drop_other_replicas(name)
         if claim and replicator is not None:  # the replica has restarted, perhaps because a neighbor was lost
             replicator.forget_neighbors()
         entry, owner = store.get(name, pid, claim, wait)

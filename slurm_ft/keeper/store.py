@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import stat
 import threading
 import time
@@ -16,6 +17,8 @@ from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.syscalls import ProcessHandle, memfd_create, seal_size
 
 ALLOCATION_CHUNK_BYTES = 256 << 20
+RANK_ENTRY = re.compile(r"(?P<replica>\d+)-\d+(\..*)?")
+"""The name of a rank's own entry, as opposed to a copy from another node."""
 
 
 class Owner:
@@ -160,6 +163,21 @@ class MemoryStore:
             self._check_owner(name, pid)
             if self._entries.pop(name, None) is None:
                 raise EntryNotFound(f"the keeper has no entry named {name}")
+
+    def drop_other_replicas(self, claimed: str) -> None:
+        """Frees the memory that a replica has left on a lent node, for the rank that claims the entry `claimed`.
+
+        Live state would otherwise fill the GPU. Snapshots that have a place in storage stay, to be written there.
+        """
+        if (claimant := RANK_ENTRY.fullmatch(claimed)) is None:
+            return
+        with self._lock:
+            for name, entry in list(self._entries.items()):
+                rank = RANK_ENTRY.fullmatch(name)
+                is_foreign = rank is not None and rank["replica"] != claimant["replica"]
+                may_be_stored = os.path.isabs(str(entry.meta.get(TRAINING, "")))  # the folder of a journal
+                if is_foreign and not may_be_stored and entry.owner.has_exited():
+                    del self._entries[name]
 
     def names(self) -> Packet:
         """Returns each entry's size and owner for diagnostics. Metadata is omitted so that it fits in one packet."""

@@ -22,7 +22,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.root_cause import STOP_WINDOW
 from slurm_ft.core.srun_errors import NODE_FAILURE
-from slurm_ft.core.state import Replica, RunState
+from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.node_records.record import (
     DAY,
@@ -180,6 +180,8 @@ class Job:
                 yield node, Cause.NODE_LOST
             case Kind.STEP_EXITED:
                 yield from ((name, Cause.NODE_LOST) for name in NODE_FAILURE.findall(str(event.data.get("what", ""))))
+            case Kind.HOST_REPLACED if before is not None and before.state is State.PARKED:
+                pass  # the node was judged when it failed, perhaps in another replica
             case Kind.HOST_REPLACED if before is not None and event.data["bad"] in before.suspects:
                 yield str(event.data["bad"]), Cause.NODE_LOST
             case Kind.PARKED if before is not None:

@@ -103,7 +103,7 @@ class EventFormatter:
     def _parts(self, event: Event, message: str | None) -> list[str]:
         """Of a statement of protection, only the lines that have changed are shown."""
         if event.kind is not Kind.PROTECTION:
-            return [message or ""]
+            return [message or "", str(event.data.get("advice", ""))]
         shown = self._statement
         self._statement = lines_of(event.data)
         return [line for line in self._statement if line not in shown]

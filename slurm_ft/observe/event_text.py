@@ -103,6 +103,12 @@ def _step_ending(data: Data) -> str:
     return f"{action}: {data.get('why', NO_REASON)}"
 
 
+def _host_replaced(data: Data) -> str:
+    spare = data.get("spare", "?")
+    node = f"{spare} of the parked replica {data['lender']}" if "lender" in data else f"spare node {spare}"
+    return f"{node} replaces {data.get('bad', '?')}"
+
+
 def _step_exited(data: Data) -> str:
     code = data.get("code")
     why = f": {data['what']}" if code in (EXIT_LAUNCH, None) and data.get("what") else ""
@@ -247,7 +253,8 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.CUT_OFF: _cut_off,
     Kind.STEP_ENDING: _step_ending,
     Kind.STEP_EXITED: _step_exited,
-    Kind.HOST_REPLACED: lambda data: f"spare node {data.get('spare', '?')} replaces {data.get('bad', '?')}",
+    Kind.HOST_REPLACED: _host_replaced,
+    Kind.STRANDED: lambda data: f"the run continues without this replica: {data.get('why', NO_REASON)}",
     Kind.PARKED: lambda data: f"waiting for {hostlist(data.get('hosts', []))}: {data.get('why', '')}",
     Kind.DELAYED: lambda data: f"restart delayed until {_time_of_day(data.get('until'))}: {data.get('why', '')}",
     Kind.HOST_UNFIT: lambda data: f"{data.get('host', '?')} failed its health check: {data.get('what', '?')}",

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from slurm_ft.core import lending, missing_nodes
 from slurm_ft.core.events import Event
 from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Policy
@@ -62,9 +63,10 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
         return f"they are stopped when it is complete, or after {policy.jit_timeout:g} s without progress"
     if r.state in RANKS_RUN:
         return f"if a rank fails, {_next_restart(now, r, policy, state)}"
+    if r.state is State.PARKED:
+        return _after_parking(r, state)
     return {
         State.PENDING: "its job step launches on the same nodes",
-        State.PARKED: "a new job step launches when its node returns or a spare node is available",
         State.LAUNCHING: f"its ranks start when all agents have connected, within {policy.launch_timeout:g} s",
         State.READY: "its ranks start",
         State.BROKEN: "its remaining processes are killed, then its ranks restart",
@@ -75,6 +77,15 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     }.get(r.state, "")
 
 
+def _after_parking(replica: Replica, state: RunState) -> str:
+    if missing_nodes.is_stranded(replica, state):
+        return "it runs again in the next job. For that, `slurm-ft stop` the run and submit it with the same --run-dir"
+    if any(map(state.is_gone, replica.suspects)):
+        return "a new job step launches when enough spare nodes are available"
+    returns = "is tried again" if state.bad_links.keys() >= set(replica.suspects) else "returns"
+    return f"a new job step launches when its node {returns} or a spare node is available"
+
+
 def _next_restart(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     for level, budget, description in (
         (IN_PLACE, policy.in_place, "it restarts in place"),
@@ -83,7 +94,8 @@ def _next_restart(now: float, r: Replica, policy: Policy, state: RunState) -> st
         count = used(now, r.restarts, level, budget, r.progressed)
         if count < budget.restarts:
             return f"{description} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
-    has_spare = r.ever_joined and any(host not in state.unhealthy for host in state.spares)
+    spares = lending.with_loans(now, r, state, policy).spares
+    has_spare = r.ever_joined and any(host not in state.unhealthy for host in spares)
     return f"{'a spare node replaces its node' if has_spare else 'it is given up'}: all restarts are used up"
 
 
@@ -147,13 +159,19 @@ def _state_line(item: Explained, names_replica: bool) -> str:
     return text.clean(f"{subject} is {item.state}: {item.reason}{next_action}")
 
 
-def lost_host_lines(lost: Mapping[str, LostHost], is_probed: bool = True) -> list[str]:
+def lost_host_lines(state: RunState, is_probed: bool = True) -> list[str]:
+    def outlook(host: str) -> str:
+        if host in state.removed:
+            return "; Slurm has removed it from the job, to which it cannot return"
+        if state.is_gone(host) or not is_probed:
+            return ""
+        if host in state.bad_links:
+            return "; it is tried again later, in case its link has recovered"
+        return "; it is probed periodically and becomes a spare node if it recovers"
+
     return [
-        text.clean(
-            f"{host} has been out of use since {text.iso(loss.t)}: {loss.why}"
-            + ("; it is probed periodically and becomes a spare node if it recovers" if loss.away and is_probed else "")
-        )
-        for host, loss in sorted(lost.items())
+        text.clean(f"{host} has been out of use since {text.iso(loss.t)}: {loss.why}{outlook(host)}")
+        for host, loss in sorted(state.lost.items())
     ]
 
 

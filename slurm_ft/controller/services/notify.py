@@ -47,9 +47,12 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
     replica = event.replica
     match event.kind:
         case Kind.STEP_ENDING if data["then"] == State.FAILED:
-            duplicate = replica is not None and before.replicas[replica].then is State.FAILED
+            known = before.replica_of(event)
+            duplicate = known is not None and (known.then is State.FAILED or known.is_stranded)
             when = " in this job" if get_reason(data) is Reason.NODES_LOST else ""
-            return None if duplicate else ("given_up", f"replica {replica} will not be restarted{when}: {data['why']}")
+            return None if duplicate else _given_up(event, f"replica {replica} will not be restarted{when}")
+        case Kind.STRANDED:
+            return _given_up(event, f"the run continues without replica {replica}")
         case Kind.HOST_REPLACED if data["bad"] != data["spare"]:
             return "spare_used", f"spare node {data['spare']} replaces {data['bad']} in replica {replica}"
         case Kind.HOST_SLOW:
@@ -61,6 +64,12 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
         case Kind.RUN_ENDED:
             return "ended", f"the run has ended with exit code {data['code']}: {data['why']}"
     return None
+
+
+def _given_up(event: Event, headline: str) -> tuple[str, str]:
+    """Shortens a long cause, so that the advice is not cut off."""
+    advice = f"; {event.data['advice']}" if "advice" in event.data else ""
+    return "given_up", f"{headline}: {event.data['why']}"[: max(0, MAX_MESSAGE_LENGTH - len(advice))] + advice
 
 
 class Notifier:

@@ -156,7 +156,7 @@ def link_backoff(failures: int) -> float:
 def _lacks_host(replica: Replica, state: RunState) -> bool:
     """Returns whether the replica misses a node of which it is not known yet that Slurm has removed it."""
     if replica.state is State.PARKED:
-        return not state.removed.issuperset(replica.suspects)
+        return not all(map(state.is_gone, replica.suspects))
     if replica.state in (State.PENDING, State.LAUNCHING):
         return replica.launch_failed
     return replica.state in RANKS_RUN and bool(replica.unreachable)

@@ -1,0 +1,87 @@
+"""Decides when the healthy nodes of a parked replica serve as spares, so that incomplete replicas form a whole one.
+
+A loan is an exchange: the lender gets the node that the borrower lacked, and waits for that one too. So each node stays
+in one replica, and a replica only ever misses nodes that have failed. Nothing is handed back. Nodes move only to
+complete a replica, which then lends none, so they cannot move back and forth.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from slurm_ft.core import holders
+from slurm_ft.core.actions import TakeSpare
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState
+
+
+def fill_parked(now: float, state: RunState, policy: Policy) -> TakeSpare | None:
+    """Returns the next node that a parked replica takes, if any."""
+    parked = state.parked
+    for replica in parked:
+        # A node that has returned is a spare. It takes its own place first, or two replicas might list it.
+        if returned := next((host for host in replica.suspects if host in state.spares), None):
+            return TakeSpare(replica.id, bad=returned, spare=returned)
+
+    idle = len(state.spares) + sum(len(replica.hosts) - len(replica.suspects) for replica in parked)
+    if not parked or idle < len(parked[0].hosts):
+        return None
+    # The user has been told that a stranded replica stays out. Otherwise, as few nodes as possible move.
+    for replica in sorted(parked, key=lambda each: (each.is_stranded, len(each.suspects))):
+        offered = with_loans(now, replica, state, policy)
+        if 0 < len(replica.suspects) <= len(offered.spares):
+            return take_spare(replica, next_to_replace(replica, state), offered)
+    return None
+
+
+def with_loans(now: float, borrower: Replica, state: RunState, policy: Policy) -> RunState:
+    """Returns a copy of the state whose spares end with the nodes that the replica may borrow, if they complete it."""
+    if len(borrower.hosts) == 1 or not (state.lost or state.removed or state.unhealthy or state.moves.withheld):
+        return state  # no replica has a node to lend. This must stay cheap when a thousand fail at once
+    unfit = {*state.unhealthy, *state.faulty, *state.moves.drained, *state.moves.requested}
+    lenders = _lenders(now, borrower, state, policy)
+    loans = [host for each in lenders for host in each.hosts if host not in each.missing and host not in unfit]
+    if not loans or len(state.spares) + len(loans) < len(borrower.missing):
+        return state
+    return replace(state, spares=(*state.spares, *loans))
+
+
+def take_spare(replica: Replica, bad: str, offered: RunState, trial: bool = False) -> TakeSpare:
+    """Chooses among the spares that `with_loans` has offered."""
+    spare = offered.good_spare or offered.spares[0]
+    lender = next((other.id for other in offered.parked if spare in other.hosts), None)
+    return TakeSpare(replica.id, bad=bad, spare=spare, trial=trial, lender=lender)
+
+
+def next_to_replace(replica: Replica, state: RunState) -> str:
+    """Nodes that are gone come last. Without them, the replica would stop halfway to wait for its state."""
+    return min(replica.suspects, key=state.is_gone)
+
+
+def _lenders(now: float, borrower: Replica, state: RunState, policy: Policy) -> list[Replica]:
+    """Returns the parked replicas that can lend without a loss of work, the least complete first."""
+    others = sorted((each for each in state.parked if each.id != borrower.id), key=lambda each: -len(each.suspects))
+    if not others or _awaits_its_state(now, borrower, state, policy):
+        return []
+    if not state.uses_torchft:
+        return [each for each in others if not _awaits_its_state(now, each, state, policy)]
+    if any(_awaits_its_state(now, each, state, policy) for each in state.replicas):
+        return []  # the borrower would continue the one model from an older state
+    # Only the replica that made a snapshot can restore it from its copies, so the one that is ahead must borrow.
+    return [each for each in others if _reached(each) <= _reached(borrower) or not holders.is_last_holder(each, state)]
+
+
+def _awaits_its_state(now: float, replica: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether the replica's nodes may hold the only copy of a state, which is whole again if they return."""
+    if replica.state in FINAL or not replica.ever_joined or not replica.missing:
+        return False
+    if any(map(state.is_gone, replica.missing)) or not holders.is_last_holder(replica, state):
+        return False
+    # All replicas of a torchft run wait for that state, whereas a separate training holds up no other.
+    has_timed_out = replica.outage is not None and now - replica.outage.first >= policy.outage_timeout
+    return not (state.uses_torchft and has_timed_out and replica.state not in RANKS_RUN)
+
+
+def _reached(replica: Replica) -> tuple[int, int]:
+    """A restart resets the sync steps, and not every program reports training steps."""
+    return replica.furthest or 0, replica.sync_steps

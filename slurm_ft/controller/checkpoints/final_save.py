@@ -105,7 +105,8 @@ class FinalSaves:
             return "leave"  # its loop has ended early, and its heartbeat would delay the quorums of the others
 
         waited = self._clock() - self._first_asked.setdefault(request["id"], self._clock())
-        first_may_come = any(other.id < replica.id and other.sync_steps == replica.sync_steps for other in live)
+        # Its last commits may not have been reported yet.
+        first_may_come = any(other.id < replica.id and (other.sync_steps or not replica.sync_steps) for other in live)
         if first_may_come and not request["is_first"] and waited < FIRST_WRITER_PATIENCE and not state.stop:
             return "wait"
         if self._chosen and self._chosen.id == request["id"]:

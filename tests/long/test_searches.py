@@ -27,6 +27,12 @@ def test_simulations_with_new_seeds(batch, tmp_path):
     assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"
 
 
+def test_one_history_with_new_seeds():
+    pytest.importorskip("torchft")
+    first = str(random.SystemRandom().randrange(1 << 30))
+    assert python("-m", "tests.virtual.replicas.search", first, "500") == 0
+
+
 @needs_slurm
 @pytest.mark.serial  # load from other tests would cause incidents of its own
 @pytest.mark.parametrize(

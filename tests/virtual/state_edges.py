@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
+from pytest import MonkeyPatch
 
 from slurm_ft.keeper import address, pieces, server, store
 from slurm_ft.keeper.network import Listener
@@ -174,7 +175,7 @@ def _objects(cluster: Cluster, hardware: Hardware, group: Callable[[], distribut
 
 
 @contextlib.contextmanager
-def state_edges(cluster: Cluster, hardware: Hardware, group: Callable[[], distributed.Group]) -> Iterator[None]:
+def state_edges(cluster: Cluster, hardware: Hardware, group: Callable[[], distributed.Group]) -> Iterator[MonkeyPatch]:
     """`group` returns the process group of the calling rank."""
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
@@ -188,7 +189,7 @@ def state_edges(cluster: Cluster, hardware: Hardware, group: Callable[[], distri
         patch.setattr(concurrent.futures.thread, "_threads_queues", {})  # Python joins these threads when it exits
         patch.delitem(sys.modules, "torchft", raising=False)  # another test may have imported it
         try:
-            yield
+            yield patch
         finally:
             for each in filter(None, (reference() for reference in finalized)):
                 each.__class__ = _Spent

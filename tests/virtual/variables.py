@@ -11,7 +11,8 @@ import inspect
 import sys
 from types import CodeType, ModuleType
 
-PREFIXES = tuple(f"slurm_ft.train.{name}" for name in ("notices", "patches.observer", "recovery", "runtime", "world"))
+MODULES = ("notices", "patches.observer", "recovery", "runtime", "world")
+"""Modules and packages of slurm_ft.train."""
 
 
 def _variable(statement: ast.stmt) -> str:
@@ -36,9 +37,10 @@ def _initialization(module: ModuleType) -> tuple[list[str], CodeType]:
 class Variables:
     """Create it before any rank starts, and call `switch_to(None)` at the end."""
 
-    def __init__(self) -> None:
+    def __init__(self, modules: tuple[str, ...] = MODULES) -> None:
+        prefixes = tuple(f"slurm_ft.train.{name}" for name in modules)
         # sys.modules lists a module after those that it imports.
-        self._modules = [module for name, module in list(sys.modules.items()) if name.startswith(PREFIXES)]
+        self._modules = [module for name, module in list(sys.modules.items()) if name.startswith(prefixes)]
         self._places = [(vars(module), name) for module in self._modules for name in _initialization(module)[0]]
         self._owner = None
         self._saved: dict[object, list] = {}

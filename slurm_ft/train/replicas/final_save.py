@@ -66,7 +66,7 @@ def remaining(members: Sequence[str]) -> list[str]:
 def _ask_controller(id: str, step: int, member: str, is_first: bool) -> bool:
     """Returns whether to write. Only the first replica gives up on a silent controller, and writes. The others cannot
     know whether that has succeeded, and their agents end them if no controller returns."""
-    replies = queue.SimpleQueue[Mapping[str, Any]]()
+    replies: queue.SimpleQueue[Mapping[str, Any]] = queue.SimpleQueue()
     progress.COMMANDS["final_turn"] = replies.put
     timeout = CONTROLLER_TIMEOUT if is_first else math.inf
     began = checked_at = time.monotonic()

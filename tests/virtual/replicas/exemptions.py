@@ -1,0 +1,130 @@
+"""Every case in which judge.py accepts a violation. The search counts them by the names of these functions."""
+
+from slurm_ft.core.events import Kind
+from slurm_ft.train.replicas import fencing
+from tests.virtual.kernel import UNIX_TIME
+
+NODE_FAULTS = ("cut", "freeze node", "kill node")
+
+# A step has a second result. `older` holds the one of the earlier quorum.
+
+
+def commit_in_flight(judge, older, newer):
+    """An all-reduce has finished in only some members, which commit when the others have already begun to repeat the
+    step. Only a round trip in every step could prevent that."""
+    rival = newer.state.at(older.state.step)
+    return _is_retry(older, newer) and older.committed_at.get(older.state, 0.0) > rival.quorum.at
+
+
+def commit_unreported(judge, older, newer):
+    """An all-reduce has finished in only some members, which are cut off before they can report their commit. The
+    others repeat that one step. They could otherwise never go on without a silent node."""
+    is_known = judge.cluster.events(Kind.COMMIT, older.replica, step=older.state.step - 1, committed=True)
+    is_silent = any(map(judge.cluster.was_just_isolated, older.hosts)) or any(each.stopped for each in older.processes)
+    return _is_retry(older, newer) and is_silent and not is_known
+
+
+def controller_silent(judge, older, newer):
+    """A majority that has kept training goes on while the controller is down, and so may repeat that one step."""
+    quorum = newer.state.at(older.state.step).quorum
+    is_majority = 2 * len(quorum.requests) > judge.training.script.replicas
+    has_waited = judge.committed_at[newer.state] - quorum.at >= fencing.MAJORITY_PATIENCE
+    has_cause = any("controller" in fault.kind or fault.kind in NODE_FAULTS for fault in judge.faults)
+    return _is_retry(older, newer) and is_majority and has_waited and has_cause
+
+
+def _is_retry(older, newer):
+    """Returns whether the two differ only in the last step of `older`."""
+    return older.state.parent == newer.state.at(older.state.step).parent
+
+
+def failed_holder(judge, older, newer):
+    """The holder has been silent for so long that the controller has given it up. Nobody could kill its ranks yet."""
+    return _has_failed_by_fault(judge, older)
+
+
+def outage_timeout(judge, older, newer):
+    """A holder that cannot donate stops counting after the outage timeout."""
+    held = judge.cluster.events(Kind.HELD_BACK, older.replica, step=older.state.step - 1)
+    return bool(held) and judge.cluster.now - held[0].t >= judge.cluster.spec.policy.outage_timeout - 0.1
+
+
+def own_writer_repeats(judge, older, newer):
+    """The holders of a script with its own Manager have left the training, so replica 0 cannot heal from them."""
+    script = judge.training.script
+    return script.has_own_manager and older.state.step == script.steps and any(each.has_left for each in older.managers)
+
+
+SECOND_RESULT = (
+    commit_in_flight,
+    commit_unreported,
+    controller_silent,
+    failed_holder,
+    outage_timeout,
+    own_writer_repeats,
+)
+
+# The last holder of a state ends, although no fault has killed it. The best other copy is `lost_steps` behind.
+
+
+def failed_write(judge, holder, lost_steps):
+    """A failed write of the final model, or of the checkpoint for a stop, releases all holders."""
+    steps = judge.training.script.steps
+    return any(state.step == steps or _stopped_at(judge) for state in judge.failed_writes)
+
+
+def trained_after_stop(judge, holder, lost_steps):
+    """The checkpoint of a stop has all that was committed before the stop, and the ranks train on until SIGTERM."""
+    first_lost = holder.state.at(holder.state.step - lost_steps + 1)
+    return 0 < _stopped_at(judge) < judge.committed_at[first_lost]
+
+
+def own_result(judge, holder, lost_steps):
+    """A script with its own Manager exits after the last step. slurm-ft has no call in which to keep it."""
+    return judge.training.script.has_own_manager and holder.has_finished
+
+
+DROPPED_STATE = failed_write, trained_after_stop, own_result
+
+REPLACED_MODEL = ()
+
+# The run exits with code 0, and has no final model.
+
+
+def own_writer_lost(judge):
+    """A script leaves its result to replica 0 without telling slurm-ft, and that replica has failed or fallen behind.
+
+    It does not cover a replica 0 that was only held back in a majority, or kept from repeating the last step.
+    """
+    script = judge.training.script
+    writer = [attempt for attempt in judge.attempts.values() if attempt.replica == 0][-1:]
+    return script.has_own_manager and not any(_was_only_refused(judge, attempt) for attempt in writer)
+
+
+def _was_only_refused(judge, attempt):
+    script = judge.training.script
+    manager = attempt.managers[0].ranks.members[0].manager
+    is_majority = 2 * len(manager.members) > script.replicas
+    has_missed_last_step = attempt.state in attempt.committed_at and attempt.state.step == script.steps - 1
+    return manager.is_outdated and (is_majority or has_missed_last_step) and not _failure_of(judge, attempt)
+
+
+NO_MODEL = (own_writer_lost,)
+
+
+def _has_failed_by_fault(judge, attempt):
+    silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
+    is_long = any(fault.host in attempt.hosts and fault.seconds >= 7.0 for fault in silencing)
+    return is_long and bool(_failure_of(judge, attempt))
+
+
+def _failure_of(judge, attempt):
+    """Returns the event with which the controller has given the attempt up, or None."""
+    events = judge.cluster.events
+    started = events(Kind.RANKS_STARTED, attempt.replica, attempt=attempt.number)[:1]
+    lost = [event for event in events(Kind.AGENT_LOST, attempt.replica) if all(event.t > each.t for each in started)]
+    return next(iter(events(Kind.RANK_FAILED, attempt.replica, attempt=attempt.number) + lost), None)
+
+
+def _stopped_at(judge):
+    return next((event.t - UNIX_TIME for event in judge.cluster.events(Kind.STOP_REQUESTED)), 0.0)

@@ -1,0 +1,128 @@
+"""Checks that replicas have one history and one final model. Only exemptions.py excuses a violation."""
+
+import contextlib
+from functools import partial
+
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from tests.virtual.replicas import exemptions
+from tests.virtual.replicas.history import UNTRAINED, Attempt
+
+MAX_STALL = 400.0
+"""Seconds within which a run commits again or ends. It exceeds ten hang timeouts, which a lone replica gets."""
+
+
+class Judge:
+    """Sees the truth, and not what the controller knows. `exempted` has the name of each exemption that was needed."""
+
+    def __init__(self, training):
+        self.training = training
+        self.cluster = training.cluster
+        self.faults = []
+        self.failed_writes = []
+        self.exempted = set()
+        self.committed_at = {UNTRAINED: 0.0}  # by state
+        self.attempts = {}  # by their ranks
+        self._kernel = training.cluster.kernel
+        self._killed = set()
+        self._overruled = set()
+        self._dropped = []
+
+    @property
+    def living(self):
+        return [attempt for attempt in self.attempts.values() if not attempt.has_ended]
+
+    @property
+    def _holders(self):
+        return [attempt for attempt in self.attempts.values() if not attempt.has_ended or attempt.has_finished]
+
+    def _require_exemption(self, violation, candidates, *case):
+        name = next((each.__name__ for each in candidates if each(self, *case)), None)
+        self._kernel.trace(f"JUDGE: {violation}: {name}")
+        assert name, violation
+        self.exempted.add(name)
+
+    # What happens
+
+    @contextlib.contextmanager
+    def injecting(self, fault):
+        fault.began = self._kernel.now
+        self.faults.append(fault)
+        yield
+
+    def struck(self, kind, host, victims):
+        self.faults[-1].host = host
+        if kind.startswith("kill"):
+            self._killed.update(victims)
+
+    def started(self, manager):
+        attempt = self.attempts.setdefault(manager.ranks, Attempt(manager.ranks))
+        attempt.managers.append(manager)
+        manager.process.on_exit.append(partial(self._on_exit, attempt, manager.process))
+
+    def committed(self, manager):
+        """A step has one result: no replica that lives or has finished holds another."""
+        attempt = self.attempts[manager.ranks]
+        new = manager.state
+        self.committed_at.setdefault(new, self._kernel.now)
+        if attempt.state != new or attempt.has_ended:  # another rank has yet to commit
+            return
+        attempt.committed_at[new] = self._kernel.now
+        self._kernel.trace(f"{attempt} commits {new}")
+        for holder in self._holders:
+            held = holder.state
+            if held.step >= new.step and not held.includes(new) and self._overruled.isdisjoint({held, new}):
+                older, newer = sorted([holder, attempt], key=lambda each: each.state.at(new.step).quorum.at)
+                violation = f"{attempt} commits {new}, although {holder} holds {held}"
+                self._require_exemption(violation, exemptions.SECOND_RESULT, older, newer)
+                self._overruled.add(older.state)
+
+    def writes(self, manager, folder):
+        attempt = self.attempts[manager.ranks]
+        self._kernel.trace(f"{attempt} has written {manager.state} to {folder.rpartition('/')[2]}")
+        before = self.training.disk.get(folder, manager.state)
+        if folder == self.training.final_path and before != manager.state:
+            violation = f"the final model of {before} is replaced by {manager.state}"
+            self._require_exemption(violation, exemptions.REPLACED_MODEL, attempt)
+
+    def _on_exit(self, attempt, process):
+        """Notes the end of the last holder of a state, unless a fault has killed it."""
+        if attempt.has_ended:
+            return
+        attempt.ended_at = self._kernel.now
+        attempt.has_finished = process.code == 0
+        attempt.was_killed = process in self._killed
+        state = attempt.state
+        others = [other for other in self._holders if other is not attempt]
+        copies = [UNTRAINED, *self.training.disk.values(), *(other.state for other in others)]
+        if not attempt.was_killed and state not in self._overruled and not any(c.includes(state) for c in copies):
+            self._dropped.append((attempt, state.step - max(copy.step for copy in copies)))
+
+    # The verdict
+
+    def check_progress(self):
+        stalled = self._kernel.now - max(self.committed_at.values())
+        assert stalled < MAX_STALL, "the run neither commits nor ends"
+
+    def check_end(self, code):
+        for attempt, lost_steps in self._dropped:
+            violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
+            self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
+        final = self.training.disk.get(self.training.final_path)
+        has_finished = any(attempt.has_finished for attempt in self.attempts.values())
+        if final is None and (code == 0 or (has_finished and not self._explains(code))):
+            self._require_exemption("the training has finished without a final model", exemptions.NO_MODEL)
+        elif code == 0:
+            assert final.step == self.training.script.steps, f"the final model is that of {final}"
+        else:
+            assert self._explains(code), f"the run fails: {self.cluster.events(Kind.RUN_ENDED)[0].data}"
+
+    def _explains(self, code):
+        """Returns whether the faults are a reason for this exit code."""
+        kinds = {fault.kind for fault in self.faults}
+        has_dead_link = any("link" in kind for kind in kinds)
+        if self.failed_writes or "stop" in kinds:
+            return True
+        if code == EXIT_TRY_AGAIN:
+            return has_dead_link or not kinds.isdisjoint({"kill node", "freeze node", "cut"})
+        return has_dead_link and "the replicas cannot communicate" in self.cluster.events(Kind.RUN_ENDED)[0].data["why"]

@@ -1,0 +1,190 @@
+"""A model of torchft's Lighthouse, and of the server in each replica's rank 0 that talks to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from slurm_ft.controller.lighthouse import quorum_ids, server
+from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
+from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.train.replicas.lighthouse import Status
+from slurm_ft.util.files import write_atomic
+from tests.virtual.kernel import notify, sleep, this_process, wait_until
+
+HEARTBEAT_INTERVAL = 0.25
+DUMMY = "slurm-ft-dummy"
+"""The member with which a restarted Lighthouse advances its quorum ID."""
+
+
+class Request(NamedTuple):
+    sender: ManagerServer
+    version: int
+    commit_failures: int
+    at: float
+
+
+@dataclass(eq=False)
+class Quorum:
+    """One answer of the Lighthouse. Several in a row may have the same `id`. `requests` are sorted by their key."""
+
+    id: int
+    at: float
+    requests: dict[str, Request] = field(repr=False)
+
+
+class Lighthouse:
+    def __init__(self, process):
+        self.process = process
+        self.address = f"http://{process.host}:1"
+        self.heartbeats = {}
+        self._kernel = process.kernel
+        self._requests = {}
+        self._previous = set()
+        self._quorum_id = 0
+
+    def serve(self, by_address):
+        """Does what controller/lighthouse/server.py does around torchft's server."""
+        options = server._parser().parse_known_args(self.process.argv[3:])[0]
+        sleep(self._kernel.rng.uniform(0.1, 0.5))
+        least = options.join_timeout_ms / 1000
+        estimate = JoinTimeout(least, max(least, options.most_join_timeout_ms / 1000))
+        log = Follower(options.events, 0)
+        estimate.read(log)
+        self._join_timeout = estimate.seconds
+        self._heartbeat_timeout = options.heartbeat_timeout_ms / 1000
+        self._min_replicas = 1 if estimate.lowered else options.min_replicas
+        if (seen := quorum_ids.highest_seen(options.events)) or options.port:
+            self._quorum_id = seen + quorum_ids.MARGIN
+            self._previous = {DUMMY}
+            self.heartbeats[DUMMY] = self._kernel.now
+        by_address[self.address] = self
+        write_atomic(options.address_file, self.address)
+        server._exit_when_outdated(log, estimate, self._join_timeout, options.address_file)
+
+    def register(self, request):
+        """A request stays until the next quorum, also if its sender dies."""
+        self._requests[request.sender.name] = request
+
+    def tick(self):
+        now = self._kernel.now
+        alive = {name for name, at in self.heartbeats.items() if now - at < self._heartbeat_timeout}
+        asking = {name: self._requests[name] for name in sorted(alive & self._requests.keys())}
+        if not asking or not self._suffice(asking, alive):
+            return
+        if asking.keys() != self._previous or any(request.commit_failures for request in asking.values()):
+            self._quorum_id += 1
+            versions = {name: request.version for name, request in asking.items()}
+            self._kernel.trace(f"{self.process} forms quorum {self._quorum_id}: {versions}")
+        self._previous = set(asking)
+        left_out = self._requests.keys() - asking.keys()
+        self._requests = {name: self._requests[name]._replace(at=now) for name in left_out}
+        self._requests = {name: each for name, each in self._requests.items() if each.sender.lighthouse is self}
+        quorum = Quorum(self._quorum_id, now, asking)
+        for request in asking.values():
+            request.sender.answer(self, quorum)
+
+    def _suffice(self, asking, alive):
+        if self._previous and self._previous <= asking.keys():  # the fast quorum
+            return True
+        if len(asking) < self._min_replicas or 2 * len(asking) <= len(alive):
+            return False
+        waited = self._kernel.now - min(request.at for request in asking.values())
+        return len(asking) == len(alive) or waited >= self._join_timeout
+
+
+class ManagerServer:
+    """Sends a replica's heartbeats and requests through the real proxy of its `agent`, which may drop or fence them."""
+
+    def __init__(self, name, agent, network, by_address):
+        self.name = name
+        self.lighthouse = None
+        self.is_running = False
+        self._process = this_process()
+        self._kernel = network.kernel
+        self._agent = agent
+        self._network = network
+        self._by_address = by_address
+        self._connection = None  # stands in for the proxy's task
+        self._question = None
+        self._is_registered = False
+        self._in_flight = None
+        self._quorum = None
+        self._wakers = []
+
+    def start(self):
+        if not self.is_running:
+            self.is_running = True
+            self._beat()
+
+    def quorum(self, version, commit_failures, timeout):
+        self.start()
+        self._quorum = None
+        self._question = version, commit_failures
+        self._is_registered = False
+        self._exchange()
+        if not wait_until(lambda: self._quorum, self._wakers, timeout):
+            raise TimeoutError("the request for a quorum has timed out")
+        return self._quorum
+
+    def status(self):
+        if not self._connect():
+            return None
+        return Status(heartbeats={name: self._kernel.now - at for name, at in self.lighthouse.heartbeats.items()})
+
+    def answer(self, lighthouse, quorum):
+        if lighthouse is self.lighthouse and self._is_registered:
+            self._in_flight = quorum
+            self._kernel.after(self._kernel.latency(), self._exchange)
+
+    def _beat(self):
+        if self._process.alive and self.is_running:
+            self._exchange()
+            self._kernel.after(HEARTBEAT_INTERVAL, self._beat)
+        elif self._process.host not in self._network.dead:
+            self.lighthouse = None
+
+    def _exchange(self):
+        if not self._connect():
+            return
+        now = self._kernel.now
+        self.lighthouse.heartbeats[self.name] = now
+        self._agent.proxy._replied[self.lighthouse.address] = now
+        if self._in_flight:
+            self._quorum = self._in_flight
+            self._in_flight = self._question = None
+            notify(self._wakers)
+        elif self._question and not self._is_registered:
+            self._is_registered = True
+            self.lighthouse.register(Request(self, *self._question, now))
+        self.lighthouse.tick()
+
+    def _has_route(self, lighthouse):
+        return self._network.connects(self._process.host, lighthouse.process.host)
+
+    def _connect(self):
+        """Returns whether data flows. A connection to a dead node stays open until the proxy drops it."""
+        proxy = self._agent.proxy
+        if not _runs(self._process) or not _runs(self._agent):
+            return False
+        old = self.lighthouse
+        if old and (self._connection.cancelled() or (self._has_route(old) and not old.process.alive)):
+            del proxy._tasks[self._connection]
+            self.lighthouse = self._in_flight = None
+            self._is_registered = False
+        if self.lighthouse is None:
+            new = self._by_address.get(_read(proxy._address_file))
+            if proxy.fenced or not new or not new.process.alive or not self._has_route(new):
+                return False
+            self.lighthouse = new
+            self._connection = self._agent.loops[-1].create_future()
+            proxy._tasks[self._connection] = new.address
+        return self._has_route(self.lighthouse) and _runs(self.lighthouse.process)
+
+
+def _runs(process):
+    return process.alive and not process.stopped
+
+
+def _read(path):
+    return path.read_text() if path.exists() else ""

@@ -1,0 +1,148 @@
+"""Searches for a second history or a second final model. A seed draws the replicas, their script and their faults.
+
+    python -m tests.virtual.replicas.search FIRST_SEED COUNT [--story]
+
+It prints each violation (judge.py) with its seed, and exits with 1 if there is one. It also counts the runs that have
+needed each exemption (exemptions.py). To see what has happened in a run, pass its seed, the count 1 and --story.
+"""
+
+import argparse
+import gc
+import random
+import sys
+import time
+from collections import Counter, defaultdict
+from dataclasses import replace
+from typing import NamedTuple
+
+from tests.virtual.faults import Strike
+from tests.virtual.replicas.faults import Faults
+from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script, replicating
+
+FOR_GOOD = 1e6
+WEIGHTS = {
+    "kill rank": 8,
+    "kill peers": 4,
+    "kill node": 4,
+    "kill controller": 3,
+    "kill lighthouse": 1,
+    "freeze rank": 3,
+    "freeze node": 1,
+    "freeze controller": 1,
+    "cut": 3,
+    "link-error": 2,
+    "link-silent": 2,
+    "all-links-error": 0.5,
+    "all-links-silent": 0.5,
+    "failed-writes": 1,
+    "stop": 2,
+}
+
+
+class Plan(NamedTuple):
+    script: Script
+    strikes: list[Strike]
+
+
+def draw(seed):
+    rng = random.Random(seed)
+    script = _draw_script(rng)
+    last = script.steps
+    step = rng.choice([rng.randint(1, last), last - 2, last - 1, last, last])
+    delays = [_draw_delay(rng, script, step) for _ in range(rng.choice([0, 0, 1, 1, 1, 2]))]
+    ending = ["has trained", "writes the final model", "has written the final model"]
+    anchors = [f"begins step {step}", f"votes on step {step}"] + (ending if step == last else [])
+    strikes = [_draw_strike(rng, script, rng.choice(anchors + ["is delayed"] * len(delays)))]
+    if delays and rng.random() < 0.25:  # the delayed replica becomes the only holder
+        strikes = [Strike("kill peers", "is delayed")]
+    for _ in range(rng.choice([0, 0, 1, 1, 2, 3])):
+        strikes.append(_draw_strike(rng, script, rng.choice(["", "", "", "", "resumes", *ending])))
+    return Plan(replace(script, delays=tuple(delays)), strikes)
+
+
+def _draw_script(rng):
+    replicas = rng.choice([2, 2, 3, 3, 3, 3, 4, 5])
+    return Script(
+        replicas=replicas,
+        nodes=rng.choice([1, 1, 1, 1, 2]) if replicas < 4 else 1,
+        spares=rng.choice([0, 0, 1]),
+        min_replicas=rng.choice([1, 1, 1, 1, 2, replicas]),
+        steps=rng.choice([4, 9, 9, 12]),
+        step_seconds=rng.choice([0.2, 0.2, 0.5]),
+        write_seconds=rng.choice([0.05, 0.5, 2.0]),
+        save_every=rng.choice([0, 0, 4, 5]),
+        has_own_manager=rng.random() < 0.2,
+        is_gloo=rng.random() < 0.5,
+        heals_over_link=rng.random() < 0.5,
+        reports_failed_steps=rng.random() < 0.5,
+    )
+
+
+def _draw_delay(rng, script, step):
+    phase = rng.choice(["", "eval"])
+    seconds = rng.choice([2.0, 7.0, 7.0, 12.0, OUTAGE_TIMEOUT + 15.0 if phase else 5.0])
+    return Delay(rng.randrange(script.replicas), rng.choice([step - 1, step - 1, step]), seconds, phase)
+
+
+def _draw_strike(rng, script, anchor):
+    (kind,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+    host = rng.choice(["", "", "head", f"node{rng.randrange(script.replicas * script.nodes)}"])
+    seconds = rng.choice([0.3, 3.0, 7.0, 15.0, *([FOR_GOOD] * 3 if "link" in kind else [45.0])])
+    return Strike(kind, anchor, skips=int(60 ** rng.random()) - 1, host=host, seconds=seconds)
+
+
+def play(seed, plan, tells_story=False):
+    """Returns the training, with the run's exit `code`."""
+    with replicating(seed, plan.script) as training:
+        cluster = training.cluster
+        training.faults = Faults(training, plan.strikes)
+        while cluster.slurm.state == "RUNNING":
+            cluster.wait(1.0)
+            training.judge.check_progress()
+        training.code = cluster.ended()
+        training.judge.check_end(training.code)
+        story = cluster.story() if tells_story else []
+    for line in story:
+        print(line[:240])
+    return training
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--story", action="store_true", help="show what has happened")
+    options = parser.parse_args()
+    gc.freeze()  # see tests/virtual/search.py
+    gc.disable()
+    injected = Counter()
+    codes = Counter()
+    exempted = defaultdict(list)
+    began = time.process_time()
+    for seed in range(options.first, options.first + options.count):
+        gc.collect()
+        plan = draw(seed)
+        if options.story:
+            print(plan, flush=True)
+        try:
+            training = play(seed, plan, options.story)
+        except Exception as error:
+            if options.story:
+                raise
+            print(f"seed {seed} ({', '.join(each.kind for each in plan.strikes)}): {error!r}", flush=True)
+            continue
+        injected.update(training.faults.injected)
+        codes[training.code] += 1
+        for name in training.judge.exempted:
+            exempted[name].append(seed)
+        del training  # so that it is collected before the next run
+    violations = options.count - codes.total()
+    print(f"{options.count} runs in {time.process_time() - began:.0f} CPU seconds, {violations} violations")
+    print(f"exit codes: {dict(codes.most_common())}\n{injected.total()} faults: {dict(injected.most_common())}")
+    for name, seeds in sorted(exempted.items()):
+        print(f"exemption {name}: {len(seeds)} runs, such as {seeds[:3]}")
+    return int(violations > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

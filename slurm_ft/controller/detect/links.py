@@ -29,6 +29,8 @@ from slurm_ft.wire.protocol import LinkTest, SyncAdvice, SyncFailed
 MIN_TEST_TIMEOUT = 10.0
 REPORT_TIMEOUTS = 6
 """An inquiry waits this many test timeouts for a member. One may notice an error long after another."""
+ABORT_AFTER = 3.0
+"""Seconds after which an inquiry ends the collectives of the members that have not noticed the failure."""
 RETRY_PAUSE = 5.0
 """Seconds between an inquiry that finds an outage and the next try."""
 MAX_REMEMBERED_QUORUMS = 64
@@ -53,6 +55,7 @@ class _Inquiry:
     attempts: Attempts
     evidence: Evidence
     deadline: float
+    abort_at: float
     stores: dict[int, str] = field(default_factory=dict)
     search: link_search.Search | None = None
     round: int = 0
@@ -110,6 +113,18 @@ class LinkMonitor:
         elif test := self._test_for(replica):
             advice["test"] = test
         return advice
+
+    def take_blocked(self, now: float) -> dict[int, str]:
+        """Returns, once, the members that the inquiry still lacks, with their torchft IDs.
+
+        NCCL does not notice that a peer has given up, and a member's own timeout may be longer than the inquiry.
+        """
+        inquiry = self._inquiry
+        if inquiry is None or now < inquiry.abort_at:
+            return {}
+        inquiry.abort_at = math.inf
+        absent = set(inquiry.evidence.members) - inquiry.evidence.steps.keys()
+        return {number: name for number, name in self._training.progress.members.items() if number in absent}
 
     def check(self, now: float) -> None:
         """Advances the inquiry and the outage, if there are any."""
@@ -174,7 +189,7 @@ class LinkMonitor:
             self._release(report["quorum_id"], _Release())
             return
         evidence = Evidence(members, report["step"], failures)
-        self._inquiry = _Inquiry(report["quorum_id"], attempts, evidence, self._deadline(now))
+        self._inquiry = _Inquiry(report["quorum_id"], attempts, evidence, self._deadline(now), now + ABORT_AFTER)
 
     def _count(self, attempts: Attempts, step: int) -> int:
         """Adds a failed sync step to the series of these members, and returns its length."""

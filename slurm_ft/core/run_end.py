@@ -173,7 +173,8 @@ def _missing_result(state: RunState) -> str:
         return ""
     if state.interrupted_write:
         writer, step = state.interrupted_write
-        if step >= _finished_step(state) - 1:
+        another_wrote_final = any(other != writer for other in state.writes.final_writer.values())
+        if step >= _finished_step(state) - 1 and not another_wrote_final:
             return f"replica {writer} did not finish writing the last checkpoint"
     if state.writes.final_writer:
         return ""

@@ -219,6 +219,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         id = self._handover_id() if final and blocking else ""
         if not (self._wait_for_turn(id) if id else self._is_writer(final)):
             written.set_result(False)
+        elif id:  # the phase ends before the report, or a kill between the two would count as a torn model
+            written.add_done_callback(lambda _: report_phase("train"))
         if saver := local_saver():
             saver.track(self.current_step(), folder, written, final, id)
         if written.done():

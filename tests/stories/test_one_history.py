@@ -7,11 +7,13 @@ pytest.importorskip("torchft")
 from slurm_ft.core.events import Kind
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
-from tests.virtual.replicas.search import Plan, draw, play
+from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script
 
 pytestmark = pytest.mark.tier("ci")
 
+SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628]
+"""The later ones have a restarted majority, a late replica or a killed writer, for without_repairs.toml."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 
@@ -29,7 +31,7 @@ def writers(cluster):
     return [event.replica for event in cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_random_faults(seed):
     play(seed, draw(seed + seed_offset()))
 
@@ -59,3 +61,29 @@ def test_the_next_replica_replaces_a_lost_writer(kind):
 def test_the_turn_is_kept_for_the_first_replica():
     cluster = finishes(Strike("freeze rank", f"votes on step {STEPS}", host="node0", seconds=0.5))
     assert writers(cluster) == [0]
+
+
+def test_a_lost_checkpoint_does_not_fail_a_run_whose_final_model_is_complete():
+    # Replica 0 is still busy with its checkpoint when the others have trained the last step and written the model.
+    freeze = Strike("freeze rank", "writes a checkpoint", seconds=100.0)
+    kill = Strike("kill rank", "has written the final model", skips=20, host="node0")
+    assert writers(finishes(freeze, kill, save_every=STEPS - 1)) == [1]
+
+
+def test_a_dead_link_is_found_although_the_peers_have_a_long_first_timeout():
+    restart = Strike("kill peers", f"begins step {STEPS - 2}", host="node0")
+    link = Strike("link-error", "resumes", host="node1", seconds=FOR_GOOD)
+    cluster = finishes(restart, link, is_gloo=False, min_replicas=3, spares=1)
+    assert [event.data["host"] for event in cluster.events(Kind.RANK_FAILED, link=True)] == ["node1"]
+
+
+@pytest.mark.parametrize("skips", range(4))
+def test_the_writer_may_die_while_it_reports_the_final_model(skips):
+    finishes(Strike("kill rank", "has written the final model", skips, host="node0"), replicas=2)
+
+
+def test_a_late_replica_does_not_train_on_after_the_others_have_finished_during_a_stop():
+    script = Script(steps=STEPS, delays=(Delay(2, STEPS - 3, 10.0, "eval"),))
+    training = play(1, Plan(script, [Strike("stop", "is delayed")]))
+    assert training.disk[training.final_path].step == STEPS
+    assert not training.judge.exempted

@@ -50,6 +50,11 @@ def proposal_of(sender: int, request: Confirm, members: Mapping[int, str]) -> Pr
     return Proposal(sender, request["step"], quorum, request["is_minority"], request["hands_over"])
 
 
+def _has_finished(number: int, state: RunState) -> bool:
+    """A replica that exits during a stop counts as stopped, also if it has reached the final save."""
+    return state.replicas[number].has_finished or (number in state.left and bool(state.writes.final_writer))
+
+
 class HeldBack:
     """`save(why, timeout)` requests a checkpoint. `clock` is that of the event log."""
 
@@ -90,7 +95,7 @@ class HeldBack:
         running = state.running
         if sender not in running:
             return Ruling("this attempt has failed")
-        peers = [number for number in members if number in running or state.replicas[number].has_finished]
+        peers = [number for number in members if number in running or _has_finished(number, state)]
         newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
         if not newer:
             return Ruling(self._restart_for_checkpoint(proposal))

@@ -20,7 +20,8 @@ def commit_unreported(judge, older, newer):
     """An all-reduce has finished in only some members, which are cut off before they can report their commit. The
     others repeat that one step. They could otherwise never go on without a silent node."""
     is_known = judge.cluster.events(Kind.COMMIT, older.replica, step=older.state.step - 1, committed=True)
-    is_silent = any(map(judge.cluster.was_just_isolated, older.hosts)) or any(each.stopped for each in older.processes)
+    hosts = {*older.hosts, judge.cluster.heads()[-1]}
+    is_silent = any(map(judge.cluster.was_just_isolated, hosts)) or any(each.stopped for each in older.processes)
     return _is_retry(older, newer) and is_silent and not is_known
 
 
@@ -84,9 +85,12 @@ def own_result(judge, holder, lost_steps):
     return judge.training.script.has_own_manager and holder.has_finished
 
 
-DROPPED_STATE = failed_write, trained_after_stop, own_result
+def silent_holder(judge, holder, lost_steps):
+    """The holder was frozen or cut off until the controller gave it up. Nobody can tell that from its death."""
+    return _has_failed_by_fault(judge, holder)
 
-REPLACED_MODEL = ()
+
+DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result
 
 # The run exits with code 0, and has no final model.
 
@@ -114,8 +118,9 @@ NO_MODEL = (own_writer_lost,)
 
 def _has_failed_by_fault(judge, attempt):
     silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
-    is_long = any(fault.host in attempt.hosts and fault.seconds >= 7.0 for fault in silencing)
-    return is_long and bool(_failure_of(judge, attempt))
+    has_struck = any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
+    failure = _failure_of(judge, attempt)
+    return has_struck and failure is not None and (failure.kind is Kind.AGENT_LOST or failure.data.get("hung"))
 
 
 def _failure_of(judge, attempt):

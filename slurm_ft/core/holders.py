@@ -32,9 +32,9 @@ def newer_holders(proposal: Proposal, peers: Collection[int], state: RunState) -
     # A quorum whose own member has been further has rolled back on purpose.
     reached = max(proposal.step, *(state.replicas[number].sync_steps for number in {proposal.sender, *proposal.quorum}))
     outsiders = (state.replicas[number] for number in peers if number not in proposal.quorum)
-    ahead = (replica for replica in outsiders if replica.sync_steps > reached)
+    ahead = (replica for replica in outsiders if replica.held_steps > reached)
     holders = (replica for replica in ahead if not _may_repeat(proposal, replica, state))
-    return sorted(holders, key=lambda replica: -replica.sync_steps)
+    return sorted(holders, key=lambda replica: -replica.held_steps)
 
 
 def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
@@ -50,7 +50,7 @@ def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
 
 
 def describe(holder: Replica) -> str:
-    return f"replica {holder.id} has a newer state (sync step {holder.committed}), and is not in this quorum"
+    return f"replica {holder.id} has a newer state (sync step {holder.held_steps - 1}), and is not in this quorum"
 
 
 def is_last_holder(replica: Replica, state: RunState) -> bool:

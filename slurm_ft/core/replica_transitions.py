@@ -103,6 +103,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         restarts=restarts,
         done_ranks=frozenset(),
         committed=None,
+        healed_steps=0,
         loaded=None,
         awaits_keepers=False,
         phases={},

@@ -176,6 +176,7 @@ class Replica:
         step_to_skip: The training step of that state, until the replica has resumed from another one or made progress.
         awaits_keepers: After an OOM kill, its failure is not judged until the keepers have given their memory back.
         was_excused: Whether a failure was put down to that memory. Only one is, so that free restarts cannot loop.
+        healed_steps: The number of sync steps in the state that this attempt has last received from a peer.
         is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
     """
 
@@ -221,6 +222,7 @@ class Replica:
     step_to_skip: int | None = None
     awaits_keepers: bool = False
     was_excused: bool = False
+    healed_steps: int = 0
     is_stranded: bool = False
 
     @property
@@ -231,6 +233,11 @@ class Replica:
     def sync_steps(self) -> int:
         """The number of sync steps in the state that this attempt has last committed, or 0 if it has committed none."""
         return 0 if self.committed is None else self.committed + 1
+
+    @property
+    def held_steps(self) -> int:
+        """Like `sync_steps`, but an attempt that has not committed yet may hold the state of its donor."""
+        return self.sync_steps or self.healed_steps
 
     @property
     def writing(self) -> bool:

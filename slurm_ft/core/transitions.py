@@ -311,6 +311,8 @@ def _furthest(replica: Replica, step: object) -> int | None:
 
 def _phase(state: RunState, replica: Replica, event: Event) -> RunState:
     data = event.data
+    if data.get("donor") and data.get("attempt") == replica.attempt:
+        replica = replace(replica, healed_steps=get_int(data, "source_step") or 0)
     if data.get("source") or data.get("loads"):
         state = state.with_replica(resumes.on_phase(replica, event))
     if phases.is_announcement(data):

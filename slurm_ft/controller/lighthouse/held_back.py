@@ -104,9 +104,9 @@ class HeldBack:
 
     def _hold_of(self, holder: Replica) -> _Hold:
         hold = self._holds.get(holder.id)
-        if hold is None or (hold.attempt, hold.sync_steps) != (holder.attempt, holder.sync_steps):
+        if hold is None or (hold.attempt, hold.sync_steps) != (holder.attempt, holder.held_steps):
             saved_step = self._state.saved_steps.get(SHARED)
-            hold = self._holds[holder.id] = _Hold(holder.attempt, holder.sync_steps, self._clock(), saved_step)
+            hold = self._holds[holder.id] = _Hold(holder.attempt, holder.held_steps, self._clock(), saved_step)
         return hold
 
     def _counts(self, holder: Replica, proposal: Proposal) -> bool:
@@ -125,7 +125,7 @@ class HeldBack:
         if waited >= self._policy.outage_timeout or self._blocks_last_save(hold, proposal):
             hold.has_expired = True
             self._supervisor.note(
-                f"warning: replica {holder.id} has not shared its state of sync step {holder.committed} within "
+                f"warning: replica {holder.id} has not shared its state of sync step {holder.held_steps - 1} within "
                 f"{waited:.0f} s, so the others continue without it; --outage-timeout sets this limit"
             )
         return not hold.has_expired
@@ -145,7 +145,7 @@ class HeldBack:
         if any(self._held.get(number) != entry for number, entry in held.items()):
             self._held |= held
             may_write = 0 in members and not proposal.is_minority and not holder.has_finished
-            newest = {"step": holder.committed, "may_write": may_write}
+            newest = {"step": holder.held_steps - 1, "may_write": may_write}
             self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
 
     def _restart_for_checkpoint(self, proposal: Proposal) -> str:

@@ -121,6 +121,7 @@ class HangDetector:
         self._startup_timeout = startup_timeout
         self._restarts_unreported = restarts_unreported
         self._reporting: set[int] = set()
+        self._evaluating: set[int] = set()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
         self._hang_after = hang_after
         self._min_replicas = min_replicas
@@ -253,6 +254,10 @@ class HangDetector:
         finished = state.uses_torchft and state.first_done is not None  # the rest may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
         stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
+        evaluating = {r.id for r in replicas if "eval" in r.phases.values()}
+        for number in self._evaluating - evaluating:  # its evaluation must not count against the shorter timeout
+            self.excuse(number, now)
+        self._evaluating = evaluating
         stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))

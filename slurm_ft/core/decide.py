@@ -196,7 +196,9 @@ def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
     if not is_saving_for_stop or not state.uses_torchft or state.quorum_lowered:
         return False
     present = [replica for replica in state.replicas if replica.id in state.left or replica.is_donor]
-    return len(present) < policy.min_replicas and any(replica.state is State.TRAINING for replica in present)
+    is_training = any(replica.state is State.TRAINING for replica in present)
+    was_healed = any(state.replicas[number].healed_steps for number in state.running)
+    return len(present) < policy.min_replicas and (is_training or was_healed)
 
 
 # --- One replica -----------------------------------------------------------------------------------------------------

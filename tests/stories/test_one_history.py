@@ -8,12 +8,12 @@ from slurm_ft.core.events import Kind
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
-from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script
+from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script
 
 pytestmark = pytest.mark.tier("ci")
 
-SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628]
-"""The later ones have a restarted majority, a late replica or a killed writer, for without_repairs.toml."""
+SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213]
+"""From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, and a healed saver."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 
@@ -87,3 +87,17 @@ def test_a_late_replica_does_not_train_on_after_the_others_have_finished_during_
     training = play(1, Plan(script, [Strike("stop", "is delayed")]))
     assert training.disk[training.final_path].step == STEPS
     assert not training.judge.exempted
+
+
+def test_a_replica_that_was_healed_is_a_holder_before_its_first_commit():
+    # Replica 0 restarts and heals from replica 2, but the two are too few to commit at once.
+    restart = Strike("kill rank", "is delayed", skips=12, host="node0")
+    donor = Strike("kill peers", f"votes on step {STEPS - 1}", host="node0")
+    freeze = Strike("freeze rank", host="node0", seconds=12.0)
+    delays = Delay(0, STEPS - 2, 60.0), Delay(1, STEPS - 2, 60.0, "eval")
+    assert finishes(restart, donor, freeze, min_replicas=2, delays=delays).events(Kind.HELD_BACK, 0)
+
+
+def test_the_step_after_a_long_evaluation_is_no_hang():
+    delays = Delay(0, STEPS - 2, 2 * HANG_AFTER, "eval"), Delay(0, STEPS - 2, 3.0)
+    assert finishes(replicas=2, delays=delays).attempts() == [1, 1]

@@ -92,6 +92,18 @@ def silent_holder(judge, holder, lost_steps):
 
 DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result
 
+# A complete final model is replaced by another.
+
+
+def model_unreported(judge, model):
+    """Faults have killed all its holders, and the writer before its report. It cannot be told from a torn one."""
+    holders = [attempt for attempt in judge.attempts.values() if attempt.state == model]
+    is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
+    return all(holder.was_killed for holder in holders) and not is_known
+
+
+REPLACED_MODEL = (model_unreported,)
+
 # The run exits with code 0, and has no final model.
 
 

@@ -80,8 +80,9 @@ class Judge:
         attempt = self.attempts[manager.ranks]
         self._kernel.trace(f"{attempt} has written {manager.state} to {folder.rpartition('/')[2]}")
         before = self.training.disk.get(folder, manager.state)
-        if folder == self.training.final_path:
-            assert before == manager.state, f"the final model of {before} is replaced by {manager.state}"
+        if folder == self.training.final_path and before != manager.state:
+            violation = f"the final model of {before} is replaced by {manager.state}"
+            self._require_exemption(violation, exemptions.REPLACED_MODEL, before)
 
     def _on_exit(self, attempt, process):
         """Notes the end of the last holder of a state, unless a fault has killed it."""

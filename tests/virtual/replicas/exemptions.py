@@ -56,13 +56,23 @@ def own_writer_repeats(judge, older, newer):
     return script.has_own_manager and older.state.step == script.steps and any(each.has_left for each in older.managers)
 
 
+def released_by_stop(judge, older, newer):
+    """A stop has released all holders, and their writer was lost. A late replica repeats the last step."""
+    is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
+    is_held = any(attempt.state == older.state for attempt in judge.living)
+    return bool(_stopped_at(judge)) and _is_retry(older, newer) and not is_held and not is_known
+
+
 SECOND_RESULT = (
-    commit_in_flight,
-    commit_unreported,
-    controller_silent,
-    failed_holder,
-    outage_timeout,
-    own_writer_repeats,
+    released_by_stop,
+    (
+        commit_in_flight,
+        commit_unreported,
+        controller_silent,
+        failed_holder,
+        outage_timeout,
+        own_writer_repeats,
+    ),
 )
 
 # The last holder of a state ends, although no fault has killed it. The best other copy is `lost_steps` behind.
@@ -90,16 +100,23 @@ def silent_holder(judge, holder, lost_steps):
     return _has_failed_by_fault(judge, holder)
 
 
-DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result
+def commit_behind_dead_link(judge, holder, lost_steps):
+    """A link has died so late in an all-reduce that only its own replica committed. The others repeat that one step."""
+    failure = _failure_of(judge, holder)
+    has_dead_link = any("link-" in fault.kind and fault.host in holder.hosts for fault in judge.faults)
+    return lost_steps == 1 and has_dead_link and failure is not None and failure.data.get("link")
+
+
+DROPPED_STATE = commit_behind_dead_link, silent_holder, failed_write, trained_after_stop, own_result
 
 # A complete final model is replaced by another.
 
 
 def model_unreported(judge, model):
-    """Faults have killed all its holders, and the writer before its report. It cannot be told from a torn one."""
+    """No holder is left, and a fault has killed the writer before its report. It cannot be told from a torn one."""
     holders = [attempt for attempt in judge.attempts.values() if attempt.state == model]
     is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
-    return all(holder.was_killed for holder in holders) and not is_known
+    return all(holder.has_ended for holder in holders) and any(holder.was_killed for holder in holders) and not is_known
 
 
 REPLACED_MODEL = (model_unreported,)

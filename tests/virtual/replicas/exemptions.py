@@ -64,15 +64,13 @@ def released_by_stop(judge, older, newer):
 
 
 SECOND_RESULT = (
+    commit_in_flight,
+    commit_unreported,
+    controller_silent,
+    failed_holder,
+    outage_timeout,
+    own_writer_repeats,
     released_by_stop,
-    (
-        commit_in_flight,
-        commit_unreported,
-        controller_silent,
-        failed_holder,
-        outage_timeout,
-        own_writer_repeats,
-    ),
 )
 
 # The last holder of a state ends, although no fault has killed it. The best other copy is `lost_steps` behind.

@@ -18,6 +18,8 @@ from slurm_ft.core.events import Event, Kind
 
 SHARED = -1
 """The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
+HANDOVER_PREFIX = "final-"
+"""Begins the ID of a final save of ReplicatedOptimizer whose writer the controller chooses."""
 LISTED = 10
 """The number of checkpoints per owner that are listed in `saved.json`."""
 MAX_OPEN = 8
@@ -55,7 +57,8 @@ class Writes:
         if data.get("final") and (data.get("complete") or data.get("error")):
             after = replace(after, final_ids=self.final_ids | {str(data.get("id"))})
         another_wrote_final = self.final_writer.get(owner, event.replica) != event.replica
-        if not data.get("final") or another_wrote_final:
+        is_only_writer = str(data.get("id")).startswith(HANDOVER_PREFIX)  # so the other wrote another model
+        if not data.get("final") or (another_wrote_final and not is_only_writer):
             return after
         if data.get("complete"):
             errors = {other: why for other, why in self.final_error.items() if other != owner}

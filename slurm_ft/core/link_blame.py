@@ -107,12 +107,7 @@ def holders(evidence: Evidence, state: RunState) -> list[int]:
 def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunState, policy: Policy) -> str:
     """Returns why the run cannot continue without these replicas, or ''."""
     others = [replica for replica in state.replicas if replica.id not in leaving]
-    current = holders(evidence, state)
-    # A link can fail so late in a sync step that only its own replica commits. The others still have that work.
-    has_state = any(
-        replica.id in current or (replica.is_donor and has_committed(replica, evidence.step - 2)) for replica in others
-    )
-    if not has_state:
+    if set(holders(evidence, state)) <= set(leaving):
         return "no other replica has the training state"
     spares = [host for host in state.spares if host not in state.unhealthy and host not in state.bad_links]
     remaining = sum(replica.state not in FINAL | {State.PARKED} for replica in others)
@@ -127,8 +122,9 @@ def savers(evidence: Evidence, state: RunState) -> list[int]:
     group = evidence.group or []
     if evidence.tests_have_failed and not set(group).isdisjoint(current):
         return group
-    by_experience = sorted(current, key=lambda number: state.replicas[number].committed is None)
-    return by_experience[:1]
+    # One that has not reported may be hung or dead.
+    ranked = sorted(current, key=lambda number: (number not in evidence.steps, not state.replicas[number].sync_steps))
+    return ranked[:1]
 
 
 def patience(state: RunState, policy: Policy) -> float:

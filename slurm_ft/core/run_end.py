@@ -73,7 +73,12 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message
     # arrives within the agent timeout.
     grace = policy.agent_timeout + message_delay - 1.0 if has_committed else policy.finish_grace
-    return f"{PEERS_FINISHED} {grace:g} s ago" if ago >= grace else ""
+    if ago < grace:
+        return ""
+    why = f"{PEERS_FINISHED} {grace:g} s ago"
+    if replica.id == 0 and state.writes.final_writer:
+        why += "; warning: what the script does in replica 0 after its final save has not run"
+    return why
 
 
 def verdict(now: float, state: RunState, policy: Policy) -> EndRun:

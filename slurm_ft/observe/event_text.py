@@ -105,6 +105,8 @@ def _step_ending(data: Data) -> str:
 
 def _host_replaced(data: Data) -> str:
     spare = data.get("spare", "?")
+    if spare == data.get("bad"):
+        return f"{spare} is used again"
     node = f"{spare} of the parked replica {data['lender']}" if "lender" in data else f"spare node {spare}"
     return f"{node} replaces {data.get('bad', '?')}"
 
@@ -122,6 +124,9 @@ def _injected(data: Data) -> str:
     fault = FAULTS.get(kind.partition(":")[0])
     if fault is None or fault.target is Target.RANK:
         return f"injected {kind} into rank {data.get('rank', '?')}"
+    if kind == "link":
+        seconds = get_number(data, "seconds")
+        return f"injected link: its node is cut off from the other replicas for {short(seconds) if seconds else 'good'}"
     return f"injected {kind}: {fault.what}"
 
 
@@ -222,7 +227,7 @@ def _held_back(data: Data) -> str:
 
 def _cut_off(data: Data) -> str:
     if savers := data.get("savers"):
-        return f"sync steps are failing, so the checkpoint is left to {plural(len(savers), 'replica')}"
+        return f"links have failed, so the checkpoint is left to {plural(len(savers), 'replica')}"
     return "nothing was committed in this job, so there is nothing to save"
 
 

@@ -91,6 +91,13 @@ class Network(World):
                 for number in pair:
                     reports[number] |= {"round": tests[number]["round"], "passed": passed}
 
+    def save_and_stop(self):
+        attempts = {str(number): attempt for number, attempt in self.state.running.items()}
+        self.take(Kind.SAVE_REQUESTED, id="save", within=60, attempts=attempts, hosts=dict.fromkeys(attempts, 1))
+        self.stop()
+        self.monitor.check(self.now)
+        self.wait(1)
+
     def fail_until_stop(self):
         """Returns the seconds that this has taken."""
         began = self.now
@@ -231,12 +238,28 @@ def test_a_stop_during_an_outage_leaves_one_replica_to_save():
     world = Network(3)
     world.dead = {"node0", "node1", "node2"}
     world.fail_sync(2)
-    attempts = dict.fromkeys("012", 1)
-    world.take(Kind.SAVE_REQUESTED, id="save", within=60, attempts=attempts, hosts=attempts)
-    world.stop()
-    world.monitor.check(world.now)
-    world.wait(1)
+    world.save_and_stop()
     assert list(world.state.running) == [0]
+
+
+@pytest.mark.parametrize(("error", "savers"), [(TIMEOUT, 1), (PORT_ERROR, 3)])
+def test_a_stop_retries_only_a_sync_step_that_has_failed_quickly(error, savers):
+    world = Network(3)
+    world.save_and_stop()
+    world.errors["node0"] = error
+    world.fail_sync()
+    assert len(world.state.running) == savers
+
+
+def test_a_stop_does_not_wait_for_a_node_that_is_tried_again():
+    world = Network(3)
+    world.dead = {"node1"}
+    world.fail_sync(2)
+    world.exit(1)
+    world.take(Kind.HOST_RETURNED, host="node1")
+    world.join(1)
+    world.save_and_stop()
+    assert list(world.state.running) == [0, 2]
 
 
 @pytest.mark.parametrize("commits_alone", [False, True])

@@ -12,8 +12,9 @@ from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, S
 
 pytestmark = pytest.mark.tier("ci")
 
-SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213]
-"""From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, and a healed saver."""
+SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187]
+"""From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
+healed replicas, and a node that is tried again during an outage."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 
@@ -61,6 +62,10 @@ def test_the_next_replica_replaces_a_lost_writer(kind):
 def test_the_turn_is_kept_for_the_first_replica():
     cluster = finishes(Strike("freeze rank", f"votes on step {STEPS}", host="node0", seconds=0.5))
     assert writers(cluster) == [0]
+
+
+def test_the_turn_is_kept_while_the_first_replica_evaluates():
+    assert writers(finishes(delays=(Delay(0, STEPS, 20.0, "eval"),))) == [0]
 
 
 def test_a_lost_checkpoint_does_not_fail_a_run_whose_final_model_is_complete():

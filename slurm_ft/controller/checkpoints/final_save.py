@@ -18,8 +18,8 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.wire.protocol import FinalSave, Turn
 
-FIRST_WRITER_PATIENCE = 10.0
-"""Seconds for which the turn is kept for the replica that writes the other checkpoints."""
+REPORT_LAG = 10.0
+"""Seconds within which the last commits of a replica arrive."""
 MAY_STILL_WRITE = RANKS_RUN | {State.BROKEN, State.CLEARING, State.LOST, State.ENDING}
 """A writer is replaced only once its processes are gone, so that two never share a directory."""
 
@@ -50,6 +50,7 @@ class FinalSaves:
         self._hangs = hangs
         self._clock = clock
         self._write_timeout = GRACE_FACTOR * policy.hang_after or policy.save_timeout
+        self._outage_timeout = policy.outage_timeout
         self._chosen: _Writer | None = None
         self._first_asked: dict[str, float] = {}  # by the ID of the save
 
@@ -105,14 +106,22 @@ class FinalSaves:
             return "leave"  # its loop has ended early, and its heartbeat would delay the quorums of the others
 
         waited = self._clock() - self._first_asked.setdefault(request["id"], self._clock())
-        # Its last commits may not have been reported yet.
-        first_may_come = any(other.id < replica.id and (other.sync_steps or not replica.sync_steps) for other in live)
-        if first_may_come and not request["is_first"] and waited < FIRST_WRITER_PATIENCE and not state.stop:
+        first_may_come = any(self._is_awaited(other, replica, request, waited) for other in live)
+        if first_may_come and not request["is_first"] and not state.stop:
             return "wait"
         if self._chosen and self._chosen.id == request["id"]:
             self._supervisor.note(f"replica {replica.id} writes the final model for replica {self._chosen.replica}")
         self._chosen = _Writer(replica.id, replica.attempt, request["id"], self._clock())
         return "write"
+
+    def _is_awaited(self, other: Replica, replica: Replica, request: FinalSave, waited: float) -> bool:
+        """Returns whether the turn is kept for `other`. A script may prepare the model in its first replica alone, for
+        example by loading the best weights after an evaluation."""
+        if other.id >= replica.id or (replica.sync_steps and not other.sync_steps):
+            return False
+        is_silent = other.unreachable or self._training.progress.of(other.id).member in request["silent"]
+        is_ready = other.sync_steps == replica.sync_steps and not is_silent
+        return waited < REPORT_LAG or (is_ready and waited < self._outage_timeout)
 
     def _check(self, writer: _Writer, silent: list[str]) -> None:
         """Fails a writer that is frozen, cut off or stuck. `silent` has the torchft IDs that send no heartbeats."""

@@ -30,7 +30,7 @@ MIN_TEST_TIMEOUT = 10.0
 REPORT_TIMEOUTS = 6
 """An inquiry waits this many test timeouts for a member. One may notice an error long after another."""
 ABORT_AFTER = 3.0
-"""Seconds after which an inquiry ends the collectives of the members that have not noticed the failure."""
+"""Seconds after which the collectives of the members that have not noticed a failure are aborted."""
 RETRY_PAUSE = 5.0
 """Seconds between an inquiry that finds an outage and the next try."""
 MAX_REMEMBERED_QUORUMS = 64
@@ -44,7 +44,18 @@ class _Series:
     """Failed sync steps among the same members, the first of which was `step`."""
 
     step: int
+    since: float
     failures: int = 0
+
+
+@dataclass
+class _Unaware:
+    """The members that have not reported the failure of the latest quorum."""
+
+    quorum_id: int
+    step: int
+    attempts: dict[int, int]
+    abort_at: float
 
 
 @dataclass
@@ -55,7 +66,7 @@ class _Inquiry:
     attempts: Attempts
     evidence: Evidence
     deadline: float
-    abort_at: float
+    since: float  # the first failure of its series
     stores: dict[int, str] = field(default_factory=dict)
     search: link_search.Search | None = None
     round: int = 0
@@ -93,6 +104,7 @@ class LinkMonitor:
         self._releases: dict[int, _Release] = {}  # by quorum ID
         self._inquiry: _Inquiry | None = None
         self._outage: _Outage | None = None
+        self._unaware: _Unaware | None = None
 
     @property
     def _state(self) -> RunState:
@@ -115,19 +127,24 @@ class LinkMonitor:
         return advice
 
     def take_blocked(self, now: float) -> dict[int, str]:
-        """Returns, once, the members that the inquiry still lacks, with their torchft IDs.
+        """Returns, once, the members that still wait in a failed quorum, with their torchft IDs.
 
-        NCCL does not notice that a peer has given up, and a member's own timeout may be longer than the inquiry.
+        NCCL does not notice that a peer has given up. Left to their own timeouts, the members would miss each other's
+        retries, and no series of failures would have the same members.
         """
-        inquiry = self._inquiry
-        if inquiry is None or now < inquiry.abort_at:
+        unaware = self._unaware
+        if unaware is None or now < unaware.abort_at:
             return {}
-        inquiry.abort_at = math.inf
-        absent = set(inquiry.evidence.members) - inquiry.evidence.steps.keys()
-        return {number: name for number, name in self._training.progress.members.items() if number in absent}
+        self._unaware = None
+        self._supervisor.flush_all_commits()
+        running = (self._state.replicas[number] for number, _ in unaware.attempts.items() & self._state.running.items())
+        blocked = {replica.id for replica in running if not has_committed(replica, unaware.step)}
+        return {number: name for number, name in self._training.progress.members.items() if number in blocked}
 
     def check(self, now: float) -> None:
         """Advances the inquiry and the outage, if there are any."""
+        if self._state.stop and self._state.bad_links:
+            self._end_trials()
         if self._inquiry is None and self._outage is None:
             return
         self._supervisor.flush_all_commits()
@@ -159,6 +176,8 @@ class LinkMonitor:
             self._release(quorum_id, _Release())
         elif not is_examined and quorum_id not in self._releases:
             self._on_failed_quorum(report, now)
+        if self._unaware and quorum_id >= self._unaware.quorum_id:
+            self._unaware.attempts.pop(replica, None)
         inquiry = self._inquiry
         if inquiry is None or inquiry.quorum_id != quorum_id:
             return
@@ -184,23 +203,26 @@ class LinkMonitor:
         if has_lost_member or self._state.training_is_finished:
             self._release(report["quorum_id"], _Release(link_failed=self._outage is not None))
             return
-        failures = self._count(attempts, report["step"])
-        if failures < link_blame.FAILURES_TO_TEST and not (self._outage or link_blame.on_trial(members, self._state)):
+        self._unaware = _Unaware(report["quorum_id"], report["step"], dict(attempts), now + ABORT_AFTER)
+        series = self._count(attempts, report["step"], now)
+        is_expected = self._outage or link_blame.on_trial(members, self._state)
+        has_no_time_for_retry = self._state.stop and vote_errors.TIMEOUT.search(report["error"])
+        if series.failures < link_blame.FAILURES_TO_TEST and not (is_expected or has_no_time_for_retry):
             self._release(report["quorum_id"], _Release())
             return
-        evidence = Evidence(members, report["step"], failures)
-        self._inquiry = _Inquiry(report["quorum_id"], attempts, evidence, self._deadline(now), now + ABORT_AFTER)
+        evidence = Evidence(members, report["step"], series.failures)
+        self._inquiry = _Inquiry(report["quorum_id"], attempts, evidence, self._deadline(now), series.since)
 
-    def _count(self, attempts: Attempts, step: int) -> int:
-        """Adds a failed sync step to the series of these members, and returns its length."""
+    def _count(self, attempts: Attempts, step: int, now: float) -> _Series:
+        """Adds a failed sync step to the series of these members."""
         self._supervisor.flush_all_commits()
         self._series = {key: series for key, series in self._series.items() if self._are_present(key)}
-        series = self._series.setdefault(attempts, _Series(step))
+        series = self._series.setdefault(attempts, _Series(step, now))
         all_committed = all(has_committed(self._state.replicas[number], series.step) for number, _ in attempts)
         if all_committed and step != series.step:
-            series = self._series[attempts] = _Series(step)
+            series = self._series[attempts] = _Series(step, now)
         series.failures += 1
-        return series.failures
+        return series
 
     def _release(self, quorum_id: int, release: _Release) -> None:
         self._releases[quorum_id] = release
@@ -264,20 +286,21 @@ class LinkMonitor:
         hosts = {number: evidence.host_of(state.replicas[number], state) for number in culprits}
         obstacle = link_blame.why_indispensable(culprits, evidence, state, self._policy) if culprits else ""
         if culprits and not obstacle:
-            self._outage = None
+            if link_blame.on_trial(culprits, state) != culprits:  # a node that fails again must not prolong an outage
+                self._outage = None
             self._release(inquiry.quorum_id, _Release(link_failed=True))
             for number, host in hosts.items():
-                self._remove(number, host, evidence)
+                self._remove(number, host, evidence, now - inquiry.since)
             return
 
-        outage = self._outage = self._outage or _Outage(now, evidence)
+        outage = self._outage = self._outage or _Outage(now if state.has_ever_synced else inquiry.since, evidence)
         outage.evidence = evidence
         pause = RETRY_PAUSE if evidence.is_conclusive else 0.0
         self._release(inquiry.quorum_id, _Release(now + pause, link_failed=evidence.tests_have_failed))
         if evidence.is_conclusive:
             self._wait_or_end(outage, list(hosts.values()), obstacle, now)
 
-    def _remove(self, replica: int, host: str, evidence: Evidence) -> None:
+    def _remove(self, replica: int, host: str, evidence: Evidence, age: float) -> None:
         rank, error = evidence.error_of(replica)
         self._training.sample(replica, last=True)
         self._supervisor.record(
@@ -288,6 +311,7 @@ class LinkMonitor:
             host=host,
             what=f"{host} cannot communicate with the other replicas ({error})",
             link=True,
+            age=age,
             injected=self._supervisor.injected_link_seconds(host) > 0,
         )
 
@@ -307,6 +331,15 @@ class LinkMonitor:
             if not outage.evidence.tests_have_failed:
                 text += f"; {vote_errors.remedy(error)}"
             self._supervisor.record(Kind.NOTE, **notes.votes_failing(text, now - outage.since))
+
+    def _end_trials(self) -> None:
+        """Keeps a node whose link has failed before from delaying the checkpoint of a stop."""
+        state = self._state
+        staying = [number for number in state.running if number not in state.cut_off]
+        joining = [number for number in link_blame.on_trial(staying, state) if not state.replicas[number].held_steps]
+        savers = [number for number in staying if state.replicas[number].held_steps]
+        if joining and savers:
+            self._supervisor.record(Kind.CUT_OFF, replicas=joining, savers=savers, hosts=[])
 
     def _prepare_stop(self) -> None:
         """Gives up the search, for which a time limit or a preemption leaves no time."""

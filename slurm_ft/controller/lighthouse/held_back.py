@@ -117,7 +117,9 @@ class HeldBack:
         if hold.has_expired:
             return False
         is_being_saved = any(map(state.is_saving, state.replicas)) and waited < self._policy.save_timeout
-        if holder.has_finished or state.writes.final_ids or is_being_saved:
+        has_trained_on = max(holder.furthest or 0, holder.held_steps) > state.saved_steps.get(SHARED, 0)
+        is_final = state.writes.final_ids and not has_trained_on
+        if holder.has_finished or is_final or is_being_saved:
             return True
         if waited >= min(SAVE_AFTER, self._policy.outage_timeout / 2) and not hold.was_asked_to_save and not state.stop:
             hold.was_asked_to_save = True

@@ -21,6 +21,7 @@ from typing import Any
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas.abort_relay import AbortRelay
 from slurm_ft.train.runtime import nccl_errors
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 GROUP_ENVIRONMENT = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -35,6 +36,7 @@ SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 DEFAULT_SETUP_SECONDS = 300
 """torchft defaults to the timeout of one collective, which is too short to connect many nodes."""
 
+SETUP_FACTOR = 10.0
 FIRST_COLLECTIVE_SECONDS = 30.0
 POLL_INTERVAL = 0.01
 
@@ -42,22 +44,50 @@ _relays: dict[Any, AbortRelay] = {}
 """The relay of each torchft process group's last quorum."""
 
 
+class SetupLimit:
+    """The seconds for which a group may connect.
+
+    All replicas wait for a member whose link is silent. So once a group has connected, the next gets SETUP_FACTOR times
+    the longest setup, but at least `minimum`. The limit doubles each time that it expires.
+    """
+
+    def __init__(self, minimum: float) -> None:
+        self._minimum = minimum
+        self._longest: float | None = None
+        self._expired = 0.0
+
+    @property
+    def seconds(self) -> float:
+        maximum = float(os.environ[SETUP_TIMEOUT])
+        if self._longest is None or maximum != DEFAULT_SETUP_SECONDS:  # the user's value holds
+            return maximum
+        return min(maximum, max(self._minimum, SETUP_FACTOR * self._longest, 2 * self._expired))
+
+    def on_connected(self, seconds: float) -> None:
+        self._longest = max(self._longest or 0.0, seconds)
+        self._expired = 0.0
+
+    def on_expired(self) -> None:
+        self._expired = self.seconds
+
+
 def install(module: Any, aborted: Callable[[], bool]) -> None:
     """Patches torchft's ProcessGroupNCCL. `module` is torchft.process_group.
 
     `aborted()` returns whether the group that the calling thread configures has lost a member.
     """
+    limit = SetupLimit(max(FIRST_COLLECTIVE_SECONDS, default_timeouts().get("process_group", 60.0)))
 
     def create(original: Any, owner: Any, store: Any, rank: int, size: int) -> Any:
         connect = partial(original, owner, store, rank, size)
         if size == 1:
-            return _set_up(connect, aborted)
+            return _set_up(connect, aborted, SetupLimit(0.0))
         # A member that cannot connect must not keep the others waiting. NCCL blocks `store` meanwhile.
         relay_store = store.clone()
         peer_failed = threading.Event()
         relay = AbortRelay(relay_store, size, peer_failed.set)
         try:
-            group = _set_up(connect, lambda: aborted() or peer_failed.is_set())
+            group = _set_up(connect, lambda: aborted() or peer_failed.is_set(), limit)
         except Exception:
             relay.close(failed=True)
             raise
@@ -82,12 +112,12 @@ def _abort(original: Any, owner: Any, errored: bool = True) -> None:
             del _relays[owner]
 
 
-def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
+def _set_up(create: Callable[[], Any], aborted: Callable[[], bool], limit: SetupLimit) -> Any:
     """Returns the group from `create()` once it is connected."""
     import torch
 
-    seconds = float(os.environ[SETUP_TIMEOUT])
-    deadline = time.monotonic() + seconds
+    seconds = limit.seconds
+    began = time.monotonic()
     result: futures.Future[Any] = futures.Future()
     arguments = create, torch.cuda.current_device(), result
     with nccl_errors.environment(GROUP_ENVIRONMENT):
@@ -95,9 +125,12 @@ def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
         while not futures.wait([result], POLL_INTERVAL).done:
             if aborted() and result.cancel():
                 raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")
-            if time.monotonic() > deadline and result.cancel():
+            if time.monotonic() > began + seconds and result.cancel():
+                limit.on_expired()
                 raise TimeoutError(f"the replicas did not connect within {seconds:g} s ({SETUP_TIMEOUT})")
-    return result.result()
+    group = result.result()
+    limit.on_connected(time.monotonic() - began)
+    return group
 
 
 def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]) -> None:

@@ -17,6 +17,7 @@ import faulthandler
 import json
 import logging
 import os
+import re
 import signal
 import socket
 import threading
@@ -242,9 +243,9 @@ def report_vote_error(error: BaseException) -> None:
 
 def describe_error(error: BaseException) -> str:
     """Returns the error's type and first line. NCCL names the cause further down, so that is added."""
-    first_line = str(error).strip().partition("\n")[0]
-    cause = str(error).partition("\nLast error:")[2].strip().partition("\n")[0]
-    return f"{type(error).__name__}: {first_line} {cause}".strip()[:500]
+    first_line, _, rest = str(error).strip().partition("\n")
+    details = re.findall(r"^nccl\w+:|(?<=^Last error:\n).+", rest, re.MULTILINE)
+    return " ".join([f"{type(error).__name__}:", first_line, *details])[:500]
 
 
 def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:

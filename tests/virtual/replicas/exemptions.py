@@ -98,14 +98,7 @@ def silent_holder(judge, holder, lost_steps):
     return _has_failed_by_fault(judge, holder)
 
 
-def commit_behind_dead_link(judge, holder, lost_steps):
-    """A link has died so late in an all-reduce that only its own replica committed. The others repeat that one step."""
-    failure = _failure_of(judge, holder)
-    has_dead_link = any("link-" in fault.kind and fault.host in holder.hosts for fault in judge.faults)
-    return lost_steps == 1 and has_dead_link and failure is not None and failure.data.get("link")
-
-
-DROPPED_STATE = commit_behind_dead_link, silent_holder, failed_write, trained_after_stop, own_result
+DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result
 
 # A complete final model is replaced by another.
 

@@ -1,0 +1,57 @@
+"""Which states forbid the commit of a quorum, and when the final model counts as written."""
+
+from dataclasses import replace
+
+import pytest
+
+from slurm_ft.core.checkpoints import Writes
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.holders import Proposal, newer_holders
+from slurm_ft.core.state import Failure, Replica, RunState, State
+
+KILLED = Failure(0.0, "SIGKILL")
+FINAL_MODEL = Writes(final_ids=frozenset({"final"}))
+
+
+def is_refused(holder, sender, step, is_minority=False, hands_over=True, **run):
+    """Replica 0 proposes `step` without replica 1."""
+    base = Replica(0, ("node",), state=State.TRAINING)
+    state = RunState((replace(base, **sender), replace(base, id=1, **holder)), **run)
+    return bool(newer_holders(Proposal(0, step, frozenset({0}), is_minority, hands_over), [0, 1], state))
+
+
+@pytest.mark.parametrize("is_minority", [False, True])
+@pytest.mark.parametrize(("committed", "refused"), [(6, True), (5, True), (4, False), (None, False)])
+def test_no_quorum_commits_a_step_that_a_live_holder_has_passed(committed, refused, is_minority):
+    assert is_refused({"committed": committed}, {"committed": 4}, 5, is_minority) is refused
+
+
+def test_an_unreachable_holder_counts():
+    assert is_refused({"committed": 6, "unreachable": {"node": 1.0}}, {"committed": 4}, 5)
+
+
+def test_a_replica_may_roll_back_ahead_of_its_peer():
+    assert not is_refused({"committed": 9}, {"committed": 9}, 5)
+
+
+@pytest.mark.parametrize(("writes", "refused"), [(Writes(), False), (FINAL_MODEL, True)])
+def test_the_last_step_is_repeated_only_if_the_holders_have_left_no_model(writes, refused):
+    assert is_refused({"committed": 5, "state": State.DONE}, {"committed": 4}, 5, True, writes=writes) is refused
+
+
+def test_a_script_with_its_own_manager_repeats_the_last_step_while_its_peers_linger():
+    assert not is_refused({"committed": 5}, {"committed": 4}, 5, is_minority=True, hands_over=False)
+
+
+@pytest.mark.parametrize(("failure", "refused"), [(None, False), (KILLED, True)])
+def test_late_starter_may_train_alone_unless_it_has_restarted(failure, refused):
+    assert is_refused({"committed": 6, "state": State.DONE}, {"failure": failure}, 0, True) is refused
+
+
+@pytest.mark.parametrize(("result", "errors"), [({"complete": True}, []), ({"error": "disk full"}, ["disk full"])])
+def test_a_second_final_save_is_judged_by_the_replica_that_took_it_over(result, errors):
+    final = {"final": True, "shared": True, "attempt": 1}
+    writes = Writes().observe(Event(1, Kind.CHECKPOINT_ENDED, 0, final | {"id": "final-9.1", "complete": True}))
+    writes = writes.observe(Event(2, Kind.CHECKPOINT_STARTED, 0, final | {"id": "final-9.2"}))
+    writes = writes.observe(Event(3, Kind.CHECKPOINT_ENDED, 1, final | {"id": "final-9.2"} | result))
+    assert list(writes.final_error.values()) == errors

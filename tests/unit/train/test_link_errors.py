@@ -1,0 +1,32 @@
+"""How a rank notices and describes a failed link."""
+
+import pytest
+
+from slurm_ft.core import vote_errors
+from slurm_ft.train.replicas import nccl
+from slurm_ft.train.runtime.progress import describe_error
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause", "is_local"),
+    [
+        ("ncclSystemError", "Call to ibv_create_qp failed", True),
+        ("ncclSystemError", "socketStartConnect: Connection refused", False),
+        ("ncclRemoteError", "NET/IB: Got completion from peer with error 12", False),
+    ],
+)
+def test_the_cause_of_an_nccl_error_is_kept(kind, cause, is_local):
+    text = describe_error(RuntimeError(f"NCCL error in: NCCLUtils.cpp:94\n{kind}: A hint.\nLast error:\n{cause}"))
+    assert text == f"RuntimeError: NCCL error in: NCCLUtils.cpp:94 {kind}: {cause}"
+    assert vote_errors.is_local(text) is is_local
+
+
+@pytest.mark.parametrize(("configured", "limits"), [("300", [300, 80, 160, 80]), ("900", [900] * 4)])
+def test_the_time_to_connect_follows_earlier_setups(monkeypatch, configured, limits):
+    monkeypatch.setenv(nccl.SETUP_TIMEOUT, configured)
+    limit = nccl.SetupLimit(60)
+    seen = [limit.seconds]
+    for event in (lambda: limit.on_connected(8), limit.on_expired, lambda: limit.on_connected(2)):
+        event()
+        seen.append(limit.seconds)
+    assert seen == limits

@@ -179,6 +179,10 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     pending = saves.waits_for(save, state.running, now, bool(state.stop))
     if not pending:
         return False
+    if state.uses_torchft and state.writes.final_writer and state.left:
+        final_steps = max(state.replicas[number].sync_steps for number in state.left)
+        if all(state.replicas[number].sync_steps < final_steps for number, _ in pending):
+            return False  # the final model is newer, and nobody is left to heal them
     # A replica that is still joining has nothing to add to a complete checkpoint.
     only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
     return not (only_joining and saves.outcome(save, True).complete)

@@ -12,9 +12,9 @@ from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, S
 
 pytestmark = pytest.mark.tier("ci")
 
-SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187]
+SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079]
 """From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
-healed replicas, and a node that is tried again during an outage."""
+healed replicas, a node that is tried again during an outage, and a stop that an outdated replica cannot answer."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

@@ -98,7 +98,13 @@ def silent_holder(judge, holder, lost_steps):
     return _has_failed_by_fault(judge, holder)
 
 
-DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result
+def own_repeat_stopped(judge, holder, lost_steps):
+    """A replica that has only repeated steps under `own_writer_repeats` is stopped, because its peers have finished."""
+    was_left_behind = judge.cluster.events(Kind.STEP_ENDING, holder.replica, reason_code="peers_finished")
+    return "own_writer_repeats" in judge.exempted and bool(was_left_behind)
+
+
+DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result, own_repeat_stopped
 
 # A complete final model is replaced by another.
 

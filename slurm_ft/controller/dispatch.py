@@ -123,8 +123,6 @@ class Dispatcher:
             self.peers.send(name, {"type": "final_turn", "id": message["id"], "turn": turn})
         elif message["type"] == "sync_failed":
             self.peers.send(name, self.failures.links.advise(peer.replica, message, now))
-            for number, member in self.failures.links.take_blocked(now).items():  # its own ID is in any of its quorums
-                self.peers.send_to_replica(self.supervisor.state.replicas[number], {"type": "abort", "member": member})
         elif message["type"] == "pong":
             if message["told"] <= self.deliveries.last(peer.key):  # otherwise a commit may be missing
                 self.confirmations.pong(name, message, now)

@@ -12,9 +12,10 @@ from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, S
 
 pytestmark = pytest.mark.tier("ci")
 
-SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079]
+SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079, 5443, 5672]
 """From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
-healed replicas, a node that is tried again during an outage, and a stop that an outdated replica cannot answer."""
+healed replicas, a node that is tried again during an outage, a stop that an outdated replica cannot answer, a holder
+that does not notice a failed sync step, and a writer that is cut off."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

@@ -45,7 +45,7 @@ def check_job_end(cluster: Cluster) -> None:
         return
     assert cluster.events(Kind.RUN_ENDED), "the job ends before the run"
     if cluster.events(Kind.RUN_ENDED)[0].data["code"] == 0:
-        left = [p for p in cluster.kernel.living("rank") if not cluster.was_just_isolated(p.host)]
+        left = [p for p in cluster.kernel.living("rank") if not _is_out_of_reach(cluster, p)]
         assert not left, f"{left} outlive the run"
 
 

@@ -112,7 +112,7 @@ class FailureDetector:
         self.missing_ranks.reset_timers()
 
     def check(self, now: float) -> None:
-        self.links.check(now)
+        self._check_links(now)
         self._check_hangs(now)
         self._check_missing_ranks(now)
         self.divergence.check(now)
@@ -122,6 +122,11 @@ class FailureDetector:
         self._alerts.check(self._supervisor.state, self._training.progress, now)
         if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
             self._supervisor.record(Kind.NOTE, **note)
+
+    def _check_links(self, now: float) -> None:
+        self.links.check(now)
+        for number, member in self.links.take_blocked(now).items():  # its own ID is in any of its quorums
+            self._peers.send_to_replica(self._supervisor.state.replicas[number], {"type": "abort", "member": member})
 
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress

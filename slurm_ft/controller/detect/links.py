@@ -201,7 +201,7 @@ class LinkMonitor:
         members = tuple(sorted(number for number, _ in attempts))
         has_lost_member = len(members) < len(report["members"]) or not self._are_present(attempts)
         if has_lost_member or self._state.training_is_finished:
-            self._release(report["quorum_id"], _Release(link_failed=self._outage is not None))
+            self._release(report["quorum_id"], _Release(link_failed=bool(self._outage or self._state.cut_off)))
             return
         self._unaware = _Unaware(report["quorum_id"], report["step"], dict(attempts), now + ABORT_AFTER)
         series = self._count(attempts, report["step"], now)

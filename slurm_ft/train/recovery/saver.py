@@ -185,8 +185,11 @@ class Saver:
 
     @property
     def _answerable(self) -> str:
-        """An outdated replica answers only once it is healed, or its state would become the newest checkpoint."""
-        return "" if self.waiting and managers.is_outdated() else self.waiting
+        """Like `waiting`, but "" until a later quorum if an answer could lose work.
+
+        An outdated state would become the newest checkpoint. After a failed link, the writer may have been stopped.
+        """
+        return "" if self.waiting and (managers.is_outdated() or managers.link_failed()) else self.waiting
 
     @property
     def requested(self) -> str:

@@ -22,6 +22,11 @@ def is_outdated() -> bool:
     return any(getattr(manager, "is_outdated", False) for manager in list(_managers))
 
 
+def link_failed() -> bool:
+    """Returns whether the last sync step has failed because of a network link."""
+    return any(getattr(manager, "link_failed", False) for manager in list(_managers))
+
+
 def catching_up() -> bool:
     """Returns whether this replica has joined a running training, and does not have its state yet."""
     return any(getattr(manager, "catching_up", False) for manager in list(_managers))

@@ -46,7 +46,8 @@ def failed_holder(judge, older, newer):
 
 def outage_timeout(judge, older, newer):
     """A holder that cannot donate stops counting after the outage timeout."""
-    held = judge.cluster.events(Kind.HELD_BACK, older.replica, step=older.state.step - 1)
+    steps = older.state.step - 1, older.state.step - 2  # it may be frozen before the report of its last commit
+    held = [event for event in judge.cluster.events(Kind.HELD_BACK, older.replica) if event.data["step"] in steps]
     return bool(held) and judge.cluster.now - held[0].t >= judge.cluster.spec.policy.outage_timeout - 0.1
 
 
@@ -63,7 +64,15 @@ def released_by_stop(judge, older, newer):
     return bool(_stopped_at(judge)) and _is_retry(older, newer) and not is_held and not is_known
 
 
+def loaded_from_disk(judge, older, newer):
+    """All holders have died. One restart has loaded their last checkpoint, and another had begun before it existed."""
+    others = [attempt for attempt in judge.living if older.state in attempt.committed_at]
+    is_healed = judge.cluster.events(Kind.PHASE, older.replica, attempt=older.number, source="peer")
+    return older.state in judge.training.disk.values() and not (older.committed_at or others or is_healed)
+
+
 SECOND_RESULT = (
+    loaded_from_disk,
     commit_in_flight,
     commit_unreported,
     controller_silent,

@@ -135,7 +135,9 @@ class Manager:
         pause(f"votes on step {self.state.step + 1}")
         committed = self._vote(result)
         self.writers = quorum.current if committed else None
-        if not committed and len(self.members) > 1 and self._consultation.consult(quorum, self.state.step):
+        consults = not committed and len(self.members) > 1
+        self.link_failed = consults and self._consultation.consult(quorum, self.state.step)
+        if self.link_failed:
             self._limit.on_link_failure()
         return committed
 

@@ -190,7 +190,11 @@ class SyncStep:
         itself. One that has just jumped is not."""
         if self._writers is None:  # the last step was not applied
             position = self.manager.participating_rank()
-            return None if position is None else list(self.manager.last_quorum.replica_ids[:position])
+            if position is None:
+                return None
+            # The quorum does not say which of the earlier members are up to date.
+            members = list(self.manager.last_quorum.replica_ids)
+            return members[: members.index(self._view.replica_id)] if position else []
         own = self._view.replica_id
         return self._writers[: self._writers.index(own)] if own in self._writers else None
 

@@ -131,8 +131,9 @@ def test_run_continues_with_fewer_replicas_without_a_spare(
         parked = job.until(Kind.PARKED, 1)
         assert parked.data["hosts"] == [dead]
         job.until(Kind.PROGRESS, 0, lambda e: e.t > parked.t)
-        text = f"the replica waits for {dead} while the other replicas continue"
-        job.wait_until(lambda: text in job.slurm_ft("explain", str(job.run)), 10, "explain shows the wait")
+        job.until(Kind.STRANDED, 1)
+        text = f"Slurm has removed {dead} from the job; the other replicas continue"
+        job.wait_until(lambda: text in job.slurm_ft("explain", str(job.run)), 10, "explain shows the loss")
         job.slurm_ft("stop", str(job.run))
         job.finish(143)
     finally:

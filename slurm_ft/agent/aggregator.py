@@ -195,6 +195,8 @@ class ReportAggregator:
             if self.attempt > 1 and not state.votes:
                 state.weights = _Weights.INITIAL
             self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
+        elif kind == "member_left" and rank == 0:
+            self.send({"type": "member_left", **origin})
         elif kind == "warning" and packet["key"] not in self._warned:
             self._warned.add(packet["key"])
             self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})

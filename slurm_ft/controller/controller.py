@@ -133,7 +133,13 @@ class Controller:
         spec = self._spec
         policy = spec.policy
         supervisor = self.supervisor
-        hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported, policy.startup_timeout)
+        hangs = HangDetector(
+            policy.hang_after,
+            policy.min_replicas,
+            policy.restarts_unreported,
+            policy.startup_timeout,
+            policy.outage_timeout,
+        )
         self._hangs = hangs
         self._prober = HostProber(self.tasks.spawn)
         self.training = TrainingTracker(supervisor, self.recorder, hangs, self._clock)

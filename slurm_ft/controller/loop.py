@@ -209,6 +209,9 @@ class Supervisor:
                     self.effects.end_step(before, grace)
             case actions.EndSave(id, outcome):
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
+            case actions.RepeatSave(save):
+                request = save_request(self.state, save.why, round(save.due - self._clock(), 1))
+                self.record(Kind.SAVE_REQUESTED, **request, repeats=save.repeats + 1)
             case actions.EndRun(code, why, reason):
                 self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=reason)
             case _:

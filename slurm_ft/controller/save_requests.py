@@ -32,6 +32,7 @@ class SaveRequests:
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
+        self._sent_id = ""
         self._sent_at = float("-inf")
         self._interval = RESEND_INTERVAL
 
@@ -39,12 +40,12 @@ class SaveRequests:
         """Sends the pending request to replicas that have not replied: at once, then at intervals."""
         save = state.save
         if save is None:
-            self._sent_at = float("-inf")
             return
-        if now - self._sent_at < (RESEND_INTERVAL if save.hosts else self._interval):
+        if save.id == self._sent_id and now - self._sent_at < (RESEND_INTERVAL if save.hosts else self._interval):
             return
         # Each reminder adds the agents' replies to the event log again, and a write may take many minutes.
         self._interval = RESEND_INTERVAL if save.hosts else min(2 * self._interval, MAX_RESEND_INTERVAL)
+        self._sent_id = save.id
         self._sent_at = now
         for replica in {replica for replica, _ in save.hosts | save.ranks}:
             if save.asked(replica, state.running.get(replica, -1)):

@@ -129,6 +129,13 @@ class EndSave:
 
 
 @dataclass(frozen=True)
+class RepeatSave:
+    """Replace the open checkpoint request with a new one, which all running replicas answer again."""
+
+    save: saves.Save
+
+
+@dataclass(frozen=True)
 class EndRun:
     """End the run with this exit code."""
 
@@ -148,6 +155,7 @@ Action = (
     | ClearRanks
     | EndStep
     | EndSave
+    | RepeatSave
     | EndRun
     | DropAgent
     | SaveAndStop

@@ -126,6 +126,13 @@ def _key(checkpoint: Checkpoint) -> str | int:
     return checkpoint.path or checkpoint.step
 
 
+def _stays_newer(known: Checkpoint, added: Checkpoint) -> bool:
+    """A slow background write, or the answer of a replica that has fallen behind, may end after that of a later step.
+    Any other lower step is a rollback."""
+    answers_same_request = bool(known.id) and known.id == added.id
+    return known.step > added.step and (known.since > added.since or answers_same_request)
+
+
 class Index:
     """The complete checkpoints of all sessions, by owner and path, the newest last."""
 
@@ -162,10 +169,7 @@ class Index:
         before = known.pop(_key(checkpoint), None)
         if before and before.final and not checkpoint.final and before.step == checkpoint.step:
             checkpoint = replace(checkpoint, final=True, model=before.model)
-        # A slow background write may end after another replica has completed a later step.
-        later = list(
-            takewhile(lambda c: c.since > checkpoint.since and c.step > checkpoint.step, reversed(known.values()))
-        )
+        later = list(takewhile(lambda other: _stays_newer(other, checkpoint), reversed(known.values())))
         for entry in (checkpoint, *reversed(later)):
             known.pop(_key(entry), None)
             known[_key(entry)] = entry

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from slurm_ft.core import lending, missing_nodes, move_decisions, restart_decisions, run_end, saves
+from slurm_ft.core import holders, lending, missing_nodes, move_decisions, restart_decisions, run_end, saves
 from slurm_ft.core.actions import (
     Action,
     Choice,
@@ -28,6 +28,7 @@ from slurm_ft.core.actions import (
     EndStep,
     LaunchStep,
     LowerQuorum,
+    RepeatSave,
     SaveAndStop,
     StartRanks,
     TakeSpare,
@@ -122,7 +123,7 @@ def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> Dec
     if _quorum_blocks_save(state, policy):
         actions.append(LowerQuorum())
     if state.save and not _save_is_open(now, state, state.save, policy):
-        actions.append(EndSave(state.save.id, _outcome(state, state.save)))
+        actions.append(_close_save(now, state, state.save))
 
     replica_actions, reasons = _choose_for_all(now, state, policy, why_end)
     actions += replica_actions
@@ -179,19 +180,22 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     pending = saves.waits_for(save, state.running, now, bool(state.stop))
     if not pending:
         return False
-    if state.uses_torchft and state.writes.final_writer and state.left:
-        final_steps = max(state.replicas[number].sync_steps for number in state.left)
-        if all(state.replicas[number].sync_steps < final_steps for number, _ in pending):
-            return False  # the final model is newer, and nobody is left to heal them
+    if state.uses_torchft and {number for number, _ in pending} <= holders.outdated_for_good(state):
+        return False
     # A replica that is still joining has nothing to add to a complete checkpoint.
     only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
     return not (only_joining and saves.outcome(save, True).complete)
 
 
-def _outcome(state: RunState, save: saves.Save) -> saves.Outcome:
+def _close_save(now: float, state: RunState, save: saves.Save) -> EndSave | RepeatSave:
+    is_for_move = state.moves.current is not None and state.moves.current.id == save.id
+    is_needed = state.uses_torchft and not state.training_is_finished and not is_for_move
+    may_repeat = now < save.due and save.repeats < saves.MAX_REPEATS
+    if is_needed and may_repeat and saves.has_lost_writer(save, state.running):
+        return RepeatSave(save)
     if state.awaited_snapshots:
         save = replace(save, snapshot_error=saves.NO_SNAPSHOT_IN_TIME)
-    return saves.outcome(save, state.uses_torchft)
+    return EndSave(save.id, saves.outcome(save, state.uses_torchft))
 
 
 def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:

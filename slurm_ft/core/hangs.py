@@ -10,6 +10,8 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
 - It is the only replica still training, and GRACE_FACTOR times `hang_after` has passed.
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
 
+The last torchft replica with the newest state gets the outage timeout, up to GRACE_FACTOR times `hang_after`.
+
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
 it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
 Without torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its
@@ -27,6 +29,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import median
 
+from slurm_ft.core import holders
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
 from slurm_ft.core.startups import StartupActivity
@@ -116,8 +119,14 @@ class HangDetector:
     """Tracks the progress of all replicas. The arguments come from `Policy`; `now` is always monotonic time."""
 
     def __init__(
-        self, hang_after: float, min_replicas: int, restarts_unreported: bool = False, startup_timeout: float = 0.0
+        self,
+        hang_after: float,
+        min_replicas: int,
+        restarts_unreported: bool = False,
+        startup_timeout: float = 0.0,
+        outage_timeout: float = 0.0,
     ) -> None:
+        self._outage_timeout = outage_timeout
         self._startup_timeout = startup_timeout
         self._restarts_unreported = restarts_unreported
         self._reporting: set[int] = set()
@@ -262,11 +271,22 @@ class HangDetector:
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting)
+        if hung and not alone:
+            hung = self._without_last_holder(hung, state)
         if not hung and self._quorum_possible(state, now):
             hung = deadlocked(self._step_times, training, now, self._hang_after)
             if hung:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
         return {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
+
+    def _without_last_holder(self, hung: dict[int, float], state: RunState) -> dict[int, float]:
+        """Spares the replica whose restart would lose the newest state, until the outage timeout."""
+        newest = max(hung, key=lambda number: (state.replicas[number].sync_steps, -hung[number]))
+        holder = state.replicas[newest]
+        is_needed = holder.sync_steps > 0 and holders.is_needed_as_donor(holder, state, leaving=hung)
+        if is_needed and hung[newest] < min(self._outage_timeout, GRACE_FACTOR * self._hang_after):
+            return {number: seconds for number, seconds in hung.items() if number != newest}
+        return hung
 
     def _optimizer_runs(self, replica: int, now: float) -> bool:
         return now - self._stepped_at.get(replica, -math.inf) <= self._hang_after

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from slurm_ft.core.state import Replica, RunState
+from slurm_ft.core.state import Replica, RunState, State
 
 
 @dataclass(frozen=True)
@@ -39,21 +39,60 @@ def newer_holders(proposal: Proposal, peers: Collection[int], state: RunState) -
 
 def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
     """Returns whether the sender may be the only one left to write a result, because the holder has gone without."""
-    # The Lighthouse grants a minority its quorum only when the other Managers have stopped their heartbeats.
-    may_have_shut_down = proposal.is_minority and not proposal.hands_over and not holder.unreachable
-    if state.writes.final_ids or not (holder.has_finished or may_have_shut_down):
+    has_gone = holder.has_finished or (holder.has_left and not proposal.hands_over)
+    if state.writes.final_ids or not has_gone:
         return False
     sender = state.replicas[proposal.sender]
     has_missed_last_step = holder.committed == proposal.step
-    has_started_late = sender.committed is None and sender.failure is None
-    return has_missed_last_step or has_started_late or (holder.has_finished and sender.id in state.held_writers)
+    return has_missed_last_step or _may_train_again(sender, state)
+
+
+def _may_train_again(replica: Replica, state: RunState) -> bool:
+    has_started_late = replica.committed is None and replica.failure is None
+    return has_started_late or replica.id in state.held_writers
+
+
+def has_finished(replica: Replica, state: RunState) -> bool:
+    """A replica that exits during a stop counts as stopped, also if it has reached the final save."""
+    return replica.has_finished or (replica.id in state.left and bool(state.writes.final_writer))
+
+
+def outdated_for_good(state: RunState) -> set[int]:
+    """Returns the replicas that are behind a finished one, and have no result to write."""
+    final_steps = max((replica.sync_steps for replica in state.replicas if has_finished(replica, state)), default=0)
+    behind = [replica for replica in state.replicas if replica.sync_steps < final_steps]
+    if state.writes.final_ids:
+        return {replica.id for replica in behind}
+    far_behind = (replica for replica in behind if replica.sync_steps + 1 < final_steps)
+    return {replica.id for replica in far_behind if not _may_train_again(replica, state)}
+
+
+def has_missed_checkpoint(proposal: Proposal, state: RunState) -> bool:
+    """Returns whether a restart would give the sender a newer state, and lose no work of its quorum.
+
+    Only a checkpoint from after its start counts, because a script may choose an older one on purpose, or load none.
+    """
+    members = [state.replicas[number] for number in {proposal.sender, *proposal.quorum}]
+    saved = state.saved_state
+    if saved is None or any(member.committed is not None for member in members):
+        return False
+    return proposal.step < saved.sync_steps and all(saved.attempts.get(each.id) == each.attempt for each in members)
 
 
 def describe(holder: Replica) -> str:
     return f"replica {holder.id} has a newer state (sync step {holder.held_steps - 1}), and is not in this quorum"
 
 
-def is_last_holder(replica: Replica, state: RunState) -> bool:
-    """Returns whether work would be lost with the replica. A peer that is one sync step behind still has its own."""
-    donors = (peer for peer in state.replicas if peer.is_donor and peer.id != replica.id)
+def is_last_holder(replica: Replica, state: RunState, leaving: Collection[int] = ()) -> bool:
+    """Returns whether work would be lost with the replica and those that are `leaving` too.
+
+    A peer that is one sync step behind still has its own.
+    """
+    donors = (peer for peer in state.replicas if peer.is_donor and peer.id != replica.id and peer.id not in leaving)
     return not (state.uses_torchft and any(peer.sync_steps + 1 >= replica.sync_steps for peer in donors))
+
+
+def is_needed_as_donor(replica: Replica, state: RunState, leaving: Collection[int] = ()) -> bool:
+    """Returns whether it is the last holder among several torchft replicas."""
+    is_synced_with_peers = state.uses_torchft and len(state.replicas) > 1 and replica.state is State.TRAINING
+    return is_synced_with_peers and is_last_holder(replica, state, leaving)

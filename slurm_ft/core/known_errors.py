@@ -65,6 +65,9 @@ PATTERNS = {
         r"\b(EndpointConnectionError|ConnectTimeout(Error)?|ReadTimeout(Error)?)\b",
         r"\b50[234] Server Error",
         r"TimeoutError: status: (Cancelled|DeadlineExceeded)",
+        # An interrupted heal (train/replicas/manager.py)
+        r"its replica was healed to|missed the healing of its replica",
+        r"a transfer has partly overwritten this rank's state",
     ],
 }
 

@@ -44,8 +44,7 @@ def _keeps_ranks(now: float, replica: Replica, state: RunState, policy: Policy) 
     if state.stop:
         others_can_save = state.has_donor or replica.survivors_armed
         return not others_can_save
-    is_synced_with_peers = state.uses_torchft and len(state.replicas) > 1 and replica.state is State.TRAINING
-    if is_synced_with_peers and holders.is_last_holder(replica, state):
+    if holders.is_needed_as_donor(replica, state):
         return True  # a spare would have no peer to heal from
     # Without enough spares, stopping the ranks gains nothing.
     reserved = sum(len(other.suspects) for other in state.replicas if other.state not in FINAL | {State.PARKED})

@@ -104,6 +104,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         done_ranks=frozenset(),
         committed=None,
         healed_steps=0,
+        has_left=False,
         loaded=None,
         awaits_keepers=False,
         phases={},

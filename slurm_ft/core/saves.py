@@ -30,6 +30,8 @@ Responder = tuple[int, int]
 NOT_HANDLED = "no rank handles checkpoint requests"
 NO_SNAPSHOT_IN_TIME = "the ranks did not finish a training step in time"
 TRAINING_HAS_ENDED = "the training has ended"
+MAX_REPEATS = 2
+"""A script may leave every checkpoint to a replica that is gone."""
 STOP = "stop"
 """The method of the pause before a stop (train/runtime/pause.py)."""
 
@@ -40,7 +42,8 @@ class Save:
 
     `attempts` maps the replicas that received it to their attempts. `replicas` also includes restarting replicas, which
     have state to save but cannot be asked. `hosts` and `ranks` have not responded yet. `snapshots` are the replicas
-    that owe a stop their snapshot. `answered_at` is the time of the last rank's response.
+    that owe a stop their snapshot. `answered_at` is the time of the last rank's response. `repeats` counts the
+    earlier requests that this one replaces.
     """
 
     id: str
@@ -56,6 +59,7 @@ class Save:
     snapshots: frozenset[int] = frozenset()
     snapshot_error: str = ""
     answered_at: float = 0.0
+    repeats: int = 0
 
     @property
     def pause_id(self) -> str:
@@ -104,7 +108,14 @@ def requested(event: Event) -> Save:
     due = event.t + float(data.get("within", 0.0))
     replicas = frozenset(map(int, data.get("replicas", attempts)))
     return Save(
-        str(data.get("id", "")), due, str(data.get("why", "")), attempts, hosts, replicas=replicas, began=event.t
+        id=str(data.get("id", "")),
+        due=due,
+        why=str(data.get("why", "")),
+        attempts=attempts,
+        hosts=hosts,
+        replicas=replicas,
+        began=event.t,
+        repeats=int(data.get("repeats", 0)),
     )
 
 
@@ -149,13 +160,28 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
     )
 
 
+def has_lost_writer(save: Save, running: Mapping[int, int]) -> bool:
+    """Returns whether a running replica has left the checkpoint to a peer that has not written it.
+
+    That peer may have died, or may have been too early in its startup to get the request.
+    """
+    completions = _completions(save)
+    has_result = not {Completion.COMPLETE, Completion.FAILED}.isdisjoint(completions.values())
+    standing_by = (number for number, completion in completions.items() if completion is Completion.LEFT_TO_OTHERS)
+    return not has_result and any(save.asked(number, running.get(number, -1)) for number in standing_by)
+
+
+def _completions(save: Save) -> dict[int, Completion]:
+    return {r: judge(save.parts_of(r), all_reported=not save.awaits(r)) for r in save.attempts}
+
+
 def outcome(save: Save, collective: bool) -> Outcome:
     """Returns the result of a request once all responses are in or it has timed out."""
     if not save.attempts:
         return Outcome(False, "no replica was running")
     if not save.answers:
         return _unanswered(save)
-    completions = {r: judge(save.parts_of(r), all_reported=not save.awaits(r)) for r in save.attempts}
+    completions = _completions(save)
     written = {r: _step_and_path(save, r) for r in save.attempts if completions[r] is Completion.COMPLETE}
     by_whom = f"written by replica{'s' if len(written) > 1 else ''} {', '.join(map(str, written))}"
     if collective and written:

@@ -135,6 +135,14 @@ class GivenUpState:
 
 
 @dataclass(frozen=True)
+class SavedState:
+    """A checkpoint of at most `sync_steps` sync steps. `attempts` are those that were running when it was completed."""
+
+    sync_steps: int
+    attempts: Mapping[int, int]
+
+
+@dataclass(frozen=True)
 class Replica:
     """The state of one replica.
 
@@ -177,6 +185,7 @@ class Replica:
         awaits_keepers: After an OOM kill, its failure is not judged until the keepers have given their memory back.
         was_excused: Whether a failure was put down to that memory. Only one is, so that free restarts cannot loop.
         healed_steps: The number of sync steps in the state that this attempt has last received from a peer.
+        has_left: Whether this attempt has shut its torchft Managers down, so that no peer can heal from it.
         is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
     """
 
@@ -224,6 +233,7 @@ class Replica:
     was_excused: bool = False
     healed_steps: int = 0
     is_stranded: bool = False
+    has_left: bool = False
 
     @property
     def ranks(self) -> int:
@@ -412,6 +422,7 @@ class RunState:
         cut_off: The replicas that a stop ends at once, so that the others can commit and save.
         held_writers: A majority with replica 0 that waits for a newer state. Should its holders exit without a final
             checkpoint, these replicas finish the training themselves, because the result may be left to replica 0.
+        saved_state: The last checkpoint that a torchft replica has completed in this job.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -453,6 +464,7 @@ class RunState:
     injected_links: Mapping[str, float] = field(default_factory=dict)
     cut_off: frozenset[int] = frozenset()
     held_writers: frozenset[int] = frozenset()
+    saved_state: SavedState | None = None
 
     @property
     def has_ever_synced(self) -> bool:

@@ -32,7 +32,7 @@ from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason,
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.replica_transitions import MESH_TRANSITIONS, TRANSITIONS, is_stale, ran_long, ranks_taken_over
-from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, State
+from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, SavedState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_SIGTERM = 143
@@ -120,6 +120,9 @@ def _checkpoint(state: RunState, event: Event) -> RunState:
     step = get_int(event.data, "step")
     if event.data.get("complete") and step is not None:
         state = replace(state, saved_steps={**state.saved_steps, owner_of(event): step})
+        if state.uses_torchft and (writer := state.replica_of(event)):
+            # A writer may have trained on during a background write, and a sync step may span many training steps.
+            state = replace(state, saved_state=SavedState(min(step, writer.held_steps), state.running))
     return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
 
 
@@ -174,7 +177,8 @@ def _held_back(state: RunState, event: Event) -> RunState:
 
 
 def _after_commits(state: RunState, replicas: Iterable[int]) -> RunState:
-    if state.held_writers and state.first_done is None:  # those that commit have been healed
+    may_be_healed = state.held_writers and state.first_done is None
+    if may_be_healed and not any(replica.has_left for replica in state.replicas):  # then nothing else lets them commit
         state = replace(state, held_writers=state.held_writers.difference(replicas))
     return link_transitions.after_commits(state)
 
@@ -229,8 +233,8 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
             return _phase(state, replica, event)
         case Kind.MEMORY_RELEASED:
             return failure_history.memory_released(state, replica, event)
-        case Kind.MEMBER if replica.state is State.RUNNING:
-            return replace(state, longest_startup=max(state.longest_startup, occurred_at(event) - replica.since))
+        case Kind.MEMBER | Kind.MEMBER_LEFT:
+            return _membership(state, replica, event)
         case Kind.RANKS_STARTED if "meet" in data:
             return state.with_replica(ranks_taken_over(replica, event))
 
@@ -276,6 +280,15 @@ def _track_completion(state: RunState, replica: Replica, event: Event) -> RunSta
     if state.first_done is None and replica.state in (State.FINISHED, State.DONE):
         writers = frozenset(other.id for other in state.replicas if other.writing)
         return replace(state, first_done=event.t, late_writers=writers)
+    return state
+
+
+def _membership(state: RunState, replica: Replica, event: Event) -> RunState:
+    has_left = event.kind is Kind.MEMBER_LEFT
+    if has_left != replica.has_left and event.data.get("attempt") == replica.attempt:
+        state = state.with_replica(replace(replica, has_left=has_left))
+    if not has_left and replica.state is State.RUNNING:
+        state = replace(state, longest_startup=max(state.longest_startup, occurred_at(event) - replica.since))
     return state
 
 

@@ -68,6 +68,12 @@ class Member(_RankReport):
     timeouts: dict[str, float] | None
 
 
+class MemberLeft(_RankReport):
+    """Rank 0 has shut down or dropped all its Managers."""
+
+    type: Literal["member_left"]
+
+
 class Quorum(_RankReport):
     """The replica has joined a quorum at sync step `step`."""
 
@@ -320,7 +326,7 @@ class JitReport(_Report):
 
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
-    | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
+    | MemberLeft | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
     | PatchWarning | Note | Unfinished | NonFiniteGradient | DataMode | JitReport | Positions
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""

@@ -176,6 +176,10 @@ class Member(_Packet):
     timeouts: dict[str, float]
 
 
+class MemberLeft(_Packet):
+    type: Literal["member_left"]
+
+
 class _TorchftRecord(_Packet):
     quorum_id: NotRequired[int | None]
 

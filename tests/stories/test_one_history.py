@@ -16,6 +16,9 @@ SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079, 54
 """From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
 healed replicas, a node that is tried again during an outage, a stop that an outdated replica cannot answer, a holder
 that does not notice a failed sync step, and a writer that is cut off."""
+SEEDS += [10051, 5486, 12778, 11304, 21482]
+"""A writer that starts after the stop, a final model that was not reported, a stop after the training, heals that keep
+failing, and a Lighthouse that does not know the holders of a script with its own Manager."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 
@@ -107,3 +110,45 @@ def test_a_replica_that_was_healed_is_a_holder_before_its_first_commit():
 def test_the_step_after_a_long_evaluation_is_no_hang():
     delays = Delay(0, STEPS - 2, 2 * HANG_AFTER, "eval"), Delay(0, STEPS - 2, 3.0)
     assert finishes(replicas=2, delays=delays).attempts() == [1, 1]
+
+
+def test_a_stop_saves_although_its_writer_dies():
+    strikes = [Strike("stop", "begins step 12"), Strike("kill rank", "writes a checkpoint")]
+    training = play(1, Plan(Script(steps=10 * STEPS), strikes))
+    (ended,) = training.cluster.events(Kind.SAVE_ENDED)
+    assert ended.data["why"] == "written by replica 1"
+    assert training.disk[ended.data["path"]].step >= 12
+
+
+@pytest.mark.parametrize(("seconds", "attempts"), [(OUTAGE_TIMEOUT - 2, 1), (OUTAGE_TIMEOUT + 5, 2)])
+def test_the_last_holder_is_not_hung_before_the_outage_timeout(seconds, attempts):
+    strikes = [
+        Strike("kill peers", f"begins step {STEPS - 2}", host="node1"),
+        Strike("freeze rank", host="node1", seconds=seconds),
+    ]
+    training = play(1, Plan(Script(steps=STEPS, replicas=2), strikes))
+    assert seconds > HANG_AFTER
+    assert training.cluster.attempts() == [2, attempts]
+
+
+def test_a_new_head_keeps_the_last_holder_on_the_node_that_was_cut_off():
+    restart = Strike("kill peers", f"begins step {STEPS - 2}", host="node0")
+    cluster = finishes(restart, Strike("cut", "resumes", host="node0", seconds=OUTAGE_TIMEOUT - 5))
+    assert len(cluster.heads()) == 2
+    assert cluster.attempts()[0] == 1
+
+
+def test_replicas_load_the_checkpoint_that_the_last_holder_has_written_since_their_start():
+    restart = Strike("kill peers", "writes a checkpoint")
+    loss = Strike("kill node", f"begins step {STEPS - 1}", skips=3, host="node0")
+    cluster = finishes(restart, loss, replicas=4, save_every=STEPS - 2, write_seconds=2.0)
+    steps = [event.data["step"] for event in cluster.events(Kind.COMMIT, 1, committed=True)]
+    assert len(steps) == len(set(steps))
+
+
+def test_a_replica_that_was_healed_in_one_rank_is_healed_again():
+    restart = Strike("kill peers", f"begins step {STEPS - 2}", host="node0")
+    link = Strike("link-error", "resumes", host="node3", seconds=20.0)
+    cluster = finishes(restart, link, replicas=2, nodes=2, min_replicas=2, heals_over_link=True)
+    assert len(cluster.events(Kind.PHASE, 1, attempt=2, rank=0, source="peer")) > 1
+    assert cluster.attempts() == [1, 2]

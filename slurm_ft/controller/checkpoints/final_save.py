@@ -73,7 +73,9 @@ class FinalSaves:
             return "write" if writer.id == request["id"] else "wait"
         self._check(writer, request["silent"])
         # Once the write is in the log, the exit of another replica cannot pass for the success of the run.
-        is_under_way = self._state.is_writing(self._state.replicas[writer.replica])
+        writing = self._state.replicas[writer.replica]
+        is_connected = not writing.unreachable and self._peers.missing.isdisjoint(writing.hosts)
+        is_under_way = self._state.is_writing(writing) and is_connected
         return "leave" if self._state.stop and is_under_way else "wait"
 
     def _has_ended(self, id: str) -> bool:

@@ -29,6 +29,10 @@ class HostProber:
     def is_unreachable(self, address: str) -> bool:
         return self._reachable.get(address) is False
 
+    def is_unknown(self, address: str) -> bool:
+        """Returns whether the node has never responded: it has a firewall, or was cut off before the first probe."""
+        return address not in self._reachable
+
     def probe(self, address: str) -> None:
         """Starts a probe in the background, unless one is already running for this address."""
         if address and address not in self._probing:

@@ -7,6 +7,7 @@ import time
 from slurm_ft.controller.agents import PROBE_AFTER, UNREACHABLE_TIMEOUT, Peer, Peers
 from slurm_ft.controller.detect.host_probe import HostProber
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core import holders
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, with_node_names
@@ -53,9 +54,16 @@ class LivenessMonitor:
             unreachable = self.prober.is_unreachable(address) or peer.host in replica.unreachable
             if silence > (UNREACHABLE_TIMEOUT if unreachable and not isolated else timeout) and not reconnecting:
                 self._peers.drop(name)
-                self._record_loss(replica, peer, silence, unreachable)
+                self._record_loss(replica, peer, silence, unreachable or self._may_be_cut_off(replica, address))
             elif self._can_probe:
                 self.prober.probe(address)
+
+    def _may_be_cut_off(self, replica: Replica, address: str) -> bool:
+        """In doubt, the ranks with the newest state are kept. A new controller has not probed any node yet."""
+        state = self._supervisor.state
+        is_in_doubt = self._can_probe and self.prober.is_unknown(address)
+        is_ending = bool(state.stop) or state.training_is_finished
+        return is_in_doubt and not is_ending and holders.is_needed_as_donor(replica, state)
 
     def lost_agents(self, replica_id: int) -> list[bool]:
         """Returns for each lost agent of the replica whether its node is unreachable."""

@@ -50,11 +50,6 @@ def proposal_of(sender: int, request: Confirm, members: Mapping[int, str]) -> Pr
     return Proposal(sender, request["step"], quorum, request["is_minority"], request["hands_over"])
 
 
-def _has_finished(number: int, state: RunState) -> bool:
-    """A replica that exits during a stop counts as stopped, also if it has reached the final save."""
-    return state.replicas[number].has_finished or (number in state.left and bool(state.writes.final_writer))
-
-
 class HeldBack:
     """`save(why, timeout)` requests a checkpoint. `clock` is that of the event log."""
 
@@ -95,7 +90,8 @@ class HeldBack:
         running = state.running
         if sender not in running:
             return Ruling("this attempt has failed")
-        peers = [number for number in members if number in running or _has_finished(number, state)]
+        finished = {replica.id for replica in state.replicas if holders.has_finished(replica, state)}
+        peers = [number for number in members if number in running or number in finished]
         newer = [holder for holder in holders.newer_holders(proposal, peers, state) if self._counts(holder, proposal)]
         if not newer:
             return Ruling(self._restart_for_checkpoint(proposal))
@@ -151,15 +147,13 @@ class HeldBack:
             self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
 
     def _restart_for_checkpoint(self, proposal: Proposal) -> str:
-        """Restarts the members if the state that they have waited for in vain is on disk. Returns why, or ''."""
+        """Restarts the members if a newer state has reached the disk since they started. Returns why, or ''."""
         state = self._state
-        attempt, hold = self._held.pop(proposal.sender, (0, None))
-        if hold is None or attempt != state.running.get(proposal.sender):
-            return ""
-        is_healed = proposal.step >= hold.sync_steps
-        has_own_work = any(state.replicas[number].committed is not None for number in proposal.quorum)
-        if is_healed or has_own_work or state.saved_steps.get(SHARED) == hold.saved_step or state.training_is_finished:
+        may_write_result = state.training_is_finished and not state.writes.final_writer  # it would not be restarted
+        if may_write_result or not holders.has_missed_checkpoint(proposal, state):
             return ""
         what = f"it must load the newer checkpoint of training step {state.saved_steps[SHARED]}"
-        self._supervisor.record(Kind.RANK_FAILED, proposal.sender, attempt=attempt, rank=None, what=what)
+        for number, attempt in state.running.items():
+            if number == proposal.sender or number in proposal.quorum:
+                self._supervisor.record(Kind.RANK_FAILED, number, attempt=attempt, rank=None, what=what)
         return what

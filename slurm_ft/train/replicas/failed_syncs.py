@@ -62,6 +62,10 @@ class FailedSyncs:
             self._error = vote_errors.ABORTED
             self._is_refusal = False
 
+    def ranks_differ(self, version: int) -> bool:
+        """Returns whether the ranks of this replica have states of different versions. All ranks must call it."""
+        return len(set(self._ranks.gather(version))) > 1
+
     def consult(self, quorum: Any, step: int) -> bool:
         """Waits until the replica may retry, and returns whether a link was at fault. All ranks must call it."""
         errors, refusals, steps = zip(*self._ranks.gather((self._error, self._is_refusal, step)), strict=True)

@@ -28,6 +28,8 @@ from slurm_ft.train.runtime.timeouts import default_timeouts
 
 BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
+OLDEST = -(BASE**2)
+"""A version below every initial one."""
 RESEND_INTERVAL = 0.5
 """Also the pause after a refusal, because each failed vote starts a new quorum."""
 MAJORITY_PATIENCE = 3.0
@@ -94,6 +96,8 @@ class FencedClient(ClientProxy):
         self._has_committed = False
         self.was_refused = False
         """Whether the controller has refused this replica since its last commit. Only rank 0 knows."""
+        self.is_partly_healed = False
+        """Whether the last heal has failed in only some ranks, so that the replica has no usable state."""
         self.hands_over = False
         """Whether any replica can write the final model (final_save.py)."""
         self.lineage = 0
@@ -103,7 +107,10 @@ class FencedClient(ClientProxy):
         is_untrained = not step and not self.lineage
         if is_untrained and options["init_sync"] and self._ranks > 1:
             self.lineage = _initial_lineage()
-        self.quorum = Quorum(super().request_quorum(step=version(step, self.lineage), **options))
+        own = version(step, self.lineage)
+        if self.is_partly_healed:  # torchft takes the version of one rank for all, which could make this a donor
+            own = OLDEST if options["init_sync"] else 0
+        self.quorum = Quorum(super().request_quorum(step=own, **options))
         return self.quorum
 
     @property
@@ -132,6 +139,7 @@ class FencedClient(ClientProxy):
             self.lineage = self.quorum.quorum_id % BASE
             self._has_committed = True
             self.was_refused = False
+            self.is_partly_healed = False
         return committed
 
     def _ask(self, step: int, timeout: float) -> str:

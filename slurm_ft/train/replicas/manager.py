@@ -259,8 +259,8 @@ class Manager(ManagerBase):
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the controller has refused this replica's last sync step. Only rank 0 knows."""
-        return self._fence is not None and self._fence.was_refused
+        """Whether this replica waits for a newer state, or for the rest of one. Only rank 0 knows."""
+        return self._fence is not None and (self._fence.was_refused or self._fence.is_partly_healed)
 
     def announce_handover(self) -> None:
         """Declares that any replica can write the final model, so that none needs to repeat a step for that."""
@@ -389,6 +389,8 @@ class Manager(ManagerBase):
 
     def shutdown(self, wait: bool = True) -> None:
         """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""
+        if watched := survivors.watched(self):
+            watched.is_shut_down = True
         super().shutdown(wait)
         if self._directory is not None:
             self._directory.transport.shutdown(wait)
@@ -567,6 +569,9 @@ class Manager(ManagerBase):
         if self._failed_syncs is None or len(self.members) < 2:
             return False
         with self._timer.waiting():
+            if self._fence and self.last_quorum.heal:
+                own = fencing.version(self.current_step(), self.lineage)
+                self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
             link_failed = self._failed_syncs.consult(self.last_quorum, self.current_step())
         if link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()

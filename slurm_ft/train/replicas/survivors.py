@@ -57,6 +57,7 @@ class WatchedManager:
     def __init__(self, group: Any) -> None:
         self.members: frozenset[str] = frozenset()
         self.aborted = False  # a member of the current quorum is lost, so its group cannot form
+        self.is_shut_down = False  # set by slurm-ft's Manager only
         self.requested_at: float | None = None  # time.monotonic() of the pending quorum request
         self.reductions: Any = None  # set by slurm-ft's Manager only; see reductions.py
         self._group = group
@@ -170,6 +171,7 @@ _configuring = threading.local()
 """Its `watched` attribute is the WatchedManager whose process group this thread is configuring."""
 
 _managers: weakref.WeakKeyDictionary[Any, WatchedManager] = weakref.WeakKeyDictionary()
+_is_member = False  # as far as the agent knows
 
 
 def configure_aborted() -> bool:
@@ -206,15 +208,24 @@ def waiting_since() -> float | None:
     return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
 
 
-def _report_slow_quorums(report: Report) -> None:
-    """Notifies the agent once per slow quorum, which suggests that another replica hangs."""
+def _report_changes(report: Report) -> None:
+    """Notifies the agent of each slow quorum, which suggests that another replica hangs, and when the last Manager is
+    gone. A script may just drop its Manager, and a finalizer must not take the channel's lock."""
     reported = set[float]()
     while True:
         time.sleep(SLOW_QUORUM / 2)
+        _report_departure(report)
         waiting = {watched.requested_at for watched in list(_managers.values()) if watched.requested_at is not None}
         if any(time.monotonic() - requested_at > SLOW_QUORUM for requested_at in waiting - reported):
             report("waits")
             reported = waiting
+
+
+def _report_departure(report: Report) -> None:
+    global _is_member
+    if _is_member and all(watched.is_shut_down for watched in list(_managers.values())):
+        _is_member = False
+        report("member_left")
 
 
 def install(module: Any, timeouts: Mapping[str, float], report: Report) -> None:
@@ -229,7 +240,7 @@ def install(module: Any, timeouts: Mapping[str, float], report: Report) -> None:
         return {name: timedelta(seconds=timeouts[name]) for name in unset if name in timeouts}
 
     torchft_patches.hook_manager_init(module, arguments, lambda manager: _watch(manager, report))
-    threading.Thread(target=_report_slow_quorums, args=(report,), name="slurm-ft quorums", daemon=True).start()
+    threading.Thread(target=_report_changes, args=(report,), name="slurm-ft quorums", daemon=True).start()
 
 
 def install_store(module: Any) -> None:
@@ -279,11 +290,13 @@ def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | 
 
 
 def _watch(manager: Any, report: Report) -> None:
+    global _is_member
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)
     torchft_patches.wrap_configure(view.process_group, watched.configure)
     view.client = _SurvivorClient(view.client, watched)
     _managers[manager] = watched
+    _is_member = True
     managers.add(manager)
     report("member", id=view.replica_id, timeouts=view.timeouts)
     protection.update(peers=True)

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.checkpoints import Writes
+from slurm_ft.core.checkpoints import SHARED, Index, Writes
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.holders import Proposal, newer_holders
-from slurm_ft.core.state import Failure, Replica, RunState, State
+from slurm_ft.core.holders import Proposal, has_missed_checkpoint, newer_holders
+from slurm_ft.core.state import Failure, Replica, RunState, SavedState, State
 
 KILLED = Failure(0.0, "SIGKILL")
 FINAL_MODEL = Writes(final_ids=frozenset({"final"}))
@@ -39,8 +39,10 @@ def test_the_last_step_is_repeated_only_if_the_holders_have_left_no_model(writes
     assert is_refused({"committed": 5, "state": State.DONE}, {"committed": 4}, 5, True, writes=writes) is refused
 
 
-def test_a_script_with_its_own_manager_repeats_the_last_step_while_its_peers_linger():
-    assert not is_refused({"committed": 5}, {"committed": 4}, 5, is_minority=True, hands_over=False)
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_script_with_its_own_manager_repeats_the_last_step_once_its_peers_have_left(has_left):
+    holder = {"committed": 5, "has_left": has_left}
+    assert is_refused(holder, {"committed": 4}, 5, is_minority=True, hands_over=False) is not has_left
 
 
 @pytest.mark.parametrize(("failure", "refused"), [(None, False), (KILLED, True)])
@@ -55,3 +57,26 @@ def test_a_second_final_save_is_judged_by_the_replica_that_took_it_over(result, 
     writes = writes.observe(Event(2, Kind.CHECKPOINT_STARTED, 0, final | {"id": "final-9.2"}))
     writes = writes.observe(Event(3, Kind.CHECKPOINT_ENDED, 1, final | {"id": "final-9.2"} | result))
     assert list(writes.final_error.values()) == errors
+
+
+@pytest.mark.parametrize(
+    ("sender", "step", "restarts"),
+    [
+        ({"attempt": 2}, 4, True),
+        ({"attempt": 2}, 8, False),
+        ({"attempt": 3}, 4, False),
+        ({"attempt": 2, "committed": 3}, 4, False),
+    ],
+    ids=["started before it", "has loaded it", "has chosen another", "has work of its own"],
+)
+def test_a_replica_restarts_only_for_a_checkpoint_that_it_could_not_load(sender, step, restarts):
+    state = RunState((Replica(0, ("node",), **sender),), saved_state=SavedState(8, {0: 2}))
+    assert has_missed_checkpoint(Proposal(0, step, frozenset({0}), True, True), state) is restarts
+
+
+@pytest.mark.parametrize(("second_id", "newest"), [("stop", 100), ("after-rollback", 6)])
+def test_a_late_answer_to_a_request_does_not_become_the_newest_checkpoint(second_id, newest):
+    complete = {"complete": True, "shared": True}
+    first = Event(1, Kind.CHECKPOINT_ENDED, 1, complete | {"id": "stop", "step": 100})
+    second = Event(2, Kind.CHECKPOINT_ENDED, 0, complete | {"id": second_id, "step": 6})
+    assert Index([first, second]).newest(SHARED).step == newest

@@ -1,6 +1,7 @@
 """Every case in which judge.py accepts a violation. The search counts them by the names of these functions."""
 
 from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.train.replicas import fencing
 from tests.virtual.kernel import UNIX_TIME
 
@@ -40,7 +41,7 @@ def _is_retry(older, newer):
 
 
 def failed_holder(judge, older, newer):
-    """The holder has been silent for so long that the controller has given it up. Nobody could kill its ranks yet."""
+    """The controller has given a silent holder up, as for `silent_holder`. Nobody could kill its ranks yet."""
     return _has_failed_by_fault(judge, older)
 
 
@@ -58,14 +59,14 @@ def own_writer_repeats(judge, older, newer):
 
 
 def released_by_stop(judge, older, newer):
-    """A stop has released all holders, and their writer was lost. A late replica repeats the last step."""
+    """A stop has released all holders, which have exited, and their writer has left no final model."""
     is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
     is_held = any(attempt.state == older.state for attempt in judge.living)
-    return bool(_stopped_at(judge)) and _is_retry(older, newer) and not is_held and not is_known
+    return bool(_stopped_at(judge)) and not is_held and not is_known
 
 
 def loaded_from_disk(judge, older, newer):
-    """All holders have died. One restart has loaded their last checkpoint, and another had begun before it existed."""
+    """All holders have died, and a restart has loaded their last checkpoint. A replica that was behind trains on."""
     others = [attempt for attempt in judge.living if older.state in attempt.committed_at]
     is_healed = judge.cluster.events(Kind.PHASE, older.replica, attempt=older.number, source="peer")
     return older.state in judge.training.disk.values() and not (older.committed_at or others or is_healed)
@@ -103,7 +104,7 @@ def own_result(judge, holder, lost_steps):
 
 
 def silent_holder(judge, holder, lost_steps):
-    """The holder was frozen or cut off until the controller gave it up. Nobody can tell that from its death."""
+    """The holder was frozen or cut off until the controller gave it up. See `_has_failed_by_fault` for when it may."""
     return _has_failed_by_fault(judge, holder)
 
 
@@ -113,7 +114,27 @@ def own_repeat_stopped(judge, holder, lost_steps):
     return "own_writer_repeats" in judge.exempted and bool(was_left_behind)
 
 
-DROPPED_STATE = silent_holder, failed_write, trained_after_stop, own_result, own_repeat_stopped
+def cut_off_by_stop(judge, holder, lost_steps):
+    """A stop has no time to examine a sync step that failed in only some members. One of those repeats it and saves."""
+    return lost_steps <= 1 and any(holder.replica in e.data["replicas"] for e in judge.cluster.events(Kind.CUT_OFF))
+
+
+def left_at_stop(judge, holder, lost_steps):
+    """A stop has released the holder from the final save while another was writing, and that writer was then lost."""
+    writes = judge.cluster.events(Kind.CHECKPOINT_STARTED, final=True)
+    has_relied_on_peer = any(e.replica != holder.replica and e.t - UNIX_TIME < holder.ended_at for e in writes)
+    return 0 < _stopped_at(judge) < holder.ended_at and holder.has_finished and has_relied_on_peer
+
+
+DROPPED_STATE = (
+    silent_holder,
+    failed_write,
+    trained_after_stop,
+    own_result,
+    own_repeat_stopped,
+    cut_off_by_stop,
+    left_at_stop,
+)
 
 # A complete final model is replaced by another.
 
@@ -150,12 +171,43 @@ def _was_only_refused(judge, attempt):
 
 NO_MODEL = (own_writer_lost,)
 
+# The run fails, although it has enough nodes and its writes succeed.
+
+
+def own_last_write_lost(judge):
+    """A script with its own Manager has lost the writer of a checkpoint at its end, which may have been its result."""
+    why = judge.cluster.events(Kind.RUN_ENDED)[0].data["why"]
+    return judge.training.script.has_own_manager and "did not finish writing the last checkpoint" in why
+
+
+def heals_keep_failing(judge):
+    """A dead link has interrupted every heal for the outage timeout. The run ends as after any other network error."""
+    failures = judge.cluster.events(Kind.RANK_FAILED)
+    times = [event.t for event in failures if "its replica was healed to" in event.data.get("traceback", "")]
+    has_lasted = bool(times) and times[-1] - times[0] >= judge.cluster.spec.policy.outage_timeout
+    return has_lasted and bool(judge.training.links.dead) and judge.training.code == EXIT_FAILED
+
+
+FAILED_RUN = own_last_write_lost, heals_keep_failing
+
 
 def _has_failed_by_fault(judge, attempt):
+    """Returns whether the controller was right to give up an attempt that a fault has silenced.
+
+    It is after the outage timeout, during a stop, or if a peer is left that is at most one reported step behind.
+    """
     silencing = (fault for fault in judge.faults if fault.kind in ("cut", "freeze node", "freeze rank"))
     has_struck = any(fault.host in attempt.hosts or fault.isolates_head for fault in silencing)
     failure = _failure_of(judge, attempt)
-    return has_struck and failure is not None and (failure.kind is Kind.AGENT_LOST or failure.data.get("hung"))
+    if not has_struck or failure is None or not (failure.kind is Kind.AGENT_LOST or failure.data.get("hung")):
+        return False
+    at = failure.t - UNIX_TIME
+    commits = judge.cluster.events(Kind.COMMIT, attempt.replica, attempt=attempt.number, committed=True)
+    reported = max((event.data["step"] + 1 for event in commits if event.t <= failure.t), default=0)
+    peers = (peer for peer in judge.attempts.values() if peer is not attempt and peer.lived_at(at))
+    has_peer = any(peer.steps_at(at) + 1 >= reported for peer in peers)
+    has_waited = failure.data.get("age", 0.0) >= judge.cluster.spec.policy.outage_timeout - 0.1
+    return has_waited or has_peer or not reported or 0 < _stopped_at(judge) <= at
 
 
 def _failure_of(judge, attempt):

@@ -51,6 +51,13 @@ class Attempt:
     def has_ended(self):
         return self.ended_at is not None
 
+    def lived_at(self, time):
+        """A finished attempt counts, as for the judge."""
+        return not self.has_ended or self.has_finished or self.ended_at > time
+
+    def steps_at(self, time):
+        return max((state.step for state, at in self.committed_at.items() if at <= time), default=0)
+
     @property
     def state(self):
         """The oldest state among its ranks."""

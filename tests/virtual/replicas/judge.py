@@ -105,6 +105,8 @@ class Judge:
 
     def check_end(self, code):
         for attempt, lost_steps in self._dropped:
+            if self._has_lost_to_rival(attempt.state):
+                continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
             self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)
         final = self.training.disk.get(self.training.final_path)
@@ -113,8 +115,14 @@ class Judge:
             self._require_exemption("the training has finished without a final model", exemptions.NO_MODEL)
         elif code == 0:
             assert final.step == self.training.script.steps, f"the final model is that of {final}"
-        else:
-            assert self._explains(code), f"the run fails: {self.cluster.events(Kind.RUN_ENDED)[0].data}"
+        elif not self._explains(code):
+            violation = f"the run fails: {self.cluster.events(Kind.RUN_ENDED)[0].data}"
+            self._require_exemption(violation, exemptions.FAILED_RUN)
+
+    def _has_lost_to_rival(self, state):
+        """Of two results that an exemption has allowed, only one can stay. Either may, if no step is lost."""
+        saved = (each for each in self.training.disk.values() if each.step >= state.step)
+        return any(each.includes(rival) and not state.includes(rival) for each in saved for rival in self._overruled)
 
     def _explains(self, code):
         """Returns whether the faults are a reason for this exit code."""

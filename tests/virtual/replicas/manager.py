@@ -1,5 +1,6 @@
 """A model of one rank's Manager, around the real fence, the real aborts and the real consultation after a failure."""
 
+import contextlib
 import os
 import threading
 from datetime import timedelta
@@ -75,6 +76,8 @@ class Manager:
     members = RealManager.members
     _check_step = RealManager._check_step
     _committing_for_save = RealManager._committing_for_save
+    _consult_controller = RealManager._consult_controller
+    _timer = SimpleNamespace(waiting=contextlib.nullcontext)
 
     def __init__(self, training, ranks):
         info = RankInfo.from_environ()
@@ -94,7 +97,8 @@ class Manager:
         self._view = SimpleNamespace(min_replica_size=info.min_replicas)
         self._logger = SimpleNamespace(_replica_id=self.name)
         self._limit = StallLimit(self._timeouts["process_group"])
-        self._consultation = Consultation(training.links, ranks, self.name)
+        self._watchdog = SimpleNamespace(limit=self._limit)
+        self._failed_syncs = Consultation(training.links, ranks, self.name)
         self._collective = None
         self._error = None
         self._commit_failures = 1  # as in the real one, to get a new quorum ID
@@ -105,15 +109,16 @@ class Manager:
 
     def start(self):
         managers.add(self)
+        survivors._is_member = True
         progress.COMMANDS["abort"] = watching._on_abort
-        threading.Thread(target=survivors._report_slow_quorums, args=(progress.send,), daemon=True).start()
+        threading.Thread(target=survivors._report_changes, args=(progress.send,), daemon=True).start()
         if self.ranks.rank() == 0 and not self.catching_up:
             self.server.start()
         progress.send("member", id=self.name, timeouts={})
 
     def shutdown(self):
         self.server.is_running = False
-        self.has_left = True
+        self.has_left = self._watched.is_shut_down = True
 
     def current_step(self):
         return self.state.step
@@ -135,15 +140,12 @@ class Manager:
         pause(f"votes on step {self.state.step + 1}")
         committed = self._vote(result)
         self.writers = quorum.current if committed else None
-        consults = not committed and len(self.members) > 1
-        self.link_failed = consults and self._consultation.consult(quorum, self.state.step)
-        if self.link_failed:
-            self._limit.on_link_failure()
+        self.link_failed = not committed and self._consult_controller()
         return committed
 
     def _join(self):
         self._error = None
-        self._consultation.reset()
+        self._failed_syncs.reset()
         previous = self.last_quorum
         quorum = self.last_quorum = self._fence.request_quorum(
             step=self.state.step,
@@ -172,7 +174,7 @@ class Manager:
             self._error = error
             self._abort()
             progress.report_vote_error(error)
-            self._consultation.on_error(error)
+            self._failed_syncs.on_error(error)
             return None
 
     def _heal(self):

@@ -126,7 +126,7 @@ def test_the_last_holder_is_not_hung_before_the_outage_timeout(seconds, attempts
         Strike("kill peers", f"begins step {STEPS - 2}", host="node1"),
         Strike("freeze rank", host="node1", seconds=seconds),
     ]
-    training = play(1, Plan(Script(steps=STEPS, replicas=2), strikes))
+    training = play(1, Plan(Script(steps=STEPS, replicas=2, min_replicas=2), strikes))
     assert seconds > HANG_AFTER
     assert training.cluster.attempts() == [2, attempts]
 

@@ -191,7 +191,8 @@ def _close_save(now: float, state: RunState, save: saves.Save) -> EndSave | Repe
     is_for_move = state.moves.current is not None and state.moves.current.id == save.id
     is_needed = state.uses_torchft and not state.training_is_finished and not is_for_move
     may_repeat = now < save.due and save.repeats < saves.MAX_REPEATS
-    if is_needed and may_repeat and saves.has_lost_writer(save, state.running):
+    trained = [number for number in state.running if state.replicas[number].held_steps]
+    if is_needed and may_repeat and saves.has_lost_writer(save, trained):
         return RepeatSave(save)
     if state.awaited_snapshots:
         save = replace(save, snapshot_error=saves.NO_SNAPSHOT_IN_TIME)

@@ -31,7 +31,7 @@ class Evidence:
     Attributes:
         members: The replicas of its quorum.
         step: The sync step.
-        failures: How many have failed among these members, while one of them has not committed.
+        failures: How many have failed in a row, while one of the members has not committed.
         steps: The sync step of each member's own state. Those that have not reported yet are missing.
         errors: Each member's most telling error, with the rank that had it.
         group: The most members that can communicate (link_search.py), or None if no pair was tested.
@@ -118,7 +118,10 @@ def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunSt
 
 def savers(evidence: Evidence, state: RunState) -> list[int]:
     """Returns the replicas that stay for the checkpoint of a stop. It may need a commit, so they must be connected."""
-    current = holders(evidence, state)
+    steps = {n: max(evidence.steps.get(n, 0), state.replicas[n].sync_steps) for n in holders(evidence, state)}
+    # The whole quorum may be outdated. One step is worth repeating, if that lets a member save that is known to work.
+    newest = max((own for number, own in steps.items() if not state.replicas[number].unreachable), default=0)
+    current = [number for number, own in steps.items() if own + 1 >= newest]
     group = evidence.group or []
     if evidence.tests_have_failed and not set(group).isdisjoint(current):
         return group

@@ -17,7 +17,7 @@ asks it for a snapshot, which the keepers then store. That follows the checkpoin
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -160,15 +160,14 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
     )
 
 
-def has_lost_writer(save: Save, running: Mapping[int, int]) -> bool:
-    """Returns whether a running replica has left the checkpoint to a peer that has not written it.
+def has_lost_writer(save: Save, holders: Collection[int]) -> bool:
+    """Returns whether nobody has written the checkpoint, although one of these torchft replicas could.
 
-    That peer may have died, or may have been too early in its startup to get the request.
+    It may have left that to a peer that has died, or that was too early in its startup to get the request.
     """
-    completions = _completions(save)
-    has_result = not {Completion.COMPLETE, Completion.FAILED}.isdisjoint(completions.values())
-    standing_by = (number for number, completion in completions.items() if completion is Completion.LEFT_TO_OTHERS)
-    return not has_result and any(save.asked(number, running.get(number, -1)) for number in standing_by)
+    is_handled = bool(save.answers or save.ranks)
+    has_result = not {Completion.COMPLETE, Completion.FAILED}.isdisjoint(_completions(save).values())
+    return is_handled and not has_result and not all(map(save.awaits, holders))
 
 
 def _completions(save: Save) -> dict[int, Completion]:

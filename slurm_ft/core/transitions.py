@@ -172,7 +172,11 @@ def _commits(state: RunState, event: Event) -> RunState:
 
 
 def _held_back(state: RunState, event: Event) -> RunState:
-    writers = event.data.get("replicas", ()) if event.data.get("may_write") else ()
+    held = event.data.get("replicas", ())
+    for replica in state.replicas:
+        if replica.id in held and replica.writing:  # it trains again, but will have no commit that ends the phase
+            state = state.with_replica(replace(replica, phases=dict.fromkeys(replica.phases, TRAIN)))
+    writers = held if event.data.get("may_write") else ()
     return replace(state, held_writers=state.held_writers.union(writers))
 
 

@@ -221,7 +221,8 @@ class LinkMonitor:
         all_committed = all(has_committed(self._state.replicas[number], series.step) for number, _ in attempts)
         if all_committed and step != series.step:
             series = self._series[attempts] = _Series(step, now)
-        series.failures += 1
+        # Replicas that time out one after the other may never meet twice in the same quorum.
+        series.failures = 1 + max(other.failures for other in self._series.values() if other.step == series.step)
         return series
 
     def _release(self, quorum_id: int, release: _Release) -> None:

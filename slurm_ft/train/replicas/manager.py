@@ -259,8 +259,8 @@ class Manager(ManagerBase):
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this replica waits for a newer state, or for the rest of one. Only rank 0 knows."""
-        return self._fence is not None and (self._fence.was_refused or self._fence.is_partly_healed)
+        """Whether the controller has refused this replica's last sync step. Only rank 0 knows."""
+        return self._fence is not None and self._fence.was_refused
 
     def announce_handover(self) -> None:
         """Declares that any replica can write the final model, so that none needs to repeat a step for that."""
@@ -572,6 +572,7 @@ class Manager(ManagerBase):
             if self._fence and self.last_quorum.heal:
                 own = fencing.version(self.current_step(), self.lineage)
                 self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
+                self.catching_up |= self._fence.is_partly_healed  # so that no rank begins a checkpoint
             link_failed = self._failed_syncs.consult(self.last_quorum, self.current_step())
         if link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()

@@ -140,10 +140,12 @@ DROPPED_STATE = (
 
 
 def model_unreported(judge, model):
-    """No holder is left, and a fault has killed the writer before its report. It cannot be told from a torn one."""
+    """No holder counts any more, and a fault has kept the writer from its report. The model may as well be torn."""
     holders = [attempt for attempt in judge.attempts.values() if attempt.state == model]
     is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
-    return all(holder.has_ended for holder in holders) and any(holder.was_killed for holder in holders) and not is_known
+    lost = [holder for holder in holders if holder.was_killed or _has_failed_by_fault(judge, holder)]
+    are_gone = all(holder.has_ended or holder in lost for holder in holders)
+    return bool(lost) and (are_gone or model in judge.overruled) and not is_known
 
 
 REPLACED_MODEL = (model_unreported,)
@@ -177,7 +179,8 @@ NO_MODEL = (own_writer_lost,)
 def own_last_write_lost(judge):
     """A script with its own Manager has lost the writer of a checkpoint at its end, which may have been its result."""
     why = judge.cluster.events(Kind.RUN_ENDED)[0].data["why"]
-    return judge.training.script.has_own_manager and "did not finish writing the last checkpoint" in why
+    names_writer = "did not finish writing the last checkpoint" in why or "fell behind while it wrote" in why
+    return judge.training.script.has_own_manager and names_writer
 
 
 def heals_keep_failing(judge):
@@ -188,7 +191,14 @@ def heals_keep_failing(judge):
     return has_lasted and bool(judge.training.links.dead) and judge.training.code == EXIT_FAILED
 
 
-FAILED_RUN = own_last_write_lost, heals_keep_failing
+def repeated_kills(judge):
+    """Most replicas were killed so often at one step that this cannot be told from a crash loop."""
+    why = judge.cluster.events(Kind.RUN_ENDED)[0].data["why"]
+    kills = sum(fault.kind in ("kill rank", "kill peers") for fault in judge.faults)
+    return kills >= judge.cluster.spec.policy.same_failures and why.endswith("replicas: SIGKILL")
+
+
+FAILED_RUN = own_last_write_lost, heals_keep_failing, repeated_kills
 
 
 def _has_failed_by_fault(judge, attempt):

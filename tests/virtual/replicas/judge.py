@@ -25,7 +25,7 @@ class Judge:
         self.attempts = {}  # by their ranks
         self._kernel = training.cluster.kernel
         self._killed = set()
-        self._overruled = set()
+        self.overruled = set()
         self._dropped = []
 
     @property
@@ -70,11 +70,11 @@ class Judge:
         self._kernel.trace(f"{attempt} commits {new}")
         for holder in self._holders:
             held = holder.state
-            if held.step >= new.step and not held.includes(new) and self._overruled.isdisjoint({held, new}):
+            if held.step >= new.step and not held.includes(new) and self.overruled.isdisjoint({held, new}):
                 older, newer = sorted([holder, attempt], key=lambda each: each.state.at(new.step).quorum.at)
                 violation = f"{attempt} commits {new}, although {holder} holds {held}"
                 self._require_exemption(violation, exemptions.SECOND_RESULT, older, newer)
-                self._overruled.add(older.state)
+                self.overruled.add(older.state)
 
     def writes(self, manager, folder):
         attempt = self.attempts[manager.ranks]
@@ -94,7 +94,7 @@ class Judge:
         state = attempt.state
         others = [other for other in self._holders if other is not attempt]
         copies = [UNTRAINED, *self.training.disk.values(), *(other.state for other in others)]
-        if not attempt.was_killed and state not in self._overruled and not any(c.includes(state) for c in copies):
+        if not attempt.was_killed and state not in self.overruled and not any(c.includes(state) for c in copies):
             self._dropped.append((attempt, state.step - max(copy.step for copy in copies)))
 
     # The verdict
@@ -122,7 +122,7 @@ class Judge:
     def _has_lost_to_rival(self, state):
         """Of two results that an exemption has allowed, only one can stay. Either may, if no step is lost."""
         saved = (each for each in self.training.disk.values() if each.step >= state.step)
-        return any(each.includes(rival) and not state.includes(rival) for each in saved for rival in self._overruled)
+        return any(each.includes(rival) and not state.includes(rival) for each in saved for rival in self.overruled)
 
     def _explains(self, code):
         """Returns whether the faults are a reason for this exit code."""

@@ -78,7 +78,9 @@ class OutageSimulation(Simulation):
 
     def _new_controller(self):
         controller = super()._new_controller()
-        controller.liveness.prober = SimpleNamespace(probe=lambda host: None, is_unreachable=self._unreachable)
+        controller.liveness.prober = SimpleNamespace(
+            probe=lambda host: None, is_unreachable=self._unreachable, is_unknown=lambda host: False
+        )
         return controller
 
     def _unreachable(self, host):

@@ -210,8 +210,9 @@ class History:
     def why_outdated(self, number: int, peers: Collection[int], request: protocol.Confirm) -> str:
         """Returns why `slurm-ft run` would refuse this commit of a replica, or ''."""
         self._events.flush_all_commits()
-        members = {peer: member for peer in peers if (member := self.torchft_id(peer))}
-        newer = holders.newer_holders(proposal_of(number, request, members), members, self._events.state)
+        members = [peer for peer in peers if self.torchft_id(peer)]
+        proposal = proposal_of(number, request, self._training.progress)
+        newer = holders.newer_holders(proposal, members, self._events.state)
         return holders.describe(newer[0]) if newer else ""
 
     def left_behind(self, number: int, why: str) -> None:

@@ -461,6 +461,7 @@ class Confirm(_Message):
     type: Literal["confirm"]
     id: str
     received: float  # when the rank got the quorum, by the node's clock
+    quorum_id: int
     step: int  # the sync step to commit
     members: list[str]  # the quorum's replica IDs in torchft
     is_minority: bool

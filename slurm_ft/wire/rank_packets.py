@@ -226,6 +226,7 @@ class Confirm(_Packet):
     type: Literal["confirm"]
     id: str
     received: float
+    quorum_id: int
     step: int
     members: list[str]
     is_minority: bool

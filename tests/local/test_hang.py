@@ -92,7 +92,7 @@ import os, signal, time, types
 from slurm_ft.train import report
 from slurm_ft.train.replicas import fencing
 
-quorum = types.SimpleNamespace(received=time.monotonic(), replica_ids=[])
+quorum = types.SimpleNamespace(received=time.monotonic(), quorum_id=1, replica_ids=[])
 if os.environ["SLURM_FT_ATTEMPT"] == "1":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     before = fencing.refusal(quorum, 0, 60)

@@ -173,7 +173,7 @@ def export_slowly(folder):
 def ask_to_commit(members, lighthouse="http://lighthouse:1"):
     with as_rank(lighthouse):
         needs_confirmation = len(members) < int(os.environ[env.MAJORITY])
-        quorum = SimpleNamespace(received=0.0, replica_ids=members)
+        quorum = SimpleNamespace(received=0.0, quorum_id=1, replica_ids=members)
         return fencing.refusal(quorum, step=0, timeout=30.0) if needs_confirmation else ""
 
 

@@ -19,9 +19,9 @@ that does not notice a failed sync step, and a writer that is cut off."""
 SEEDS += [10051, 5486, 12778, 11304, 21482]
 """A writer that starts after the stop, a final model that was not reported, a stop after the training, heals that keep
 failing, and a Lighthouse that does not know the holders of a script with its own Manager."""
-SEEDS += [23349, 23813, 25846, 26942]
+SEEDS += [23349, 23813, 25846, 26942, 29624]
 """A checkpoint in a partly healed replica, an outdated quorum with dead links at a stop, a late replica whose write has
-failed, and quorums that never fail twice with the same members."""
+failed, quorums that never fail twice with the same members, and a request from a quorum that has broken up."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

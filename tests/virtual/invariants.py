@@ -36,7 +36,7 @@ def check_start(cluster: Cluster, new: Process) -> None:
 
 
 def _is_out_of_reach(cluster: Cluster, rank: Process) -> bool:
-    return any(map(cluster.was_just_isolated, [rank.host, *cluster.heads()[-1:]]))
+    return any(map(cluster.was_just_isolated, [rank.host, *cluster.heads()[-2:]]))
 
 
 def check_job_end(cluster: Cluster) -> None:

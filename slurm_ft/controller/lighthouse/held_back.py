@@ -5,7 +5,7 @@ A new controller starts the timeouts again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from slurm_ft.core.checkpoints import SHARED
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.holders import Proposal
+from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import Confirm
@@ -43,10 +44,11 @@ class _Hold:
     has_expired: bool = False
 
 
-def proposal_of(sender: int, request: Confirm, members: Mapping[int, str]) -> Proposal:
-    """`members` has the torchft ID of each replica."""
+def proposal_of(sender: int, request: Confirm, progress: RunProgress) -> Proposal:
+    """A member that has gone on to a later quorum counts as absent, or its commits there would pass for a rollback."""
     names = set(request["members"])
-    quorum = frozenset(number for number, name in members.items() if name in names)
+    named = (number for number, name in progress.members.items() if name in names)
+    quorum = frozenset(number for number in named if (progress.of(number).quorum_id or 0) <= request["quorum_id"])
     return Proposal(sender, request["step"], quorum, request["is_minority"], request["hands_over"])
 
 
@@ -86,7 +88,7 @@ class HeldBack:
         self._supervisor.flush_all_commits()
         state = self._state
         members = self._training.progress.members
-        proposal = proposal_of(sender, request, members)
+        proposal = proposal_of(sender, request, self._training.progress)
         running = state.running
         if sender not in running:
             return Ruling("this attempt has failed")

@@ -165,7 +165,8 @@ def refusal(quorum: Quorum, step: int, timeout: float, standing: Standing | None
     progress.COMMANDS["confirmed"] = _on_reply
     is_minority, hands_over, patience = standing or Standing()
     request = uuid.uuid4().hex
-    question = {"received": quorum.received, "step": step, "members": list(quorum.replica_ids)}
+    members = list(quorum.replica_ids)
+    question = {"received": quorum.received, "quorum_id": quorum.quorum_id, "step": step, "members": members}
     began = time.monotonic()
     replies = _replies[request] = queue.SimpleQueue()  # filled by the thread that listens to the agent
     reason = ""

@@ -182,6 +182,18 @@ def test_detector_reports_the_stalled_replica() -> None:
     assert (number, round(seconds, 1)) == (1, 24.7)
 
 
+def test_one_of_the_stalled_holders_is_spared_until_its_peer_has_healed():
+    detector = HangDetector(HANG_AFTER, min_replicas=1, outage_timeout=100.0)
+    first, second, joiner = run(State.TRAINING, State.TRAINING, State.RUNNING).replicas
+    state = RunState((replace(first, committed=9), replace(second, committed=9), joiner), uses_torchft=True)
+    detector._step_times = {0: step_times(0.0, 0.1, 0.2), 1: step_times(0.1, 0.2, 0.3)}
+    detector.waits(2, 0, 1)
+    assert [number for number, _, _ in detector.find(state, RunProgress(), 25.0, 25.0)] == [0]
+    state = state.with_replica(replace(first, state=State.CLEARING))
+    healed = state.with_replica(replace(joiner, state=State.TRAINING, committed=10))
+    assert not list(detector.find(healed, RunProgress(), 26.0, 26.0)), "its own commit is still on the way"
+
+
 def test_peer_waiting_for_a_quorum_counts_as_progressing() -> None:
     detector = HangDetector(HANG_AFTER, min_replicas=1)
     state = run(State.TRAINING, State.TRAINING, State.RUNNING)

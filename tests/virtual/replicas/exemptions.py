@@ -139,13 +139,14 @@ DROPPED_STATE = (
 # A complete final model is replaced by another.
 
 
-def model_unreported(judge, model):
+def model_unreported(judge, model, other):
     """No holder counts any more, and a fault has kept the writer from its report. The model may as well be torn."""
     holders = [attempt for attempt in judge.attempts.values() if attempt.state == model]
     is_known = judge.cluster.events(Kind.CHECKPOINT_ENDED, final=True, complete=True)
     lost = [holder for holder in holders if holder.was_killed or _has_failed_by_fault(judge, holder)]
     are_gone = all(holder.has_ended or holder in lost for holder in holders)
-    return bool(lost) and (are_gone or model in judge.overruled) and not is_known
+    are_known_rivals = any(model.includes(state) != other.includes(state) for state in judge.overruled)
+    return bool(lost) and (are_gone or are_known_rivals) and not is_known
 
 
 REPLACED_MODEL = (model_unreported,)
@@ -165,7 +166,7 @@ def own_writer_lost(judge):
 
 def _was_only_refused(judge, attempt):
     script = judge.training.script
-    manager = attempt.managers[0].ranks.members[0].manager
+    manager = next((each for each in attempt.managers if each.is_outdated), attempt.managers[0])
     is_majority = 2 * len(manager.members) > script.replicas
     has_missed_last_step = attempt.state in attempt.committed_at and attempt.state.step == script.steps - 1
     return manager.is_outdated and (is_majority or has_missed_last_step) and not _failure_of(judge, attempt)

@@ -82,7 +82,7 @@ class Judge:
         before = self.training.disk.get(folder, manager.state)
         if folder == self.training.final_path and before != manager.state:
             violation = f"the final model of {before} is replaced by {manager.state}"
-            self._require_exemption(violation, exemptions.REPLACED_MODEL, before)
+            self._require_exemption(violation, exemptions.REPLACED_MODEL, before, manager.state)
 
     def _on_exit(self, attempt, process):
         """Notes the end of the last holder of a state, unless a fault has killed it."""

@@ -111,7 +111,7 @@ class FinalSaves:
         first_may_come = any(self._is_awaited(other, replica, request, waited) for other in live)
         if first_may_come and not request["is_first"] and not state.stop:
             return "wait"
-        if self._chosen and self._chosen.id == request["id"]:
+        if self._chosen and self._chosen.id == request["id"] and self._chosen.replica != replica.id:
             self._supervisor.note(f"replica {replica.id} writes the final model for replica {self._chosen.replica}")
         self._chosen = _Writer(replica.id, replica.attempt, request["id"], self._clock())
         return "write"

@@ -86,6 +86,9 @@ class Judge:
 
     def _on_exit(self, attempt, process):
         """Notes the end of the last holder of a state, unless a fault has killed it."""
+        if attempt.has_finished and process.code != 0:  # after another of its ranks had exited
+            attempt.has_finished = False
+            attempt.was_killed = process in self._killed
         if attempt.has_ended:
             return
         attempt.ended_at = self._kernel.now

@@ -173,7 +173,8 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     """Returns whether to keep waiting for a checkpoint request. A stop also waits for other checkpoints in progress."""
     # No time limit is near when the run is given up, so a checkpoint that has begun may take longer.
     may_overrun = state.giving_up and now < save.due + policy.save_timeout
-    if may_overrun and any(state.is_saving(replica) for replica in state.replicas):
+    failed = {number for (number, _), part in save.answers if part.error}  # an exception leaves the phase as it is
+    if may_overrun and any(state.is_saving(replica) for replica in state.replicas if replica.id not in failed):
         return True
     if state.stop and now < save.due and (state.writes.active(state.running) or state.awaited_snapshots):
         return True

@@ -83,7 +83,8 @@ def culprits(evidence: Evidence, state: RunState) -> list[int]:
     if not evidence.is_conclusive or not state.has_ever_synced:
         return []
     own_errors = [number for number, (_, error) in evidence.errors.items() if vote_errors.is_local(error)]
-    if 0 < len(own_errors) <= len(members) / 2:
+    others_fail_too = evidence.tests_have_failed and len(members) - len(own_errors) > 1
+    if 0 < len(own_errors) <= len(members) / 2 and not others_fail_too:
         return sorted(own_errors)
     # The others have committed without these, as when only the network for state transfers is down.
     joining = [number for number in members if not has_committed(state.replicas[number], evidence.step - 1)]

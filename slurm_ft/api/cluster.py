@@ -105,7 +105,7 @@ class Cluster:
         """
         spec = replace(spec, cluster=self.kind).validate()
         check_launcher(spec.replica)
-        check_titan(spec.replica, spec.replicas)
+        check_titan(spec.replica, spec.replicas, "\n".join(self._setup))
         folder = None if run_dir is None else str(run_dir)
         announce(spec, self._runs, folder)
         since = log_size(RunPaths(folder).events) if folder and naming.is_fixed(folder) else 0

@@ -283,7 +283,7 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
-    check_titan(spec.replica, spec.replicas)
+    check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]))
 
     named = {arg: options[name] for name, arg in SBATCH.items()}
     warn(short_limit_warning(options["time_limit"], warning_seconds(spec.policy)))

@@ -100,7 +100,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
     if program and ranks:
         check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
-        _check_titan_in_script(program, options["command"][1:], ranks, effective)
+        _check_titan_in_script(script, program, options["command"][1:], ranks, effective)
     job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
     warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
     warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
@@ -179,13 +179,13 @@ def _is_literal(program: tuple[str, ...]) -> bool:
 
 
 def _check_titan_in_script(
-    program: Sequence[str], passed: Sequence[str], ranks: int, effective: dict[str, Any]
+    script: Script, program: Sequence[str], passed: Sequence[str], ranks: int, effective: dict[str, Any]
 ) -> None:
     """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
     argv = tuple(item for arg in program for item in (passed if arg == "$@" else [arg]))
     nodes = effective.get("nodes_per_replica", 1)
     if nodes and "image" not in effective and all(shlex.quote(arg) == arg for arg in argv):
-        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1)
+        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1, script.text)
 
 
 def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
@@ -12,22 +13,30 @@ from slurm_ft.errors import EXIT_USAGE, UsageError
 from slurm_ft.node.rank_command import expand_titan
 from slurm_ft.train import titan
 from slurm_ft.train.patches.versions import titan_conflict
-from slurm_ft.train.titan.options import UnavailableHere
+from slurm_ft.train.titan.options import MissingData, UnavailableHere
 
 TIMEOUT = 120.0
 """The check's timeout in seconds. Importing torch from a shared file system can be slow."""
+PROVIDES_NO_DATA = re.compile(
+    r"\s*($|#(?!SBATCH.*(--chdir|-D))|\w+=\S*\s*$|(source|\.|module|conda|export|set|echo) |.*slurm-ft )"
+)
+"""A shell command that is not expected to create files or to change the directory."""
+MISSING_DATA_HINT = "correct the path. If only compute nodes have it, add `test -e PATH` to --setup or to the script"
 
 
-def check_titan(replica: ReplicaSpec, replicas: int) -> None:
+def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
     """Raises UsageError if `titan` would refuse its options or its config on these replicas.
 
-    A config that cannot be built here only causes a warning: it may need the job's environment or a GPU.
+    A config that cannot be built here only causes a warning: it may need the job's environment or a GPU. So does
+    missing data, if the job's `shell` commands may provide it.
     """
     if replica.command[:1] != ("titan",):
         return
     try:
         needs_check = titan.needs_check(replica.command[1:])
     except UnavailableHere as failure:
+        if isinstance(failure, MissingData) and not replica.image and not _may_provide_data(shell):
+            raise UsageError(failure.message, MISSING_DATA_HINT) from None
         needs_check = False
         if not replica.image:
             _warn_unchecked(failure.message)
@@ -50,12 +59,19 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
     except subprocess.TimeoutExpired:
         print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
         return
+    for warning in re.findall(r"^slurm-ft: (warning: .*)", result.stderr, re.MULTILINE):
+        print(warning, file=sys.stderr)
     _, has_error, error = f"\n{result.stderr}".rpartition("\nerror: ")
     message, _, hint = error.strip().partition("\nhint: ")
     if result.returncode == EXIT_USAGE:
         raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
     if result.returncode:
         _warn_unchecked(message.rpartition("\n")[2] or f"exit code {result.returncode}", hint)
+
+
+def _may_provide_data(shell: str) -> bool:
+    code = re.sub(r"\\\n|(?<!\S)#(?!SBATCH).*", " ", shell)
+    return not all(map(PROVIDES_NO_DATA.match, re.split(r"\n|;|&&", code)))
 
 
 def _warn_unchecked(cause: str, hint: str = "") -> None:

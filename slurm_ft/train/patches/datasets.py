@@ -12,6 +12,9 @@ from typing import Any
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.wrapping import wrap
 
+FILE_FORMATS = ("json", "parquet", "csv", "arrow", "text")
+"""What load_dataset() takes in place of a dataset's name, together with `data_files`."""
+
 
 @applying("streaming_state")
 def patch_streaming_state() -> None:

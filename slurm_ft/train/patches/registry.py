@@ -378,7 +378,7 @@ PATCHES = {
         package="datasets",
         target="datasets.config",
         reason="Applies the cache directory of a `titan` rank that was forked from the zygote.",
-        without="replicas share one dataset cache and can corrupt it",
+        without="datasets fails on nodes with a read-only home",
     ),
     "torchrun": _torch(
         target="torchrun's launch_agent",

@@ -17,7 +17,7 @@ from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.patches.versions import titan_conflict
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule
+from slurm_ft.train.titan.options import MODES, MissingData, UnavailableHere, check_constant_batch, check_schedule
 
 PRELOAD = (
     "torch",
@@ -42,13 +42,17 @@ Examples:
 """
 
 
+def _can_write_default_cache() -> bool:
+    """datasets writes lock files even to read its cache, and some compute nodes have a read-only home."""
+    cache = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME", "~/.cache")), "huggingface", "datasets")
+    return os.access(next(filter(os.path.exists, (cache, *cache.parents))), os.W_OK)
+
+
 def prepare_environment() -> None:
     """Sets defaults for the variables that torch, torchft and datasets read on import. The user's values win."""
     run = os.environ.get("SLURM_FT_RUN")
-    if run and "HF_HOME" not in os.environ:
-        # Each replica has its own cache, because concurrent builds of one cache corrupt it.
-        cache = Path(run) / "titan" / "hf" / os.environ.get("REPLICA_GROUP_ID", "0") / "datasets"
-        os.environ.setdefault("HF_DATASETS_CACHE", str(cache))
+    if run and "HF_HOME" not in os.environ and not _can_write_default_cache():
+        os.environ.setdefault("HF_DATASETS_CACHE", str(Path(run, "titan", "hf", "datasets")))
     # Otherwise datasets contacts the hub for local files too, and compute nodes are often offline.
     os.environ.setdefault("HF_UPDATE_DOWNLOAD_COUNTS", "0")
     if datasets := sys.modules.get("datasets"):  # imported before this process was forked
@@ -80,6 +84,8 @@ class _ShortLog(logging.Filter):
 
 
 def _check_options(options: dict[str, Any]) -> None:
+    if options["dataset_column"] and not options["dataset_path"]:
+        raise UsageError("--dataset-column needs --dataset-path", "name the file or folder that has this column")
     if options["constant_batch"] and options["mode"]:
         check_constant_batch(MODES[options["mode"]])
     if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
@@ -93,10 +99,11 @@ def needs_check(arguments: Sequence[str]) -> bool:
         options = command.make_context("titan", list(arguments)).params
     except click.UsageError as failure:
         if isinstance(failure, click.BadParameter) and failure.param and isinstance(failure.param.type, click.Path):
-            raise UnavailableHere(failure.format_message()) from None
+            kind = MissingData if failure.param.name == "dataset_path" else UnavailableHere
+            raise kind(failure.format_message()) from None
         raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
     _check_options(options)
-    if options["constant_batch"] and not options["mode"]:
+    if options["dataset_path"] or (options["constant_batch"] and not options["mode"]):
         return True
     return options["config"] != DEFAULT_CONFIG or any(options[name] for name in ("module", "rest", "fragments"))
 
@@ -203,8 +210,10 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 @click.option(
     "--dataset-path",
     type=click.Path(exists=True),
-    help="File or directory with the training data. [default: from the config]",
+    is_eager=True,  # a missing tokenizer is only a warning in `submit`, and must not hide missing data
+    help="File or directory of text, JSONL or Parquet to train on. [default: from the config]",
 )
+@click.option("--dataset-column", help="The column of --dataset-path that holds the text. [default: text]")
 @click.option(
     "--tokenizer-path", type=click.Path(exists=True, file_okay=False), help="Directory that contains tokenizer.json."
 )

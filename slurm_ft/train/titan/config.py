@@ -29,6 +29,7 @@ from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule, find_config
+from slurm_ft.train.titan.own_data.config import set_path, use_files
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -58,6 +59,8 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
         parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
+    if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
+        use_files(parsed, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
     _adjust(parsed, info)
     _check(parsed, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
@@ -160,7 +163,7 @@ def _apply(config: Any, options: dict[str, Any]) -> None:
     if options["batch_size"] is not None:
         upstream.set_batch_size(config, options["batch_size"])
     if options["dataset_path"] is not None:
-        upstream.set_dataset_path(config.dataloader, options["dataset_path"])
+        set_path(config.dataloader, options["dataset_path"])
 
 
 def _disable_graphs(config: Any, info: RankInfo) -> None:

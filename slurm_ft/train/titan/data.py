@@ -27,6 +27,8 @@ Bookmark = tuple[int, bytes]
 START: Bookmark = (0, b"")
 REPLAY_BATCHES = 64
 """Batches kept per shard, so that a repeated step does not have to reopen and seek a streaming dataset."""
+Source = tuple[Callable[[int, int], Any], str]
+"""The `build` and `name` of a ReplicaLoader."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,8 @@ class ReplicaLoader:
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
         self._build = build
         self._name = name
+        self.sources: list[Source] = [(build, name)]
+        """The loaders whose positions this one can continue. The last is the config's own."""
         self._replica = replica
         self._replicas = replicas
         self._readers: dict[int, _ShardReader] = {}
@@ -110,6 +114,10 @@ class ReplicaLoader:
             self._committed.append(pickle.dumps((0, {shard: (bookmarks or {}).get(shard, START) for shard in shards})))
         self._readers.clear()
         self.rewind()
+
+    def use_config_loader(self) -> None:
+        """Precedes `start_at` for a checkpoint that does not name its loader, such as one of plain torchtitan."""
+        self._build, self._name = self.sources[-1]
 
     def _position_of(self, replica: int) -> tuple[int, dict[int, Bookmark]]:
         count, bookmarks = pickle.loads(self._committed[replica])
@@ -166,6 +174,11 @@ class ReplicaLoader:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continues from committed positions, which may be those of another replica count."""
+        build, name = next((source for source in self.sources if source[1] == state["name"]), self.sources[0])
+        if name != self._name:
+            logger.info("the data continues with %s, which the checkpoint was trained with", name)
+            self._build, self._name = build, name
+            self._readers.clear()
         if state["name"] != self._name:
             logger.warning("the dataset changed from %s to %s; reading it from the start", state["name"], self._name)
             self.start_at([0] * self._replicas)

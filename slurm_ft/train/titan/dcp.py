@@ -141,4 +141,5 @@ class Checkpointer(CheckpointManagerBase):
         }
         if len(bookmarks) < len(names):
             logger.warning("the checkpoint lacks some data positions; those ranks skip their first %d batches", batches)
+        trainer.dataloader.use_config_loader()
         trainer.dataloader.start_at([batches] * len(names), bookmarks)

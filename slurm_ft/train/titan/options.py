@@ -19,6 +19,10 @@ class UnavailableHere(UsageError):
     """The config needs a module or a GPU that this node lacks. The job's nodes may have it."""
 
 
+class MissingData(UnavailableHere):
+    """`--dataset-path` does not exist on this node."""
+
+
 def _registries() -> dict[str, Path]:
     """Returns the config registries by module name, ours first."""
     registries = {"slurm_ft.train.config_registry": Path(__file__).parents[1] / "config_registry.py"}

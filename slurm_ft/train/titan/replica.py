@@ -10,6 +10,7 @@ import logging
 import warnings
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
@@ -27,7 +28,8 @@ from slurm_ft.train.runtime.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
-from slurm_ft.train.titan.data import MicroBatchLoader, ReplicaLoader
+from slurm_ft.train.titan.data import MicroBatchLoader, ReplicaLoader, Source
+from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.state import TitanState, create_optimizer_state
 from slurm_ft.train.titan.sync import SyncManager
 
@@ -58,13 +60,20 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
     def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
         arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
 
-        def shard(index: int, shards: int) -> Any:
+        def shard(config: Any, index: int, shards: int) -> Any:
             rank = index * dp_world_size + dp_rank
             ranks = shards * dp_world_size
-            return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
+            return config.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
-        name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
-        return (MicroBatchLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
+        def source(config: Any) -> Source:
+            dataset = "" if isinstance(config, FileLoader.Config) else upstream.dataset_name(config)
+            return partial(shard, config), f"{component_class(config).__name__}({dataset})"
+
+        kind = MicroBatchLoader if self.constant_batch else ReplicaLoader
+        loader = kind(*source(self.loader), self.replica, self.replicas)
+        if isinstance(self.loader, FileLoader.Config):
+            loader.sources.append(source(self.loader.replaced))
+        return loader
 
 
 class Replica(upstream.Trainer):  # type: ignore[misc]

@@ -88,6 +88,7 @@ def _restore_position(trainer: Replica, user: State) -> None:
     else:
         batches = trainer.step * trainer.batches_per_step
         logger.warning("the checkpoint has no data position; skipping the first %d batches of each rank", batches)
+        trainer.dataloader.use_config_loader()
         trainer.dataloader.start_at([batches] * trainer.replicas)
 
 

@@ -10,6 +10,7 @@ import torch
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.stamp import named_tensors
+from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.text_loader import TextLoader, read_tokens
 
@@ -52,5 +53,11 @@ def conditions(trainer: Replica) -> dict[str, str]:
     if isinstance(config.dataloader, TextLoader.Config):
         tokens = read_tokens(Path(config.dataloader.dataset_path or "."), trainer.tokenizer)  # the loader shares them
         values["the training text"] = f"#{zlib.crc32(tokens.numpy()):08x}"
+        values["the seed of the data"] = config.dataloader.seed
+    if isinstance(config.dataloader, FileLoader.Config):
+        sizes = [(file.name, file.size) for file in config.dataloader.data_files()]
+        values["the dataset"] = upstream.dataset_name(config.dataloader.replaced)  # as earlier releases have it
+        values["the list of data files and sizes"] = f"#{zlib.crc32(ascii(sizes).encode()):08x}"
+        values["the column of the data"] = config.dataloader.column
         values["the seed of the data"] = config.dataloader.seed
     return {name: str(value) for name, value in values.items()}

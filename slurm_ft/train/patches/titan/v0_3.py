@@ -6,23 +6,27 @@ import copy
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import torch
 from torchtitan.components import metrics as metrics
 from torchtitan.components.checkpoint import CheckpointManager as CheckpointManager
 from torchtitan.components.checkpoint_utils import canonical_fqn as canonical_fqn
 from torchtitan.components.checkpoint_utils import init_optim_state as init_optim_state
 from torchtitan.components.dataloader import BaseDataLoader as BaseDataLoader
 from torchtitan.components.dataloader import DataloaderExhaustedError as DataloaderExhaustedError
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optimizer import OptimizersContainer
 from torchtitan.config import ConfigManager
 from torchtitan.distributed import ParallelDims
 from torchtitan.experiments.torchft.config.job_config import FaultTolerantModelSpec
 from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
+from torchtitan.hf_datasets.text_datasets import ChatDataLoader, HuggingFaceTextDataLoader
 from torchtitan.models import llama3
 from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention, VarlenAttention
 from torchtitan.tools.logging import init_logger as init_logger
 from torchtitan.trainer import Trainer as Trainer
 
+from slurm_ft.train.patches.datasets import FILE_FORMATS
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan.fields import convert
 from slurm_ft.train.patches.torchtitan import patch_token_buffers
@@ -158,6 +162,36 @@ def set_dataset_path(loader: Any, path: str) -> None:
     loader.dataset_path = path
 
 
+def reads_plain_text(loader: Any, split: str) -> bool:
+    """Returns whether a loader config is torchtitan's for this split of C4. For validation, from the Hub only."""
+    if type(loader) is not HuggingFaceTextDataLoader.Config:
+        return False
+    if split == "validation":
+        return loader.dataset == "c4_validation" and not loader.dataset_path
+    return loader.dataset in ("c4", "c4_test")
+
+
+def chat_function(loader: Any) -> Callable[[Any], Any] | None:
+    """Returns what makes messages of a record, if the loader config reads chats through `datasets`."""
+    return loader.sample_processor if type(loader) is ChatDataLoader.Config else None
+
+
+def reads_repository(loader: Any) -> bool:
+    """Returns whether a chat loader names a dataset, rather than a format and files."""
+    return loader.dataset_path not in FILE_FORMATS
+
+
+def subset(loader: Any) -> Any:
+    """Returns the name of the part of its dataset that a chat loader asks for, or None."""
+    return loader.load_dataset_kwargs.get("name")
+
+
+def set_data_files(loader: Any, kind: str, paths: list[str]) -> None:
+    """Makes a chat loader read these files of one format."""
+    loader.dataset_path = kind
+    loader.load_dataset_kwargs = {"split": "train", **loader.load_dataset_kwargs, "data_files": paths}
+
+
 def dataset_name(loader: Any) -> str:
     """Returns a name for the data of a loader config that stays the same when the data is moved."""
     return str(loader.dataset)
@@ -176,6 +210,28 @@ def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
 def make_batch(inputs: Any, positions: Any, labels: Any) -> Any:
     """Returns what a loader yields, from tensors with one row per sequence."""
     return {"input": inputs, "positions": positions}, labels
+
+
+class Packer:
+    """Makes batches of segments: tokens that attend to each other, and one more as the last label."""
+
+    def __init__(self, loader: Any, arguments: Mapping[str, Any]) -> None:
+        self._rows, self._length = batch_shape(arguments)
+
+    def room(self, tokens: int, segments: int) -> int:
+        """Returns how long the next segment may be, in a batch that holds this much. 0 means that it is full."""
+        return 0 if tokens == self._rows * self._length else self._length - tokens % self._length
+
+    def batch(self, segments: list[list[int]]) -> Any:
+        """Pads a batch that is not full."""
+        inputs = [token for segment in segments for token in segment[:-1]]
+        labels = [token for segment in segments for token in segment[1:]]
+        positions = [position for segment in segments for position in range(len(segment) - 1)]
+        while padding := self.room(len(inputs), 0):
+            inputs += [0] * padding
+            labels += [IGNORE_INDEX] * padding
+            positions += range(padding)
+        return make_batch(*(torch.tensor(values).view(self._rows, -1) for values in (inputs, positions, labels)))
 
 
 # -- training

@@ -33,11 +33,17 @@ from slurm_ft.train.patches.titan.v0_4.config import (
 from slurm_ft.train.patches.titan.v0_4.data import (
     LOADER_ARGUMENTS,
     BaseDataLoader,
+    Packer,
     batch_shape,
+    chat_function,
     dataset_name,
     make_batch,
+    reads_plain_text,
+    reads_repository,
     repeats,
+    set_data_files,
     set_dataset_path,
+    subset,
 )
 from slurm_ft.train.patches.titan.v0_4.overrides import parse_overrides
 from slurm_ft.train.patches.titan.v0_4.trainer import (

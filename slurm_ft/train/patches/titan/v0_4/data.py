@@ -6,13 +6,21 @@ import copy
 import dataclasses
 import glob
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePath
 from typing import Any
 
+import numpy
 import torch
+from torchtitan.components.data import GrainDataLoader
+from torchtitan.components.data.collators import TextCollator
+from torchtitan.components.data.dataset import TextSequence
 from torchtitan.components.data.loader import BaseDataLoader as StockLoader
-from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+from torchtitan.components.data.packing import ConcatThenSplitPackingConfig
+from torchtitan.components.data.text_datasets import DATASETS
+from torchtitan.components.data.types import DatasetBuildContext, TokenizedTrainingMicrobatch
+
+from slurm_ft.train.patches.datasets import FILE_FORMATS
 
 LOADER_ARGUMENTS: dict[str, Any] = {}
 
@@ -51,6 +59,46 @@ def set_dataset_path(loader: Any, path: str) -> None:
             raise ValueError("--dataset-path needs a data loader with one source; set the paths in the config")
 
 
+def _packed(loader: Any) -> Any:
+    """Returns the dataset inside the packing of a loader config, if it has one."""
+    return getattr(getattr(loader, "dataset", None), "dataset", None)
+
+
+def reads_plain_text(loader: Any, split: str) -> bool:
+    is_stock = (
+        type(loader) is GrainDataLoader.Config
+        and type(loader.dataset) is ConcatThenSplitPackingConfig
+        and type(loader.collator) is TextCollator.Config
+    )
+    dataset = _packed(loader)
+    if not is_stock or not hasattr(dataset, "source"):
+        return False
+    if split == "validation":
+        return bool(dataset == DATASETS["c4_validation"])
+    return any(dataset == dataclasses.replace(DATASETS[name], source=dataset.source) for name in ("c4", "c4_test"))
+
+
+def chat_function(loader: Any) -> Callable[[Any], Any] | None:
+    dataset = _packed(loader)
+    uses_datasets = hasattr(getattr(dataset, "source", None), "load_dataset_kwargs")
+    return getattr(dataset.processor, "messages_fn", None) if uses_datasets else None
+
+
+def reads_repository(loader: Any) -> bool:
+    return _packed(loader).source.path not in FILE_FORMATS
+
+
+def subset(loader: Any) -> Any:
+    return _packed(loader).source.name
+
+
+def set_data_files(loader: Any, kind: str, paths: list[str]) -> None:
+    loader.dataset = copy.deepcopy(loader.dataset)
+    source = _packed(loader).source
+    source.path = kind
+    source.load_dataset_kwargs["data_files"] = paths
+
+
 def dataset_name(loader: Any) -> str:
     parts = []
     for source in _sources(loader):
@@ -69,6 +117,27 @@ def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
     if tokens % length:
         raise ValueError(f"a microbatch of {tokens} tokens does not hold whole sequences of {length}")
     return tokens // length, length
+
+
+class Packer:
+    def __init__(self, loader: Any, arguments: Mapping[str, Any]) -> None:
+        self._tokens: int = arguments["num_tokens_per_microbatch"]
+        self._length: int = arguments["max_context_length"]
+        self._max_segments = loader.max_num_documents
+        context = DatasetBuildContext(
+            tokenizer=None,
+            read_options=None,
+            max_context_length=self._length,
+            num_tokens_per_microbatch=self._tokens,
+            num_mtp_layers=loader.num_mtp_layers,
+        )
+        self._collate = TextCollator.Config().build(context=context)
+
+    def room(self, tokens: int, segments: int) -> int:
+        return 0 if segments == self._max_segments else min(self._length, self._tokens - tokens)
+
+    def batch(self, segments: list[list[int]]) -> Any:
+        return self._collate([TextSequence(input_ids=row[:-1], labels=row[1:]) for row in map(numpy.array, segments)])
 
 
 def make_batch(inputs: Any, positions: Any, labels: Any) -> Any:

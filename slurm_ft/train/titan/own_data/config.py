@@ -1,0 +1,105 @@
+"""Applies `--dataset-path` to a config, and checks the data before any training."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.fields import convert
+from slurm_ft.train.titan.own_data import files, records
+from slurm_ft.train.titan.own_data.blocks import Block, row_groups
+from slurm_ft.train.titan.own_data.loader import FileLoader
+from slurm_ft.train.titan.text_loader import TextLoader
+
+CHECK_SECONDS = 10.0
+"""How long `--check` reads."""
+START_RECORDS = 1000
+"""What each start of a rank reads. A count, because all ranks must come to the same result."""
+NAMED_FILES = 3
+
+
+def set_path(loader: Any, path: str) -> None:
+    """Points the config's own loader at `path`. A chat loader passes it to `datasets`, which takes no plain file."""
+    if upstream.chat_function(loader) and not _is_repository(loader, Path(path)):
+        train = files.find(Path(path), "").train
+        upstream.set_data_files(loader, train[0].kind, [str(file.path) for file in train])
+    else:
+        upstream.set_dataset_path(loader, path)
+
+
+def _is_repository(loader: Any, path: Path) -> bool:
+    """Returns whether `datasets` can load `path` in place of a chat loader's dataset. Only a README defines subsets."""
+    has_subset = not upstream.subset(loader) or (path / "README.md").exists()
+    return upstream.reads_repository(loader) and path.is_dir() and has_subset
+
+
+def use_files(config: Any, path: str, column: str | None, seed: int | None, is_thorough: bool) -> None:
+    """Replaces a stock loader of plain text. Any other stays, since it knows its records. Raises UsageError."""
+    loader = config.dataloader
+    if type(loader) is TextLoader.Config or upstream.reads_plain_text(loader, "train"):
+        _replace_loaders(config, getattr(loader, "dataset_path", path), column or "text", is_thorough)
+        if seed is not None and not hasattr(loader, "seed"):
+            config.dataloader.seed = seed
+    elif column:
+        raise UsageError("--dataset-column does not apply to this config, which chooses its own columns", "remove it")
+    elif (to_messages := upstream.chat_function(loader)) and not upstream.reads_repository(loader):
+        _check(files.find(Path(path), "").train, lambda block: records.records(block, to_messages, _fail), is_thorough)
+
+
+def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> None:
+    splits = files.find(Path(path), column)
+    config.dataloader = _file_loader(config.dataloader, path, column, "train")
+    used = splits.train
+    unused = splits.unused
+    wants_c4 = upstream.validates(config) and upstream.reads_plain_text(config.validator.dataloader, "validation")
+    if wants_c4 and splits.validation:
+        config.validator.dataloader = _file_loader(config.validator.dataloader, path, column, "validation")
+        used = used + splits.validation
+    else:
+        unused = splits.validation + unused
+    if wants_c4 and not splits.validation:
+        warn("hub_validation", f"{path} has no validation files, so validation reads C4 from the Hugging Face Hub")
+    if unused:
+        names = ", ".join(file.name for file in unused[:NAMED_FILES])
+        more = f" and {len(unused) - NAMED_FILES} more" if len(unused) > NAMED_FILES else ""
+        warn("unused_files", f"not training on these files of {path}: {names}{more}")
+    _check(used, lambda block: records.read(block, column, None, _fail), is_thorough)
+
+
+def _file_loader(loader: Any, path: str, column: str, split: str) -> Any:
+    return convert(
+        FileLoader.Config,
+        loader,
+        dataset_path=path,
+        column=column,
+        split=split,
+        seed=getattr(loader, "seed", 42) if getattr(loader, "shuffle", True) else None,
+        infinite=upstream.repeats(loader) and split == "train",  # a validator decides that itself
+        replaced=loader,
+    )
+
+
+def _fail(bad: records.BadRecord) -> NoReturn:
+    raise bad
+
+
+def _check(data: list[files.DataFile], read: Callable[[Block], Iterator[Any]], is_thorough: bool) -> None:
+    """Reads the first records. If `is_thorough`, also the first of each file, and then all, while there is time."""
+
+    def contents(each: int | None) -> Iterator[Any]:
+        for file in data:
+            blocks = row_groups(Block(file, file.size))
+            yield from itertools.islice(itertools.chain.from_iterable(map(read, blocks)), each)
+
+    if not sum(1 for _ in itertools.islice(contents(None), START_RECORDS)):
+        raise UsageError(f"{data[0].path} has no text", files.FORMATS_HINT)
+    deadline = time.monotonic() + CHECK_SECONDS
+    for _ in itertools.chain(contents(1), contents(None)) if is_thorough else ():
+        if time.monotonic() > deadline:
+            return

@@ -1,0 +1,175 @@
+"""Finds the data files of a dataset, and opens them."""
+
+from __future__ import annotations
+
+import bz2
+import functools
+import glob
+import gzip
+import io
+import lzma
+import os
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pyarrow
+import yaml
+from datasets.data_files import sanitize_patterns
+
+from slurm_ft.errors import UsageError
+from slurm_ft.util.text_files import detect_encoding
+
+KINDS = {
+    ".txt": "text", ".text": "text", ".jsonl": "json", ".ndjson": "json", ".json": "json", ".parquet": "parquet",
+    ".csv": "csv", ".tsv": "csv", ".arrow": "arrow", ".zip": "archive", ".tar": "archive",
+}  # fmt: skip
+COMPRESSIONS: dict[str, Callable[[Path], Any]] = {
+    ".gz": gzip.open,
+    ".bz2": bz2.open,
+    ".xz": lzma.open,
+    ".zst": lambda path: io.BufferedReader(pyarrow.input_stream(path, "zstd")),
+    ".zstd": lambda path: io.BufferedReader(pyarrow.input_stream(path, "zstd")),
+    ".lz4": lambda path: io.BufferedReader(pyarrow.input_stream(path, "lz4")),
+}
+FORMATS_HINT = "pass a file or folder of .txt, .jsonl or .parquet; the first two may be compressed (.gz, .zst, .xz)"
+NOT_DATA = re.compile(
+    r"(readme|licen[cs]e|merges|requirements)\.txt|(tokenizer.*|vocab|config|state|dataset_(infos?|dict))\.json", re.I
+)
+MAYBE_METADATA = (".json", ".csv", ".tsv", ".zip", ".tar")
+SPLIT_WORDS = {
+    "train": {"train", "training"},
+    "validation": {"validation", "valid", "val", "dev"},
+    "test": {"test", "testing", "eval", "evaluation"},
+}
+HEAD_BYTES = 16_384
+
+
+@dataclass(frozen=True)
+class DataFile:
+    """`name` is the path within the dataset, which stays the same when the dataset is moved."""
+
+    path: Path
+    name: str
+    size: int
+
+    @property
+    def is_compressed(self) -> bool:
+        return self.path.suffix.lower() in COMPRESSIONS
+
+    @property
+    def kind(self) -> str:
+        return _kind(self.path)
+
+    def open(self) -> Any:
+        """Returns a binary stream of the uncompressed content."""
+        return COMPRESSIONS[self.path.suffix.lower()](self.path) if self.is_compressed else self.path.open("rb")
+
+    def head(self) -> tuple[str, str]:
+        """Returns the start of the text, and its encoding."""
+        with self.open() as stream:
+            content = stream.read(HEAD_BYTES)
+        encoding, _ = detect_encoding(content)
+        return content.decode(encoding, "replace"), encoding
+
+    @functools.cached_property
+    def has_lines(self) -> bool:
+        """Whether it is text or JSONL. A .json file may instead hold one array, or one indented object."""
+        if self.kind == "json" and ".json" in self.path.suffixes:
+            return not re.match(r"\s*(\[|\{\s*\n)", self.head()[0])
+        return self.kind in ("text", "json")
+
+
+@dataclass(frozen=True)
+class Splits:
+    """`unused` are data files that belong to neither split."""
+
+    train: list[DataFile]
+    validation: list[DataFile]
+    unused: list[DataFile]
+
+
+def _kind(path: Path) -> str:
+    name = Path(path.stem) if path.suffix.lower() in COMPRESSIONS else path
+    return KINDS.get(name.suffix.lower(), "")
+
+
+@functools.cache  # loaders are built again after a heal, and must divide the same files
+def find(path: Path, column: str) -> Splits:
+    """Raises UsageError if there is nothing to train on."""
+    if path.is_dir():
+        splits = _by_card(path) or _by_name(_describe(path, list(_walk(path))), column)
+    else:
+        splits = Splits(_describe(path.parent, [path]), [], [])
+    if not splits.train:
+        raise UsageError(f"{path} has no training data: it is empty, or of an unknown format", FORMATS_HINT)
+    return splits
+
+
+def _describe(folder: Path, paths: list[Path]) -> list[DataFile]:
+    known = sorted(filter(_kind, set(paths)))
+    files = (DataFile(path, os.path.relpath(path, folder), path.stat().st_size) for path in known)
+    return [file for file in files if file.size]
+
+
+def _walk(folder: Path) -> Iterator[Path]:
+    for path in folder.iterdir():
+        if path.name.startswith((".", "__")) or NOT_DATA.fullmatch(path.name):
+            continue
+        if not path.is_dir():
+            yield path
+            continue
+        is_run_folder = (path / "run.json").exists()
+        is_cycle = folder.resolve().is_relative_to(path.resolve())
+        if not is_run_folder and not is_cycle:
+            yield from _walk(path)
+
+
+def _by_card(folder: Path) -> Splits | None:
+    """Returns the files that the header of a Hugging Face dataset's README lists, if it does."""
+    card = folder / "README.md"
+    header = card.is_file() and re.match(r"\s*---\n(.*?)\n---", card.read_text("utf-8-sig", "replace"), re.DOTALL)
+    if not header or not re.search(r"^configs:", header[1], re.MULTILINE):
+        return None
+
+    def preference(subset: dict[str, Any]) -> tuple[bool, bool]:
+        name = subset.get("config_name")
+        return name == "en", name == "default" or bool(subset.get("default"))  # torchtitan reads `en` of C4
+
+    def matching(base: Path, patterns: list[str]) -> list[DataFile]:
+        names = (name for pattern in patterns for name in glob.glob(pattern, root_dir=base, recursive=True))
+        return _describe(folder, [base / name for name in names])
+
+    try:
+        for subset in sorted(yaml.safe_load(header[1])["configs"], key=preference, reverse=True):
+            patterns = sanitize_patterns(subset.get("data_files", []))
+            base = folder / subset.get("data_dir", "")
+            if train := matching(base, patterns.get("train", [])):  # a download often has only one subset
+                return Splits(train, matching(base, patterns.get("validation", [])), [])
+    except (yaml.YAMLError, ValueError, TypeError, AttributeError) as failure:
+        raise UsageError(f"{card}: its `configs` are invalid: {failure}", "correct or remove the header") from None
+    return None
+
+
+def _by_name(files: list[DataFile], column: str) -> Splits:
+    """Assigns files to splits by the words in their paths."""
+    main_size = sum(file.size for file in files if file.path.suffix not in MAYBE_METADATA)
+    groups: dict[str, list[DataFile]] = {name: [] for name in (*SPLIT_WORDS, "unnamed", "metadata")}
+    for file in files:
+        words = re.split(r"[-._/\d]", file.name.lower())
+        named = (split for word in words for split, keywords in SPLIT_WORDS.items() if word in keywords)
+        is_minor = file.path.suffix in MAYBE_METADATA and file.size < main_size
+        is_metadata = is_minor and not re.search(rf"\b{re.escape(column)}\b", file.head()[0])
+        groups["metadata" if is_metadata else next(named, "unnamed")].append(file)
+    held_out = groups["validation"] + groups["test"]
+    train = groups["train"]
+    # Among many texts, `night-train.txt` is a title.
+    is_title = len(train) < len(groups["unnamed"]) and all(file.kind == "text" for file in train)
+    if is_title or not train:
+        train = train + groups["unnamed"]
+    if not train:
+        return Splits(held_out, [], groups["metadata"])
+    used = {*train, *groups["validation"]}
+    return Splits(train, groups["validation"], [file for file in files if file not in used])

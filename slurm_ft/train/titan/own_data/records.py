@@ -1,0 +1,224 @@
+"""Reads the documents of a block. A text file is one document, and so is each record of the other formats.
+
+`datasets` reads the rarer formats only, because it can neither start in the middle of a file nor name a bad line.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import io
+import json
+import lzma
+import random
+import re
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import datasets
+import pyarrow
+from pyarrow import parquet
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.titan.own_data.blocks import Block
+from slurm_ft.train.titan.own_data.files import FORMATS_HINT, DataFile
+
+PIECE_LENGTH = 2**16
+"""The characters that are tokenized at once. A tokenizer needs about 150 bytes for each."""
+SHUFFLE_LENGTH = 2**21
+"""The characters of consecutive records that are shuffled together."""
+READ_BYTES = 2**16
+PARQUET_ROWS = 64
+MAX_COUNTED_BYTES = 2**32
+"""Counting the lines of more than this, to name a bad one, would look like a hang."""
+LINE_END = rb"\n|\r(?=[^\n])"
+TEXT_CUTS = (LINE_END, rb".(?= )", rb".(?=[^\x80-\xbf])")
+"""After a line, a word or a UTF-8 character: the first of these that ends within TEXT_CUT_BYTES."""
+TEXT_CUT_BYTES = 256
+JSON_HINT = 'each line must be one JSON object, such as {"text": "..."}'
+
+
+class Piece(NamedTuple):
+    """A part of a document: whether it `starts` or `ends` it, and whether it directly `follows` the previous piece."""
+
+    text: str
+    starts: bool
+    ends: bool
+    follows: bool
+
+
+class BadRecord(UsageError):
+    """One record is unusable, and the rest of its file can be read."""
+
+
+def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecord], None]) -> Iterator[Piece]:
+    """Yields a rank's pieces of a block, shuffled unless `salt` is None. Raises UsageError for a damaged file."""
+    if block.file.kind == "text":
+        with _naming_damage(block.file):
+            yield from _text_pieces(block, on_bad)
+        return
+    texts = records(block, lambda record: _text_of(record, column), on_bad, column)
+    for text in texts if salt is None else _shuffled(texts, random.Random(salt)):
+        start = 0
+        while start < len(text):
+            end = _piece_end(text, start)
+            yield Piece(text[start:end], starts=start == 0, ends=end == len(text), follows=start > 0)
+            start = end
+
+
+def records(
+    block: Block, extract: Callable[[Any], Any], on_bad: Callable[[BadRecord], None], column: str | None = None
+) -> Iterator[Any]:
+    """Yields `extract(record)` for a rank's records of a block. Columns other than `column` may be missing."""
+    with _naming_damage(block.file):
+        for index, row in enumerate(_rows(block, column)):
+            is_blank = isinstance(row, str) and not row.lstrip("\ufeff\x1a").strip()
+            if is_blank or not block.takes(index):
+                continue
+            try:
+                yield _parse(row, extract)
+            except BadRecord as bad:
+                on_bad(BadRecord(f"{_place(block, index)}: {bad.message}", bad.hint))
+
+
+@contextlib.contextmanager
+def _naming_damage(file: DataFile) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as failure:
+        if isinstance(failure, UsageError) or getattr(failure, "errno", None):  # a storage outage may pass
+            raise
+        raise UsageError(f"cannot read {file.path}: {failure}", f"replace the file, or {FORMATS_HINT}") from None
+
+
+def _rows(block: Block, column: str | None) -> Iterator[Any]:
+    path = block.file.path
+    if block.file.has_lines:
+        with _open_text(block) as lines:
+            yield from lines
+    elif block.file.kind == "parquet":
+        with parquet.ParquetFile(path, buffer_size=READ_BYTES, pre_buffer=False) as table:
+            columns = [column] if column in table.schema_arrow.names else None
+            for batch in table.iter_batches(PARQUET_ROWS, [block.row_group], columns, use_threads=False):
+                yield from batch.to_pylist()
+    else:
+        folder = str(path.absolute().parent)
+        yield from datasets.load_dataset(folder, data_files=glob.escape(path.name), split="train", streaming=True)
+
+
+def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
+    try:
+        # Concatenated files have byte order marks in the middle.
+        record = json.loads(row.lstrip("\ufeff"), strict=False) if isinstance(row, str) else row
+    except json.JSONDecodeError as failure:
+        raise BadRecord(f"invalid JSON ({failure.msg}: character {failure.pos + 1})", JSON_HINT) from None
+    if not isinstance(record, dict):
+        raise BadRecord("the record is not a JSON object", JSON_HINT)
+    try:
+        return extract(record)
+    except KeyError as missing:
+        hint = "correct the record, or name the column of a plain text with --dataset-column"
+        raise BadRecord(f"there is no column {missing}, only {list(record)!s:.200}", hint) from None
+
+
+def _text_of(record: dict[str, Any], column: str) -> str:
+    text = record[column]
+    if not isinstance(text, str):
+        hint = "correct the record, or name another column with --dataset-column"
+        raise BadRecord(f"the column {column!r} holds {text!r:.60}, not a string", hint)
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise BadRecord("the text is not valid UTF-8", "save the file as UTF-8") from None
+    return text
+
+
+def _shuffled(texts: Iterator[str], dice: random.Random) -> Iterator[str]:
+    window: list[str] = []
+    length = 0
+    for text in filter(None, texts):
+        window.append(text)
+        length += len(text)
+        if length >= SHUFFLE_LENGTH:
+            yield from sorted(window, key=lambda _: dice.random())  # shuffle() may differ between Python versions
+            window.clear()
+            length = 0
+    yield from sorted(window, key=lambda _: dice.random())
+
+
+def _piece_end(text: str, start: int) -> int:
+    """Ends a piece after a word if it can, where tokenizers split anyway."""
+    limit = start + PIECE_LENGTH
+    if len(text) <= limit:
+        return len(text)
+    word = re.compile(r".*\w(?=\s)", re.DOTALL).match(text, start + PIECE_LENGTH // 2, limit)
+    return word.end() if word else limit
+
+
+def _text_pieces(block: Block, on_bad: Callable[[BadRecord], None]) -> Iterator[Piece]:
+    ends_file = block.start is None or _boundary(block.file, block.start + block.size) == block.file.size
+    index = 0
+    line = 0
+    follows = False
+    rest = ""
+    with _open_text(block) as stream:
+        while rest := rest + stream.read(PIECE_LENGTH + 1 - len(rest)):
+            text = rest[: _piece_end(rest, 0)]
+            rest = rest[len(text) :]
+            invalid = re.search("[\ud800-\udfff]", text)
+            if invalid and block.takes(index):
+                place = _place(block, line + text.count("\n", 0, invalid.start()))
+                on_bad(BadRecord(f"{place}: the text is not valid UTF-8", "save the file as UTF-8"))
+            is_taken = block.takes(index) and not invalid
+            if is_taken:
+                yield Piece(text, starts=not index and not block.start, ends=ends_file and not rest, follows=follows)
+            follows = is_taken
+            index += 1
+            line += text.count("\n")
+
+
+@contextlib.contextmanager
+def _open_text(block: Block) -> Iterator[io.TextIOWrapper]:
+    """Invalid bytes become surrogates, so that their line can be named."""
+    file = block.file
+    if block.start is None:
+        with file.open() as stream:
+            yield io.TextIOWrapper(stream, file.head()[1], "surrogateescape")
+        return
+    limit = block.start + block.size
+    start = _boundary(file, block.start, limit)
+    end = start if start >= limit and file.kind == "json" else _boundary(file, limit)
+    with pyarrow.OSFile(str(file.path)) as source:
+        yield io.TextIOWrapper(source.get_stream(start, end - start), "utf-8-sig", "surrogateescape")
+
+
+def _boundary(file: DataFile, offset: int, limit: int | None = None) -> int:
+    """Returns the first place from `offset` on where a file can be cut. The search for a line ends after `limit`."""
+    if offset in (0, file.size):
+        return offset
+    with file.open() as stream:
+        if file.kind == "text":
+            stream.seek(offset - 1)
+            near = stream.read(TEXT_CUT_BYTES)
+            cuts = (re.search(pattern, near, re.DOTALL) for pattern in TEXT_CUTS)
+            return offset - 1 + next((cut.end() for cut in cuts if cut), len(near))
+        for position in range(offset - 1, limit or file.size, READ_BYTES):
+            stream.seek(position)
+            if cut := re.search(LINE_END, stream.read(READ_BYTES + 1)):
+                return position + cut.end()
+    return file.size
+
+
+def _place(block: Block, index: int) -> str:
+    """Names the file and the line or row of a block's record."""
+    path = block.file.path
+    if block.row_group:
+        footer = parquet.read_metadata(path)
+        index += sum(footer.row_group(earlier).num_rows for earlier in range(block.row_group))
+    if block.start and block.start > MAX_COUNTED_BYTES:
+        return f"{path}, line {index + 1} after byte {_boundary(block.file, block.start)}"
+    if block.start:
+        with _open_text(Block(block.file, block.start, start=0)) as before:
+            index += sum(text.count("\n") for text in iter(lambda: before.read(READ_BYTES), ""))
+    return f"{path}, {'line' if block.file.has_lines else 'row'} {index + 1}"

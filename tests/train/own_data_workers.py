@@ -1,0 +1,216 @@
+"""The bodies of test_titan_own_data.py. Only the forked process imports this module, and with it torch."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import itertools
+import json
+import lzma
+import tracemalloc
+from unittest import mock
+
+import pyarrow
+import pytest
+from pyarrow import parquet
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train import notices, titan
+from slurm_ft.train.config_registry import ASSETS
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.titan import config as titan_config
+from slurm_ft.train.titan.cli import prepare_environment
+from slurm_ft.train.titan.own_data import files, loader, records
+from slurm_ft.train.titan.replica import _ReplicaData
+
+TEXTS = [f"document {number} é" + " word" * (number % 13) for number in range(600)]
+SHAPE = {"seq_len": 64, "local_batch_size": 2, "max_context_length": 64, "num_tokens_per_microbatch": 128}
+
+
+class Letters:
+    """One token per character. Like Llama's tokenizer, it always adds its BOS."""
+
+    def encode(self, text, add_bos, add_eos):
+        return list(map(ord, "^" + text + "$" * add_eos))
+
+
+def jsonl(texts):
+    return "".join(json.dumps({"id": 1, "text": text}, ensure_ascii=False) + "\n" for text in texts).encode()
+
+
+def write(path):
+    lines = jsonl(TEXTS)
+    if path.suffix == ".parquet":
+        parquet.write_table(pyarrow.table({"text": TEXTS}), path, row_group_size=250)
+        return
+    contents = {
+        "a.jsonl": lines,
+        "a.json.gz": gzip.compress(lines),
+        "a.jsonl.xz": lzma.compress(lines, preset=0),
+        "a.jsonl.bz2": bz2.compress(lines),
+        "a.jsonl.zst": pyarrow.compress(lines, "zstd", asbytes=True),
+        "windows.JSONL": lines.decode().replace("\n", "\r\n\r\n").encode("utf-8-sig"),
+        "mac.jsonl": lines.replace(b"\n", b"\r").strip(),
+        "wide.jsonl": lines.decode().encode("utf-16"),
+        "array.json": json.dumps([{"text": text} for text in TEXTS], indent=2).encode(),
+        "a.csv": "\n".join(["text", *TEXTS]).encode(),
+        "a.txt": "\r\n".join(TEXTS).encode(),
+        "a.txt.gz": gzip.compress("\n".join(TEXTS).encode()),
+    }
+    path.write_bytes(contents[path.name])
+
+
+def build(path, rank=0, ranks=1, infinite=False, **fields):
+    config = loader.FileLoader.Config(dataset_path=str(path), infinite=infinite, **fields)
+    return config.build(dp_rank=rank, dp_world_size=ranks, tokenizer=Letters(), **SHAPE)
+
+
+def take(batches, count=None):
+    """Returns the inputs, positions and labels of each batch."""
+    parts = ({**b[0], "labels": b[1]} if isinstance(b, tuple | list) else b for b in itertools.islice(batches, count))
+    names = ("input", "positions", "labels")
+    return [[(b[n] if isinstance(b, dict) else getattr(b, n)).flatten().tolist() for n in names] for b in parts]
+
+
+def trained(batches):
+    return "".join(chr(token) for *_, labels in take(batches) for token in labels if token >= 0)
+
+
+def configure(name, path, *arguments):
+    prepare_environment()
+    arguments = ["--config", name, "--dataset-path", str(path), *arguments]
+    options = titan.command.make_context("titan", arguments).params
+    return titan_config.build(options, options["rest"], RankInfo())
+
+
+def each_document_once(path):
+    prepare_environment()
+    write(path)
+    for ranks in (1, 7):
+        shares = [trained(build(path, rank, ranks)) for rank in range(ranks)]
+        assert sorted("".join(shares).split("$")[:-1]) == sorted(TEXTS)
+        assert max(map(len, shares)) < 1.3 * min(map(len, shares))
+
+
+def text_is_cut_without_loss(folder):
+    records.PIECE_LENGTH = 100
+    text = "".join(map(chr, range(0x4E00, 0x6E00)))  # no spaces, and each character has three bytes
+    (folder / "a.txt").write_text(text, encoding="utf-8")
+    (folder / "a.jsonl").write_bytes(jsonl([text]))
+    assert trained(build(folder / "a.jsonl")) == text + "$"
+    loaders = [build(folder / "a.txt", rank, 3) for rank in range(3)]
+    pieces = [piece for each in loaders for block in each._blocks for piece in each._read(block, None)]
+    assert "".join(sorted(piece.text for piece in pieces)) == text
+    labels = "".join(map(trained, loaders))
+    cuts = sum(not piece.follows for piece in pieces) - 1  # the first token after a cut is only an input
+    assert len(set(labels)) == len(labels) == len(text + "$") - cuts
+
+
+def resumes_exactly(path):
+    records.PIECE_LENGTH = 50
+    write(path)
+    expected = take(build(path, 1, 8, infinite=True), 70)
+    resumed = build(path, 1, 8, infinite=True)
+    for batch in expected:
+        state = resumed.state_dict()
+        resumed = build(path, 1, 8, infinite=True)
+        resumed.load_state_dict(state)
+        with mock.patch.object(resumed, "_encode", wraps=resumed._encode) as encode:
+            assert take(resumed, 1) == [batch]
+        assert encode.call_count < 15
+    assert state["epoch"] >= 1
+
+
+def same_batches_as_torchtitan(folder):
+    (folder / "data.jsonl").write_bytes(jsonl(TEXTS))
+    (folder / "validation.ndjson").write_bytes(jsonl(["held out"]))
+    (folder / "README.md").write_bytes((ASSETS / "README.md").read_bytes())
+    own = configure("llama3_8b_tiny", folder).dataloader
+    own.seed = None
+    if hasattr(own.replaced, "shuffle"):
+        own.replaced.shuffle = False
+    loaders = [each.build(dp_rank=0, dp_world_size=1, tokenizer=Letters(), **SHAPE) for each in (own, own.replaced)]
+    assert take(loaders[0], 50) == take(loaders[1], 50)
+
+
+def earlier_positions_resume(_, name):
+    def replica(config):
+        data = _ReplicaData(loader=config, replica=1, replicas=2, constant_batch=False)
+        return data.build(dp_rank=0, dp_world_size=1, tokenizer=Letters(), **SHAPE)
+
+    own = configure(name, ASSETS).dataloader
+    earlier = replica(own.replaced)
+    take(earlier, 3)
+    earlier.commit({1: earlier.position()})
+    resumed = replica(own)
+    resumed.load_state_dict(earlier.state_dict())
+    assert resumed.state_dict()["name"] == earlier.state_dict()["name"]
+    assert take(resumed, 5) == take(earlier, 5)
+
+
+def folder_layout(folder, train, others):
+    for name in train + others:
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_bytes(b"{}" if name.endswith(".json") else jsonl(["a"]))
+    assert sorted(file.name for file in files.find(folder, "text").train) == train
+
+
+def validates_on_own_files(folder):
+    (folder / "train.jsonl").write_bytes(jsonl(TEXTS))
+    (folder / "val.jsonl").write_bytes(jsonl(["held out"]))
+    config = upstream.small_8b_config(32, str(ASSETS))
+    if config.validator is None:
+        from torchtitan.components.validator import Validator
+
+        config.validator = Validator.Config()
+    else:
+        config.validator = type(config.validator)(enable=True)
+    with mock.patch.object(upstream, "load_config", return_value=config):
+        held_out = configure("llama3_8b_tiny", folder).validator.dataloader
+    assert trained(held_out.build(dp_rank=0, dp_world_size=1, tokenizer=Letters(), **SHAPE)) == "held out$"
+
+
+def bad_record(path, line, message):
+    path.write_bytes(jsonl(TEXTS * 2) + line + b"\n" + jsonl(["last"]))
+    expected = f"{path}, line 1201: {message}"
+    with pytest.raises(UsageError) as refusal:
+        configure("llama3_8b_tiny", path, "--check")
+    assert refusal.value.message.startswith(expected)
+    assert trained(build(path)).count("$") == 1201
+    assert expected in notices._warnings["bad_record"]
+
+
+def wrong_data_is_not_retried(folder):
+    contents = {"a.jsonl": b"{}\n" * 200, "a.jsonl.gz": gzip.compress(jsonl(TEXTS))[:-99], "a.parquet": b"version 1\n"}
+    loader.refuse = mock.Mock(side_effect=SystemExit)
+    for name, content in contents.items():
+        (folder / name).write_bytes(content)
+        with pytest.raises(SystemExit):
+            trained(build(folder / name))
+        assert str(folder / name) in loader.refuse.call_args.args[0]
+
+
+def columns(folder):
+    path = folder / "a.parquet"
+    parquet.write_table(pyarrow.table({"question": ["why"], "answer": ["because"]}), path)
+    with pytest.raises(UsageError, match=r"row 1: there is no column 'text', only \['question', 'answer'\]"):
+        configure("llama3_8b_tiny", path)
+    own = configure("llama3_8b_tiny", path, "--dataset-column", "answer").dataloader
+    assert trained(build(path, column=own.column)) == "because$"
+    assert str(path) in repr(configure("sft_debugmodel", path).dataloader)
+    with pytest.raises(UsageError, match="line 1: there is no column 'question'"):
+        configure("sft_debugmodel", ASSETS / "data.jsonl")
+
+
+def fewer_documents_than_ranks(path):
+    path.write_bytes(jsonl(["only"]))
+    for rank in range(3):
+        assert trained(itertools.islice(build(path, rank, 3, infinite=True), 1)).startswith("only$only$")
+
+
+def memory_is_bounded(path):
+    path.write_bytes(b"x" * 30_000_000)
+    tracemalloc.start()
+    take(build(path), 3)
+    assert tracemalloc.get_traced_memory()[1] < 3_000_000

@@ -1,0 +1,124 @@
+"""`titan --dataset-path`, without a model."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+
+import pytest
+
+from slurm_ft.core.spec import ReplicaSpec
+from slurm_ft.errors import UsageError
+from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.train.titan import cli
+
+
+def _call(name, *arguments):
+    pkgutil.resolve_name(f"own_data_workers:{name}")(*arguments)
+
+
+@pytest.fixture
+def check(in_fork, tmp_path):
+    return lambda name, file="", *arguments: in_fork(_call, name, tmp_path / file, *arguments)
+
+
+@pytest.mark.parametrize(
+    "file",
+    ["a.jsonl", "a.json.gz", "a.jsonl.xz", "a.jsonl.bz2", "a.jsonl.zst", "a.parquet", "windows.JSONL", "mac.jsonl",
+     "wide.jsonl", "array.json", "a.csv"],
+)  # fmt: skip
+def test_each_document_goes_to_one_rank(check, file):
+    check("each_document_once", file)
+
+
+def test_long_text_is_cut_without_loss(check):
+    check("text_is_cut_without_loss")
+
+
+@pytest.mark.parametrize("file", ["a.jsonl", "a.json.gz", "a.parquet", "a.txt", "a.txt.gz"])
+def test_resume_after_any_batch_is_exact_and_tokenizes_little(check, file):
+    check("resumes_exactly", file)
+
+
+def test_batches_equal_those_of_torchtitan(check):
+    check("same_batches_as_torchtitan")
+
+
+@pytest.mark.parametrize("config", ["llama3_debugmodel", "llama3_8b_tiny"])
+def test_positions_of_the_replaced_loader_resume(check, config):
+    check("earlier_positions_resume", "", config)
+
+
+@pytest.mark.parametrize(
+    ("train", "others"),
+    [
+        (["a.jsonl", "more/b.txt"], ["README.md", "LICENSE.txt", "stats.json", "val.jsonl", ".cache/c.txt"]),
+        (["data/train-0.jsonl", "train/a.jsonl"], ["all.jsonl", "test/a.jsonl"]),
+        (["emma.txt", "night-train.txt", "ulysses.txt"], ["run/run.json", "run/events.jsonl"]),
+        (["test.txt"], []),
+    ],
+)
+def test_training_files_of_a_folder(check, train, others):
+    check("folder_layout", "", train, others)
+
+
+def test_validation_files_replace_c4(check):
+    check("validates_on_own_files")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        (b'{"text": "cut', "invalid JSON"),
+        (b'"text"', "the record is not a JSON object"),
+        (b'{"body": "a"}', "there is no column 'text'"),
+        (b'{"text": null}', "the column 'text' holds None"),
+        (b'{"text": "caf\xe9"}', "the text is not valid UTF-8"),
+    ],
+)
+def test_bad_record_is_refused_by_the_check_and_skipped_by_a_training(check, line, message):
+    check("bad_record", "a.jsonl", line, message)
+
+
+def test_wrong_data_is_not_retried(check):
+    check("wrong_data_is_not_retried")
+
+
+def test_columns_of_texts_and_chats(check):
+    check("columns")
+
+
+def test_fewer_documents_than_ranks(check):
+    check("fewer_documents_than_ranks", "a.jsonl")
+
+
+def test_text_without_line_breaks_is_not_held_in_memory(check):
+    check("memory_is_bounded", "a.txt")
+
+
+MISSING = ReplicaSpec(("titan", "--tokenizer-path", "/no/model", "--dataset-path", "/no/data"))
+
+
+@pytest.mark.parametrize("shell", ["", "#SBATCH -N2\nmodule load rocm # a; b\nexec slurm-ft run -- \\\n  titan"])
+def test_missing_data_is_refused_before_the_queue(shell):
+    with pytest.raises(UsageError, match="/no/data"):
+        check_titan(MISSING, 2, shell)
+
+
+@pytest.mark.parametrize("shell", ["module load rocm && python prepare.py", "cd /no", "#SBATCH --chdir=/no"])
+def test_data_that_the_job_may_provide_only_warns(shell, capsys):
+    check_titan(MISSING, 2, shell)
+    assert "/no/data" in capsys.readouterr().err
+
+
+def test_data_of_the_default_config_is_checked(tmp_path):
+    assert cli.needs_check(["--dataset-path", str(tmp_path)])
+
+
+@pytest.mark.parametrize(("is_writable", "cache"), [(True, None), (False, "/run/titan/hf/datasets")])
+def test_default_cache_is_used_if_writable(monkeypatch, is_writable, cache):
+    monkeypatch.setattr(os, "environ", {"SLURM_FT_RUN": "/run"})
+    monkeypatch.setattr(os, "access", lambda *_: is_writable)
+    monkeypatch.setattr(cli, "reload_settings", lambda _: None)
+    cli.prepare_environment()
+    assert os.environ.get("HF_DATASETS_CACHE") == cache

@@ -80,6 +80,9 @@ def test_unwritable_completion_marker_only_warns(in_fork, tmp_path):
     ("argv", "message", "hint"),
     [
         (["--sync-steps", "5", "--fragments", "2"], "not a multiple of --fragments 2", "use --sync-steps 6"),
+        (["--outer-lr", "nan"], "outer learning rate nan is out of range", "above 0"),
+        (["--outer-momentum", "1"], "outer momentum 1 is out of range", "below 1"),
+        (["--outer-momentum", "0", "--mode", "per-step"], "apply to DiLoCo only", "use --mode diloco"),
         (["--steps", "0"], "'--steps'", "titan -h"),
         (["--mode", "psychic"], "'--mode'", "titan -h"),
         (["--dataset-path", "/no/such"], "'--dataset-path'", "titan -h"),

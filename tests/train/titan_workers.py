@@ -111,7 +111,7 @@ def _observe(name, kill_at=None):
 
 def titan(kill_at, config, *arguments):
     _observe(os.environ["REPLICA_GROUP_ID"], kill_at)
-    train_workers.titan("--config", f"titan_workers:{config}", *arguments)
+    train_workers.titan("--config", config if ":" in config else f"titan_workers:{config}", *arguments)
 
 
 def titan_killed_while_exporting(*arguments):

@@ -27,13 +27,14 @@ import torch.distributed
 from torchft import local_sgd as upstream  # this form works while torchft.local_sgd is still being imported
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.state.shards import local
+from slurm_ft.train.state.shards import local, parameters_of
 
 __all__ = ["DiLoCo", "LocalSGD"]
 
@@ -87,6 +88,25 @@ def _check_process_group(sync: Any) -> None:
         )
 
 
+def _check_fragments(sync: Any) -> None:
+    """Raises UsageError if a trained parameter is in two fragments, and warns of those that are in none."""
+    trained = {parameter for parameter in parameters_of(SyncView(sync).inner_optimizer) if parameter.requires_grad}
+    places: dict[torch.Tensor, str] = {}
+    for fragment in fragments(sync):
+        for name, parameter in fragment.module.named_parameters():
+            place = f"`{name}` of fragment {fragment.index}"
+            if parameter in places and parameter.requires_grad:
+                raise UsageError(
+                    f"DiLoCo's fragments overlap: {places[parameter]} is also {place}, so its updates would be "
+                    "applied twice and the training would diverge",
+                    "put modules with tied weights into the same fragment, or pass disjoint torch.nn.ParameterLists",
+                )
+            places[parameter] = place
+    if missing := trained - places.keys():
+        text = f"DiLoCo's fragments lack {len(missing)} of the inner optimizer's {len(trained)} parameters"
+        warn("unsynchronized_parameters", f"{text}, which will differ between replicas; add them to a fragment")
+
+
 class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
     """A DiLoCo that retries a failed sync step instead of discarding the interval's work.
 
@@ -96,12 +116,13 @@ class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
 
     Raises:
         TypeError: The manager is not a `slurm_ft.train.ft.Manager`.
-        UsageError: The replica has several ranks, and torch.distributed is not initialized.
+        UsageError: Fragments overlap, or the replica has several ranks and torch.distributed is not initialized.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         _check_process_group(self)
+        _check_fragments(self)
         retry_failed_syncs(self)
         _sync_early_after_restart(self)
 

@@ -17,7 +17,15 @@ from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.patches.versions import titan_conflict
-from slurm_ft.train.titan.options import MODES, MissingData, UnavailableHere, check_constant_batch, check_schedule
+from slurm_ft.train.titan.options import (
+    MODES,
+    MissingData,
+    UnavailableHere,
+    check_constant_batch,
+    check_outer_mode,
+    check_outer_values,
+    check_schedule,
+)
 
 PRELOAD = (
     "torch",
@@ -88,6 +96,9 @@ def _check_options(options: dict[str, Any]) -> None:
         raise UsageError("--dataset-column needs --dataset-path", "name the file or folder that has this column")
     if options["constant_batch"] and options["mode"]:
         check_constant_batch(MODES[options["mode"]])
+    if options["mode"]:
+        check_outer_mode(options, MODES[options["mode"]])
+    check_outer_values(options["outer_lr"], options["outer_momentum"])
     if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
         check_schedule(options["sync_steps"], options["fragments"])
 
@@ -185,6 +196,13 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 @click.option(
     "--fragments", type=click.IntRange(1),
     help="DiLoCo: synchronize the model in this many parts, in turn. [default: from the config, or 1]",
+)  # fmt: skip
+@click.option(
+    "--outer-lr", type=float, help="DiLoCo: learning rate of the outer optimizer. [default: from the config, or 0.7]"
+)
+@click.option(
+    "--outer-momentum", type=float,
+    help="DiLoCo: Nesterov momentum of the outer optimizer, or 0 for none. [default: from the config, or 0.9]",
 )  # fmt: skip
 @click.option(
     "--min-replicas",

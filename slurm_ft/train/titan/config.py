@@ -28,7 +28,15 @@ from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule, find_config
+from slurm_ft.train.titan.options import (
+    MODES,
+    UnavailableHere,
+    check_constant_batch,
+    check_outer_mode,
+    check_outer_values,
+    check_schedule,
+    find_config,
+)
 from slurm_ft.train.titan.own_data.config import set_path, use_files
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
@@ -40,6 +48,8 @@ FIELDS = {
     "sync_steps": "fault_tolerance.sync_steps",
     "constant_batch": "fault_tolerance.constant_batch",
     "fragments": "fault_tolerance.num_fragments",
+    "outer_lr": "fault_tolerance.outer_lr",
+    "outer_momentum": "fault_tolerance.outer_momentum",
     "min_replicas": "fault_tolerance.min_replica_size",
     "quorum_timeout": "fault_tolerance.quorum_timeout_s",
     "tokenizer_path": "hf_assets_path",
@@ -59,6 +69,7 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
         parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
+    check_outer_mode(options, parsed.fault_tolerance.semi_sync_method)
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
         use_files(parsed, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
     _adjust(parsed, info)
@@ -226,6 +237,7 @@ def _check(config: Any, info: RankInfo) -> None:
     tolerance = config.fault_tolerance
     if tolerance.semi_sync_method == "diloco":
         check_schedule(tolerance.sync_steps, tolerance.num_fragments)
+        check_outer_values(tolerance.outer_lr, tolerance.outer_momentum)
     if tolerance.constant_batch:
         check_constant_batch(tolerance.semi_sync_method)
     if not upstream.trains(config):

@@ -47,6 +47,10 @@ class FTManager(FTManagerBase):
         """Ignored: the quorum always precedes the forward pass."""
         constant_batch: bool = False
         """Whether each step of per-step mode trains the same global batch, whichever replicas are present."""
+        outer_lr: float = 0.7
+        """The learning rate of DiLoCo's outer optimizer, which is SGD with Nesterov momentum."""
+        outer_momentum: float = 0.9
+        """Its momentum."""
         init_sync: bool = False
         """Whether all replicas copy the weights of one at step 0. Not needed if they share a seed."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import importlib
 import importlib.util
+import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -83,6 +84,22 @@ def check_constant_batch(method: str | None) -> None:
     """Raises UsageError unless the semi_sync_method `method` means per-step mode."""
     if method is not None:
         raise UsageError("--constant-batch needs replicas that synchronize in every step", "use --mode per-step")
+
+
+def check_outer_mode(options: dict[str, Any], method: str | None) -> None:
+    """Raises UsageError if the options tune an outer optimizer, and the semi_sync_method `method` has none."""
+    is_tuned = options["outer_lr"] is not None or options["outer_momentum"] is not None
+    if is_tuned and str(method).lower() != "diloco":
+        raise UsageError("--outer-lr and --outer-momentum apply to DiLoCo only", "remove them, or use --mode diloco")
+
+
+def check_outer_values(rate: float | None, momentum: float | None) -> None:
+    """Raises UsageError for values with which DiLoCo cannot converge. None stands for an omitted option."""
+    if rate is not None and not 0 < rate < math.inf:
+        raise UsageError(f"the outer learning rate {rate:g} is out of range", "use an --outer-lr above 0, such as 0.7")
+    if momentum is not None and not 0 <= momentum < 1:
+        hint = "use an --outer-momentum of at least 0 and below 1, such as 0.9"
+        raise UsageError(f"the outer momentum {momentum:g} is out of range", hint)
 
 
 def check_schedule(sync_steps: int, fragments: int) -> None:

@@ -21,7 +21,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.runtime.pickles import open_private
-from slurm_ft.train.state.shards import State, local_shard, parameters_of
+from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.util import durable, private
 
@@ -109,15 +109,20 @@ def _groups(state: State) -> list[list[Any]]:
 def _restore_fragment(fragment: Any, saved: State | None) -> bool:
     shared = fragment.original_parameters
     outer = fragment.outer_optimizer
-    if saved is None or _shapes(saved["original_parameters"]) != _shapes(shared):
+    # In checkpoints of earlier releases, a fragment also has frozen parameters and those of other fragments.
+    candidates = fragment.module.candidates
+    layouts = (_shapes(shared), _shapes(map_tensors(local_shard, candidates)))
+    if saved is None or _shapes(saved["original_parameters"]) not in layouts:
         logger.warning("the checkpoint has another --mode or --fragments; DiLoCo's outer momentum starts at zero")
         fragment.save_parameters()
         return False
     for name, tensor in _renamed(saved["original_parameters"], shared).items():
         shared[name].copy_(tensor)
-    parameters = parameters_of(outer)
+    stored = _renamed(candidates, saved["original_parameters"]).values()
+    parameters = [parameter for parameter in stored if parameter.requires_grad]
     for index, entry in saved["outer_optimizer"]["state"].items():
-        local_shard(outer.state[parameters[index]]["momentum_buffer"]).copy_(local_shard(entry["momentum_buffer"]))
+        if own := outer.state.get(parameters[index]):
+            local_shard(own["momentum_buffer"]).copy_(local_shard(entry["momentum_buffer"]))
     return True
 
 

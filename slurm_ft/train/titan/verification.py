@@ -50,6 +50,9 @@ def conditions(trainer: Replica) -> dict[str, str]:
     groups = [group for groups in trainer.state.hyperparameters() for group in groups]
     for key in HYPERPARAMETERS:
         values[f"the optimizer's {key}"] = ", ".join(sorted({str(group[key]) for group in groups if key in group}))
+    if config.fault_tolerance.semi_sync_method == "diloco":
+        values["the outer learning rate"] = config.fault_tolerance.outer_lr
+        values["the outer momentum"] = config.fault_tolerance.outer_momentum
     if isinstance(config.dataloader, TextLoader.Config):
         tokens = read_tokens(Path(config.dataloader.dataset_path or "."), trainer.tokenizer)  # the loader shares them
         values["the training text"] = f"#{zlib.crc32(tokens.numpy()):08x}"

@@ -50,6 +50,7 @@ nav:
       - preset-reference.md
       - torchft.md
       - titan-reference.md
+      - titan-data.md
       - api.md
   - "Reference: runs":
       - commands.md

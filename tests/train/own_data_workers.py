@@ -203,6 +203,12 @@ def columns(folder):
         configure("sft_debugmodel", ASSETS / "data.jsonl")
 
 
+def broken_link(folder):
+    (folder / "a.jsonl").symlink_to("gone")
+    with pytest.raises(UsageError, match=r"a\.jsonl: No such file"):
+        configure("llama3_8b_tiny", folder)
+
+
 def fewer_documents_than_ranks(path):
     path.write_bytes(jsonl(["only"]))
     for rank in range(3):

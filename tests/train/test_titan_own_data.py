@@ -88,6 +88,10 @@ def test_columns_of_texts_and_chats(check):
     check("columns")
 
 
+def test_broken_link_is_named(check):
+    check("broken_link")
+
+
 def test_fewer_documents_than_ranks(check):
     check("fewer_documents_than_ranks", "a.jsonl")
 

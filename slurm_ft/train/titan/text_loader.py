@@ -1,4 +1,4 @@
-"""A deterministic torchtitan data loader for a small local text corpus."""
+"""A deterministic torchtitan data loader for a small local text corpus. `--dataset-path` replaces it (own_data/)."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from slurm_ft.train.titan.text_loader import TextLoader
 
 CHECK_SECONDS = 10.0
 """How long `--check` reads."""
-START_RECORDS = 1000
+START_RECORDS = 100
 """What each start of a rank reads. A count, because all ranks must come to the same result."""
 NAMED_FILES = 3
 

@@ -99,10 +99,13 @@ def _kind(path: Path) -> str:
 @functools.cache  # loaders are built again after a heal, and must divide the same files
 def find(path: Path, column: str) -> Splits:
     """Raises UsageError if there is nothing to train on."""
-    if path.is_dir():
-        splits = _by_card(path) or _by_name(_describe(path, list(_walk(path))), column)
-    else:
-        splits = Splits(_describe(path.parent, [path]), [], [])
+    try:
+        if path.is_dir():
+            splits = _by_card(path) or _by_name(_describe(path, list(_walk(path))), column)
+        else:
+            splits = Splits(_describe(path.parent, [path]), [], [])
+    except (FileNotFoundError, PermissionError) as failure:
+        raise UsageError(f"cannot read {failure.filename}: {failure.strerror}", "check its link and mode") from None
     if not splits.train:
         raise UsageError(f"{path} has no training data: it is empty, or of an unknown format", FORMATS_HINT)
     return splits
@@ -116,7 +119,7 @@ def _describe(folder: Path, paths: list[Path]) -> list[DataFile]:
 
 def _walk(folder: Path) -> Iterator[Path]:
     for path in folder.iterdir():
-        if path.name.startswith((".", "__")) or NOT_DATA.fullmatch(path.name):
+        if path.name.startswith((".", "__", "lost+found")) or NOT_DATA.fullmatch(path.name):
             continue
         if not path.is_dir():
             yield path

@@ -55,7 +55,7 @@ def write(path):
         "wide.jsonl": lines.decode().encode("utf-16"),
         "array.json": json.dumps([{"text": text} for text in TEXTS], indent=2).encode(),
         "a.csv": "\n".join(["text", *TEXTS]).encode(),
-        "a.txt": "\r\n".join(TEXTS).encode(),
+        "a.txt": "\r\n".join(TEXTS).encode("utf-8-sig"),
         "a.txt.gz": gzip.compress("\n".join(TEXTS).encode()),
     }
     path.write_bytes(contents[path.name])

@@ -22,6 +22,7 @@ CHECK_SECONDS = 10.0
 START_RECORDS = 100
 """What each start of a rank reads. A count, because all ranks must come to the same result."""
 NAMED_FILES = 3
+LARGE_COMPRESSED_BYTES = 2**30
 
 
 def set_path(loader: Any, path: str) -> None:
@@ -35,7 +36,8 @@ def set_path(loader: Any, path: str) -> None:
 
 def _is_repository(loader: Any, path: Path) -> bool:
     """Returns whether `datasets` can load `path` in place of a chat loader's dataset. Only a README defines subsets."""
-    has_subset = not upstream.subset(loader) or (path / "README.md").exists()
+    card = path / "README.md"
+    has_subset = not upstream.subset(loader) or (card.is_file() and b"config_name" in card.read_bytes())
     return upstream.reads_repository(loader) and path.is_dir() and has_subset
 
 
@@ -69,6 +71,8 @@ def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> 
         names = ", ".join(file.name for file in unused[:NAMED_FILES])
         more = f" and {len(unused) - NAMED_FILES} more" if len(unused) > NAMED_FILES else ""
         warn("unused_files", f"not training on these files of {path}: {names}{more}")
+    if large := [file for file in splits.train if file.is_compressed and file.size > LARGE_COMPRESSED_BYTES]:
+        warn("slow_resume", f"a restart may need minutes to find its place in {large[0].path}; split or decompress it")
     _check(used, lambda block: records.read(block, column, None, _fail), is_thorough)
 
 

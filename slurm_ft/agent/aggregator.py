@@ -20,6 +20,7 @@ from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.vote_errors import specificity
 from slurm_ft.util.truncation import truncate
 from slurm_ft.wire.protocol import (
+    Batches,
     Commit,
     Packet,
     Phase,
@@ -216,6 +217,8 @@ class ReportAggregator:
             exact = bool(packet.get("exact"))
             skipped = packet.get("skipped_step")
             self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
+        elif kind == "batches" and rank == 0:
+            self.send(cast(Batches, {**_select(packet, "type", "trained", "skipped", "taken_over"), **origin}))
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":

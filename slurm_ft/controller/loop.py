@@ -25,7 +25,7 @@ from slurm_ft.errors import LaunchError
 
 REPLICA_LOCAL = frozenset({
     Kind.COMMIT, Kind.PROGRESS, Kind.PHASE, Kind.PHASES, Kind.QUORUM, Kind.MEMBER, Kind.TORCHFT_ERROR,
-    Kind.AGENT_JOINED, Kind.TRANSFER, Kind.DATA_MODE,
+    Kind.AGENT_JOINED, Kind.TRANSFER, Kind.DATA_MODE, Kind.BATCHES,
 })  # fmt: skip
 """Frequent events that never lead to a decision about another replica."""
 

@@ -99,6 +99,7 @@ class Kind(StrEnum):
     TRANSFER = "transfer"  # a rank has received its state from peers
     NONFINITE = "nonfinite"  # a node has computed a non-finite gradient
     MEMBER = "member"
+    BATCHES = "batches"
     DATA_MODE = "data_mode"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
     LAYOUT = "layout"  # the ranks have confirmed a guessed layout, or the run is relaunched with another

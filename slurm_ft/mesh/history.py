@@ -251,7 +251,7 @@ class History:
                 self._weights.add(number, report, now)
             case "rank_done":
                 training.on_rank_exit(number, report)
-            case "transfer" | "torchft_error" | "data_mode":
+            case "transfer" | "torchft_error" | "data_mode" | "batches":
                 self.record(Kind(report["type"]), number, **protocol.payload(report))
 
 

@@ -81,6 +81,8 @@ class SessionLedger:
     exact_data: bool | None = None
     """Whether failures skip no data. None unless the program has reported that it commits every training step."""
     skipped_steps: set[int] = field(default_factory=set)
+    batches: Event | None = None
+    """The program's own latest count, which includes the earlier jobs."""
 
     @property
     def last_progress(self) -> float | None:
@@ -240,6 +242,8 @@ class Ledger:
                 attempt.samples.append((occurred_at(event), step))
         elif kind is Kind.PHASE and attempt and data.get("source") == "peer":
             attempt.healed_at.add(get_int(data, "source_step") or 0)
+        elif kind is Kind.BATCHES:
+            session.batches = event
         elif kind is Kind.DATA_MODE:
             session.exact_data = data.get("exact") is True
             if (step := get_int(data, "skipped_step")) is not None:

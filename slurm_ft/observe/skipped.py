@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from slurm_ft.core.events import get_int
 from slurm_ft.core.progress import CommittedSteps
-from slurm_ft.observe.ledger import Attempt, SessionLedger
+from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 
 
 @dataclass
@@ -39,6 +40,10 @@ def count_skipped(sessions: Iterable[SessionLedger]) -> Skipped | None:
     """Returns the totals over all jobs of a run, or None if nothing was committed."""
     result = Skipped()
     for session in sessions:
+        if session.batches:
+            counts = session.batches.data
+            result = Skipped(get_int(counts, "trained") or 0, get_int(counts, "skipped") or 0)
+            continue
         steps = CommittedSteps()
         present = dict[int, CommittedSteps]()
         votes = training_steps = 0
@@ -64,6 +69,23 @@ def count_skipped(sessions: Iterable[SessionLedger]) -> Skipped | None:
             result.absent = result.absent + possible - trained
             result.failed += sum(map(_failed_batches, session.attempts.values()))
     return result if result.trained or result.total else None
+
+
+def data_lines(ledger: Ledger) -> list[str]:
+    """Says at the end of a run what failures have done to its data. A healthy run has no such lines."""
+    skipped = count_skipped(ledger.sessions)
+    if skipped is None:
+        return []
+    last = ledger.sessions[-1]
+    taken_over = get_int(last.batches.data, "taken_over") if last.batches else None
+    if not (skipped.total or taken_over or ledger.incidents.all):
+        return []
+    lines = [skipped.describe() if skipped.total else f"skipped data: 0 of {skipped.trained} replica batches"]
+    if taken_over:
+        lines[0] += f"; {taken_over} left by absent replicas were trained later"
+    if last.batches or last.exact_data:  # the data position is then committed together with the weights
+        lines.append("repeated data: none because of failures")
+    return lines
 
 
 def _only_received(attempt: Attempt, step: int) -> bool:

@@ -8,6 +8,7 @@ from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import results, story
 from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.skipped import data_lines
 from slurm_ft.run_folder.paths import RunPaths
 
 ARGUMENTS_HINT = "correct --resume-args, and submit again with --run-dir. To put them first, end them with `{args}`"
@@ -16,13 +17,15 @@ LOG_LINES = 12
 
 
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
-    """Returns the lines to print for a run that exited with `code`: its checkpoints and failures.
+    """Returns the lines to print for a run that exited with `code`: its data, checkpoints and failures.
 
     If the run did not record its end, returns the tail of the controller's log instead.
     """
-    if not code:
-        return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
+    if not code and not paths.events.exists():
+        return []
     ledger = ledger_of(paths)
+    if not code:
+        return data_lines(ledger) + results.lines(ledger.checkpoints.results())
     if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
         try:
             tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]

@@ -179,6 +179,15 @@ class Stepped(_RankReport):
     saved: float | None  # when the loaded file was written
 
 
+class Batches(_RankReport):
+    """See `train.progress.report_batches`."""
+
+    type: Literal["batches"]
+    trained: int
+    skipped: int
+    taken_over: int
+
+
 class DataMode(_RankReport):
     """The program commits every training step; see `train.progress.report_exact_data`."""
 
@@ -321,7 +330,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | Note | Unfinished | NonFiniteGradient | DataMode | JitReport | Positions
+    | PatchWarning | Note | Unfinished | NonFiniteGradient | Batches | DataMode | JitReport | Positions
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

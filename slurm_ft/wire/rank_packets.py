@@ -161,6 +161,13 @@ class NonFiniteGradient(_Packet):
     step: int | None
 
 
+class Batches(_Packet):
+    type: Literal["batches"]
+    trained: int
+    skipped: int
+    taken_over: int
+
+
 class DataMode(_Packet):
     type: Literal["data_mode"]
     exact: bool

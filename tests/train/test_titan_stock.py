@@ -1,5 +1,6 @@
 """Stock torchtitan configs with replicas, judged by their weights and data."""
 
+import numpy
 import pytest
 import titan_workers as workers
 
@@ -152,6 +153,22 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     assert final.name == f"step-{len(batches(run, 0))}"
     assert "the dataset ended" in run.log(0) and "the dataset ended" in run.log(1)
     in_fork(workers.assert_final_model, final, run.folder / "weights.1.0")
+
+
+@pytest.mark.parametrize(
+    "mode", [PER_STEP, pytest.param(DILOCO, marks=pytest.mark.tier("long"))], ids=["per-step", "diloco"]
+)
+def test_survivors_train_the_data_of_a_lost_replica(start_run, mode):
+    run = start_run(3, min_replicas=2, join_timeout_ms=60_000)
+    arguments = ("numbered", *mode, "--steps", "1000", "--fault_tolerance.gather_s", "120")
+    for replica, kill_at in enumerate([None, None, 3]):
+        run.start(workers.titan, kill_at, *arguments, replica=replica)
+    assert run.join(seconds=SECONDS) == [0, 0, -9], run.log(0)
+    events = [event for event in run.agent.events if event["type"] == "batch"]
+    last_tries = {(event["replica"], event["step"]): event["labels"] for event in events}
+    assert sorted(numpy.max(labels) for labels in last_tries.values()) == list(range(workers.NUMBERED_BATCHES))
+    totals = {(e["trained"], e["skipped"], e["taken_over"]) for e in run.agent.events if e["type"] == "batches"}
+    assert totals == {(workers.NUMBERED_BATCHES, 0, 3)}
 
 
 @pytest.mark.parametrize("steps", [pytest.param("4", marks=pytest.mark.tier("long")), "6"], ids=["final", "periodic"])

@@ -1,5 +1,6 @@
 """Small stock torchtitan configs, and ranks that train them and report what they did. See replicas.py."""
 
+import dataclasses
 import importlib.util
 import os
 import re
@@ -34,6 +35,39 @@ def llama():
     config.profiler.enable_profiling = config.metrics.enable_tensorboard = False
     config.debug.seed = 1
     config.metrics.log_freq = 1
+    return config
+
+
+NUMBERED_BATCHES = 15
+
+
+def numbered():
+    """A finite dataset. All tokens of a batch are its number."""
+    import torch
+
+    from slurm_ft.train.patches.titan import upstream
+
+    class Loader(upstream.BaseDataLoader):
+        @dataclasses.dataclass(kw_only=True, slots=True)
+        class Config(upstream.BaseDataLoader.Config):
+            pass
+
+        def __init__(self, config, *, dp_rank, dp_world_size, **_):
+            self.left = list(range(dp_rank, NUMBERED_BATCHES, dp_world_size))
+
+        def __iter__(self):
+            while self.left:
+                tokens = torch.full((2, 16), self.left.pop(0))
+                yield upstream.make_batch(tokens, torch.arange(16).repeat(2, 1), tokens)
+
+        def state_dict(self):
+            return {"left": self.left}
+
+        def load_state_dict(self, state):
+            self.left = state["left"]
+
+    config = llama()
+    config.dataloader = Loader.Config()
     return config
 
 

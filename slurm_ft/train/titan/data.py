@@ -6,6 +6,7 @@ has not seen, wherever its weights come from.
 
 torchtitan's loaders cannot be resharded. So the data keeps the shards of the first job, one per replica of that job,
 and a job with another replica count divides the batches of those shards evenly among its replicas (`Layout`).
+A replica that has fallen behind is moved up to the others, and the batches in between go to the backlog (backlog.py).
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from slurm_ft.train.titan.backlog import MAX_TAKEOVER, Backlog, Bookmark, Outlook, Place, overdue
+
 logger = logging.getLogger(__name__)
 
 Batch = Any
 """A pair of inputs and labels, or a microbatch object since torchtitan 0.4."""
-Bookmark = tuple[int, bytes]
-"""The number of batches that a shard's loader has returned, and its pickled state at that point."""
 START: Bookmark = (0, b"")
 REPLAY_BATCHES = 64
 """Batches kept per shard, so that a repeated step does not have to reopen and seek a streaming dataset."""
@@ -43,7 +44,7 @@ class Layout:
     replicas: int
     offsets: tuple[int, ...]
 
-    def locate(self, replica: int, count: int) -> tuple[int, int]:
+    def locate(self, replica: int, count: int) -> Place:
         """Returns the shard, and the index in it, of the batch that `replica` trains after `count` others."""
         shards = len(self.offsets)
         rounds, within = divmod(count, shards)
@@ -54,6 +55,12 @@ class Layout:
         """Returns, by shard, the index after the last batch that `replica` has taken within its first `count`."""
         last_round = (self.locate(replica, n) for n in range(max(count - len(self.offsets), 0), count))
         return {shard: index + 1 for shard, index in last_round}
+
+    def untrained(self, replica: int, count: int, ends: Sequence[int]) -> list[Place]:
+        """Returns the batches of `replica` after its first `count` that precede the `ends` of their shards."""
+        rounds = max(end - offset for end, offset in zip(ends, self.offsets, strict=True)) // self.replicas + 1
+        places = (self.locate(replica, n) for n in range(count, rounds * len(ends)))
+        return [(shard, index) for shard, index in places if index < ends[shard]]
 
 
 class _ShardReader:
@@ -68,6 +75,11 @@ class _ShardReader:
             loader.load_state_dict(pickle.loads(state))
         self._batches: Iterator[Batch] = iter(loader)
         self._recent: deque[Batch] = deque(maxlen=REPLAY_BATCHES)
+        self._exhausted = False
+
+    def bookmark(self) -> Bookmark:
+        """An exhausted loader has none to offer: from its state, a StatefulDataLoader would begin another epoch."""
+        return START if self._exhausted else (self.read, pickle.dumps(self.loader.state_dict()))
 
     def reaches(self, index: int) -> bool:
         return index >= self.read - len(self._recent)
@@ -77,6 +89,7 @@ class _ShardReader:
         while self.read <= index:
             batch = next(self._batches, None)
             if batch is None:
+                self._exhausted = True
                 return None
             self._recent.append(batch)
             self.read += 1
@@ -89,9 +102,11 @@ class ReplicaLoader:
     """The batches of one rank. `build(shard, shards)` returns the config's loader for a shard of the dataset `name`."""
 
     count: int
-    """The batches that this replica has trained in the current layout, including uncommitted ones."""
+    """This replica's committed position in the current layout, plus the batches that it has trained since."""
     sample: Batch = None
     """The batch that was read last."""
+    _max_skip = MAX_TAKEOVER
+    """A shard is reopened if peers have read further ahead than this."""
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
         self._build = build
@@ -107,6 +122,7 @@ class ReplicaLoader:
         """Starts all replicas after `offsets` batches of each shard. A shard without a bookmark skips them by
         reading."""
         self._layout = Layout(self._replicas, tuple(offsets))
+        self.backlog = Backlog()
         # A position is opaque outside this class, and a stored format: a pickle of the count and the bookmarks.
         self._committed: list[bytes] = []
         for replica in range(self._replicas):
@@ -123,16 +139,26 @@ class ReplicaLoader:
         count, bookmarks = pickle.loads(self._committed[replica])
         return count, bookmarks
 
+    def _place(self, count: int) -> Place:
+        queue = self.backlog.queues.get(self._replica, [])
+        uncommitted = count - self._position_of(self._replica)[0]
+        if uncommitted < len(queue):
+            return queue[uncommitted]
+        return self._layout.locate(self._replica, count - len(queue))
+
     def _batch(self, count: int) -> Batch | None:
-        return self._read(*self._layout.locate(self._replica, count))
+        return self._read(*self._place(count))
 
     def _bookmark(self, shard: int) -> Bookmark:
         return self._position_of(self._replica)[1].get(shard, START)
 
     def _read(self, shard: int, index: int) -> Batch | None:
-        if shard not in self._readers or not self._readers[shard].reaches(index):
+        known = (START, self._bookmark(shard), self.backlog.bookmarks.get(shard, START))
+        start = max(bookmark for bookmark in known if bookmark[0] <= index)
+        reader = self._readers.get(shard)
+        if reader is None or not reader.reaches(index) or reader.read + self._max_skip < start[0]:
             # A new loader, because loading a state does not take torchtitan's datasets back to an earlier epoch.
-            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), self._bookmark(shard))
+            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), start)
         batch = self._readers[shard].get(index)
         self.sample = self.sample if batch is None else batch
         return batch
@@ -142,24 +168,100 @@ class ReplicaLoader:
             self.count += 1
             yield batch
 
-    def has(self, batches: int) -> bool:
-        """Returns whether that many more batches are available. Reads them ahead."""
-        return all(self._batch(self.count + ahead) is not None for ahead in range(batches))
+    def open(self) -> None:
+        """Reads ahead, so that the next step does not wait for a shard to open. It also provides a `sample`."""
+        if self.find_end(1) and self.sample is None:
+            self._read(0, 0)
+            self.close()
+
+    def find_end(self, batches: int) -> Place | None:
+        """Reads that many batches ahead. Returns the first one that does not exist, if any."""
+        places = (self._place(self.count + ahead) for ahead in range(batches))
+        return next((place for place in places if self._read(*place) is None), None)
+
+    @property
+    def may_run_dry(self) -> bool:
+        """Whether a takeover may have left a replica without a batch, although the pass is not complete."""
+        backlog = self.backlog
+        return bool(backlog or backlog.trained or backlog.missing) and not backlog.data_ended
 
     def position(self) -> bytes:
         """Returns this replica's current position, for `commit`."""
-        bookmarks = self._position_of(self._replica)[1]
-        for shard, end in self._layout.ends(self._replica, self.count).items():
-            reader = self._readers.get(shard)
-            # A loader that has read ahead is beyond this position. The older bookmark then stays.
-            if reader is not None and bookmarks.get(shard, START)[0] < reader.read <= end:
-                bookmarks[shard] = reader.read, pickle.dumps(reader.loader.state_dict())
+        committed = self._position_of(self._replica)[0]
+        shards = {self._place(count)[0] for count in range(committed, self.count)}
+        bookmarks = {shard: reader.bookmark() for shard, reader in self._readers.items() if shard in shards}
         return pickle.dumps((self.count, bookmarks))
 
     def commit(self, positions: Mapping[int, bytes]) -> None:
         """Records that the model contains the data of these replicas up to these positions."""
+        counts = self._counts()
+        offered: dict[int, list[Bookmark]] = {}
         for replica, position in positions.items():
-            self._committed[replica] = position
+            count, bookmarks = pickle.loads(position)
+            counts[replica] = count - self.backlog.consume(replica, count - counts[replica])
+            for shard, bookmark in bookmarks.items():
+                offered.setdefault(shard, []).append(bookmark)
+        for replica, count in enumerate(counts):  # an absent replica gets the bookmarks of those that read its shard
+            bookmarks = self._position_of(replica)[1]
+            for shard, end in self._layout.ends(replica, count).items():
+                # A loader that has read ahead is beyond this position. The older bookmark then stays.
+                usable = [bookmark for bookmark in offered.get(shard, ()) if bookmark[0] <= end]
+                bookmarks[shard] = max([bookmarks.get(shard, START), *usable])
+            self._committed[replica] = pickle.dumps((count, bookmarks))
+        self.rewind()
+
+    def _counts(self) -> list[int]:
+        return [self._position_of(replica)[0] for replica in range(self._replicas)]
+
+    def plan(self, members: Mapping[int, Outlook]) -> bool:
+        """Follows a commit, and divides the backlog among its members. Returns whether the data has ended."""
+        backlog = self.backlog
+        per_step = members[self._replica].batches_per_step
+        ends = [outlook.end for outlook in members.values() if outlook.end]
+        if ends:
+            self._take_over_rest(ends, per_step)
+        elif not backlog:
+            counts = self._counts()
+            lags = [(max(counts) - count) // per_step for count in counts]
+            for replica in overdue(lags, members, min(outlook.steps_left for outlook in members.values())):
+                self._take_over(replica, min(lags[replica], max(MAX_TAKEOVER // per_step, 1)) * per_step)
+        backlog.divide(members, per_step)
+        backlog.data_ended = bool(ends) and len(backlog) < per_step
+        expects_takeover = len(members) < self._replicas and not backlog  # which will need the same shards again
+        if not expects_takeover:
+            own = self._layout.ends(self._replica, len(self._layout.offsets))
+            needed = {*own, *backlog.bookmarks}
+            self._readers = {shard: reader for shard, reader in self._readers.items() if shard in needed}
+        self.rewind()
+        return backlog.data_ended
+
+    def _take_over_rest(self, ends: Sequence[Place], per_step: int) -> None:
+        """Takes over the training steps that precede the end of the shortest shard, where a healthy run ends."""
+        limits = [min(index for _, index in ends)] * len(self._layout.offsets)
+        for replica, count in enumerate(self._counts()):
+            rest = len(self._layout.untrained(replica, count, limits))
+            self._take_over(replica, rest - rest % per_step)
+        for end in ends:
+            self.backlog.drop_from(end)
+
+    def _take_over(self, replica: int, batches: int) -> None:
+        """Moves the next batches of a replica to the backlog."""
+        if not batches:
+            return
+        logger.info("replica %d is behind in the data; the replicas share its next %d batches", replica, batches)
+        count, bookmarks = self._position_of(replica)
+        for number in range(count, count + batches):
+            shard, index = self._layout.locate(replica, number)
+            self.backlog.add(replica, (shard, index), bookmarks.get(shard, START))
+        self._committed[replica] = pickle.dumps((count + batches, bookmarks))
+
+    def totals(self) -> tuple[int, int, int]:
+        """Returns how many batches all jobs have trained, have left behind, and have trained from the backlog."""
+        backlog = self.backlog
+        counts = self._counts()
+        trained = sum(self._layout.offsets) + sum(counts) - len(backlog) - backlog.missing
+        behind = 0 if backlog.data_ended else sum(max(counts) - count for count in counts)
+        return trained, len(backlog) + behind, backlog.trained
 
     def close(self) -> None:
         self._readers.clear()
@@ -170,7 +272,12 @@ class ReplicaLoader:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the committed positions. They are the same on all replicas."""
-        return {"name": self._name, "offsets": list(self._layout.offsets), "positions": list(self._committed)}
+        return {
+            "name": self._name,
+            "offsets": list(self._layout.offsets),
+            "positions": list(self._committed),
+            "backlog": pickle.dumps(vars(self.backlog)),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continues from committed positions, which may be those of another replica count."""
@@ -188,28 +295,40 @@ class ReplicaLoader:
             self._readers.clear()
         self._layout = layout
         self._committed = list(state["positions"])
+        self.backlog = Backlog(**pickle.loads(state["backlog"])) if "backlog" in state else Backlog()
         if layout.replicas != self._replicas:
             self._redistribute()
         self.rewind()
 
     def _redistribute(self) -> None:
-        """Continues each shard after the last batch that any replica has taken from it."""
+        """Continues each shard after the last batch that any replica has taken from it, or level with the other
+        shards. The batches that this passes over go to the backlog."""
         old = self._layout
         offsets = list(old.offsets)
-        trained = 0
         newest: dict[int, Bookmark] = {}
         for replica in range(old.replicas):
             count, bookmarks = self._position_of(replica)
-            trained += count
             for shard, end in old.ends(replica, count).items():
                 offsets[shard] = max(offsets[shard], end)
             for shard, bookmark in bookmarks.items():
                 newest[shard] = max(newest.get(shard, START), bookmark)
+        offsets = self._level(offsets)
+        backlog = self.backlog
+        for replica in range(old.replicas):
+            count, bookmarks = self._position_of(replica)
+            for shard, index in old.untrained(replica, count, offsets):
+                backlog.add(replica, (shard, index), bookmarks.get(shard, START))
+        backlog.divide(range(self._replicas), 1)
         logger.warning(
-            "the replica count changed from %d to %d: continuing %d data shards, %d batches skipped, none repeated",
-            old.replicas, self._replicas, len(offsets), sum(offsets) - sum(old.offsets) - trained,
+            "the replica count changed from %d to %d: continuing %d data shards, with %d batches left to catch up on",
+            old.replicas, self._replicas, len(offsets), len(backlog),
         )  # fmt: skip
         self.start_at(offsets, newest)
+        self.backlog = backlog
+
+    def _level(self, offsets: list[int]) -> list[int]:
+        """A layout advances all shards at the same rate, so one that starts behind would stay behind."""
+        return [min(max(offsets), offset + MAX_TAKEOVER) for offset in offsets]
 
 
 class MicroBatchLoader(ReplicaLoader):
@@ -223,6 +342,8 @@ class MicroBatchLoader(ReplicaLoader):
         batches_each: The loader's batches in a micro-batch: more than one in a pipeline.
         share: The micro-batches that this replica expects to compute.
     """
+
+    _max_skip = REPLAY_BATCHES
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
         self.configured_count = 0
@@ -255,6 +376,15 @@ class MicroBatchLoader(ReplicaLoader):
         self._replicas = len(state["offsets"])
         super().load_state_dict(state)
         self.share = set(self.usual_share(self._job_replica))
+        if self.backlog:
+            logger.warning("--constant-batch skips %d batches that absent replicas have left behind", len(self.backlog))
+
+    def _level(self, offsets: list[int]) -> list[int]:
+        return offsets  # it does not read the backlog
+
+    def plan(self, members: Mapping[int, Outlook]) -> bool:
+        """Each step has trained the micro-batches of the absent replicas already."""
+        return any(outlook.end for outlook in members.values())
 
     def rewind(self) -> None:
         self.count = 0  # becomes 1 when the uncommitted step is complete
@@ -270,12 +400,6 @@ class MicroBatchLoader(ReplicaLoader):
             ends[shard] += self.batches_each
         return plan, ends
 
-    def _read(self, shard: int, index: int) -> Batch | None:
-        reader = self._readers.get(shard)
-        if reader is not None and reader.read + REPLAY_BATCHES < self._bookmark(shard)[0]:
-            del self._readers[shard]  # peers have read far ahead
-        return super()._read(shard, index)
-
     def _bookmark(self, shard: int) -> Bookmark:
         return self._position_of(shard)[1].get(shard, START)
 
@@ -288,20 +412,21 @@ class MicroBatchLoader(ReplicaLoader):
         while (batch := self._read(*self._selected.popleft())) is not None:
             yield batch
 
-    def has(self, batches: int) -> bool:
-        """Returns whether this replica's share of another step is available, whatever `batches` is."""
+    def find_end(self, batches: int) -> Place | None:
+        """Looks at this replica's share of another step, whatever `batches` is."""
         plan, ends = self._plan(self._starts)
         if self.count:  # this step is complete, but not committed yet
             plan = self._plan(ends)[0]
         wanted = (plan[number] for number in sorted(self.share or {0}))
-        return all(self._read(shard, first + self.batches_each - 1) is not None for shard, first in wanted)
+        places = ((shard, first + self.batches_each - 1) for shard, first in wanted)
+        return next((place for place in places if self._read(*place) is None), None)
 
     def position(self) -> bytes:
         """Ends the step, and returns the states of the loaders that have advanced in it."""
         self.count = 1
         ends = self._plan(self._starts)[1]
         return pickle.dumps({
-            shard: (reader.read, pickle.dumps(reader.loader.state_dict()))
+            shard: reader.bookmark()
             for shard, reader in self._readers.items()
             if self._bookmark(shard)[0] < reader.read <= ends[shard]
         })  # fmt: skip

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed.tensor import DTensor
 
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten
 from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
@@ -91,7 +92,7 @@ class PerStep:
         self._conclude(totals)
         if totals.weight:
             local.apply()
-        else:
+        elif self._saw_nonfinite:
             logger.warning("step %d gets no update: its gradient is not finite", self._trainer.step)
 
     # -- who computes
@@ -126,13 +127,17 @@ class PerStep:
     # -- passes
 
     def _warm_up(self, batches: Iterator[Any]) -> None:
-        self._local.compute(batches, 1)
+        if not self._trainer.is_idle():
+            self._local.compute(batches, 1)
 
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         """Computes this replica's gradient. Returns the last roll call, or None if the step has failed."""
-        self._overlapping = self._may_overlap
-        if self._trainer.info.replica in self._workers():
-            self._local.compute(batches, self._trainer.gradient_accumulation_steps)
+        trainer = self._trainer
+        # Without a backlog, each member has confirmed its next batches in the last commit.
+        all_have_data = upstream.repeats(trainer.config.dataloader) or not trainer.dataloader.backlog
+        self._overlapping = self._may_overlap and all_have_data
+        if trainer.info.replica in self._workers() and not trainer.is_idle():
+            self._local.compute(batches, trainer.gradient_accumulation_steps)
             self._weight = 1.0
         return self._roll_call(self._check())
 

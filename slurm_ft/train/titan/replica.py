@@ -28,6 +28,7 @@ from slurm_ft.train.runtime.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import MicroBatchLoader, ReplicaLoader, Source
 from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.state import TitanState, create_optimizer_state
@@ -162,11 +163,21 @@ class Replica(upstream.Trainer):  # type: ignore[misc]
         mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
         return mesh.get_local_rank(), mesh.size()
 
+    def outlook(self) -> Outlook:
+        """All ranks call it together. The data of a replica ends with that of its first rank to run out."""
+        end = None
+        if not upstream.repeats(self.config.dataloader):
+            ends = self.group.gather(self.dataloader.find_end(self.batches_per_step))
+            end = min(filter(None, ends), default=None)
+        return Outlook(self.config.training.steps - self.step - self.interval, self.batches_per_step, end)
+
     def has_data(self) -> bool:
         """Returns whether all ranks have the batches of another step."""
-        if upstream.repeats(self.config.dataloader):
-            return True
-        return not self.group.any(not self.dataloader.has(self.batches_per_step))
+        return self.outlook().end is None
+
+    def is_idle(self) -> bool:
+        """Returns whether this replica sits out a step, because the last batches of the data are with its peers."""
+        return self.dataloader.may_run_dry and not self.has_data()
 
     @property
     def interval(self) -> int:

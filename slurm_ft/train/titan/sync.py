@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_ac
 from slurm_ft.train.replicas.healing.transport.wire import transport_key
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
+from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import ReplicaLoader
 from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
 
@@ -23,17 +25,17 @@ SIGNATURE_BYTES = 32
 class Contribution(NamedTuple):
     """What a rank tells the same rank of the other replicas in a sync step."""
 
-    data_ended: bool
+    outlook: Outlook
     proposal: Proposal
     position: bytes
 
     def encode(self) -> bytes:
-        return bytes([self.data_ended]) + self.proposal.encode() + b"\n" + self.position
+        return b"\n".join([json.dumps(self.outlook).encode(), self.proposal.encode(), self.position])
 
     @staticmethod
     def decode(message: bytes) -> Contribution:
-        proposal, position = message[1:].split(b"\n", 1)
-        return Contribution(bool(message[0]), Proposal.decode(proposal), position)
+        outlook, proposal, position = message.split(b"\n", 2)
+        return Contribution(Outlook(*json.loads(outlook)), Proposal.decode(proposal), position)
 
 
 class SyncManager(ft.Manager):
@@ -46,7 +48,7 @@ class SyncManager(ft.Manager):
     """This replica's number, and how many there are with the absent ones."""
 
     data_ended = False
-    """Whether a replica of the last commit has no data for another step."""
+    """Whether the last commit has completed the pass over a finite dataset."""
 
     agreement = Agreement()
     """What the replicas of the last commit have agreed on a requested checkpoint."""
@@ -92,7 +94,7 @@ class SyncManager(ft.Manager):
         members = {replica: Contribution.decode(message) for replica, message in messages.items()}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
         self._data_loader.commit({replica: member.position for replica, member in members.items()})
-        self.data_ended = any(member.data_ended for member in members.values())
+        self.data_ended = self._data_loader.plan({replica: member.outlook for replica, member in members.items()})
         return True
 
     def _gather(self, message: bytes) -> dict[int, bytes]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,7 +29,7 @@ from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
-from slurm_ft.train.runtime.progress import report, report_phase, report_retry
+from slurm_ft.train.runtime.progress import report, report_batches, report_phase, report_retry
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
 from slurm_ft.train.titan.data import MicroBatchLoader
@@ -213,7 +214,7 @@ class Trainer(Replica):
             self._run_step = self._step_function()
             self._kept_state = KeptState(self)
             start = self._restore(start)
-            self.dataloader.has(1)  # opens the dataset before peers wait for this replica
+            self.dataloader.open()  # before peers wait for this replica
             if isinstance(self.dataloader, MicroBatchLoader) and self.dataloader.micro_batches < self.replicas:
                 text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
                 logger.warning(text, self.dataloader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
@@ -346,7 +347,11 @@ class Trainer(Replica):
         report(self.step, total_steps=self.config.training.steps)
         self._early = None
         began = time.monotonic()
-        self._run_step(data_iterator)
+        averages_gradients = self.manager is not None and self.sync is None  # an idle replica then adds zeros
+        if averages_gradients or not self.is_idle():
+            self._run_step(data_iterator)
+        elif self.manager is not None and len(fragments(self.sync)) <= 1:  # other fragments hold earlier work
+            self.manager.contributes = False
         self._sync_if_last()
         self._sync_if_asked(time.monotonic() - began)
         heals = self.heal_count()
@@ -394,8 +399,8 @@ class Trainer(Replica):
         """Returns what this replica adds to the current sync step. All its ranks must call this together."""
         joining = self._late or self._was_healed
         proposal = Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
-        position = self.dataloader.position()  # before has_data() reads ahead
-        return Contribution(not self.has_data(), proposal, position)
+        position = self.dataloader.position()  # before outlook() reads ahead
+        return Contribution(self.outlook(), proposal, position)
 
     def _tokens(self) -> int:
         """Returns the number of tokens that all data-parallel ranks of this replica have trained on."""
@@ -406,7 +411,7 @@ class Trainer(Replica):
         manager = self.manager
         if manager is None:
             self.dataloader.commit({0: self.dataloader.position()})
-            self._after_commit(not self.has_data())
+            self._after_commit(self.dataloader.plan({0: self.outlook()}))
             return False
         if not self._has_voted:
             return False
@@ -481,8 +486,17 @@ class Trainer(Replica):
             dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
         self._data_ended = data_ended
         if self.should_continue_training():
+            if self.manager is not None and self.manager.agreement.request:  # the job may end with this checkpoint
+                self._report_batches()
             self._storage.save_if_due(self._last_interval)
             self._validate_if_due()
+            if self.dataloader.backlog:
+                self.dataloader.open()
+                self.group.barrier()  # the model's collectives would time out sooner
+
+    def _report_batches(self) -> None:
+        if not isinstance(self.dataloader, MicroBatchLoader):
+            report_batches(*(math.ceil(total / self.batches_per_step) for total in self.dataloader.totals()))
 
     def _validate_if_due(self) -> None:
         if upstream.validates(self.config) and any(map(self.validator.should_validate, self._last_interval)):
@@ -497,6 +511,7 @@ class Trainer(Replica):
     def _finish(self) -> None:
         if self.step < self.config.training.steps:
             logger.warning("the dataset ended at step %d of %d", self.step, self.config.training.steps)
+        self._report_batches()
         self._kept_state.kept.begin()
         for fragment in fragments(self.sync):
             fragment.restore_parameters()  # with several fragments, only the shared weights are equal on all replicas

@@ -5,11 +5,11 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.skipped import Skipped
+from slurm_ft.observe.skipped import Skipped, data_lines
 from tests.histories import History
 
 
-def run(exact, again=False, skipped_step=None):
+def history(exact, again=False, skipped_step=None):
     """Ten steps, each reported after its commit. Replica 1 dies in step 4, and is healed in step 7."""
     h = History(2)
     for replica in range(2):
@@ -22,7 +22,22 @@ def run(exact, again=False, skipped_step=None):
     h.killed(13.3, 1).commit(13.5, 0, 4, committed=False, lost=1).cleared(13.6, 1).ranks(14, 1, 2)
     h.at(16.9, Kind.PHASE, 1, attempt=2, rank=0, phase="healed", source="peer", source_step=7)
     h.at(19.5, Kind.PROGRESS, 0, attempt=1, step=10)
-    return report.compute(Ledger(h.sorted()))
+    return h
+
+
+def run(**options):
+    return report.compute(Ledger(history(**options).sorted()))
+
+
+def test_last_lines_prefer_the_programs_own_count():
+    h = history(exact=False)
+    [estimate] = data_lines(Ledger(h.sorted()))
+    assert estimate.startswith("skipped data: 5 of 21 ")
+    h.at(19.6, Kind.BATCHES, 0, attempt=1, trained=16, skipped=0, taken_over=2)
+    assert data_lines(Ledger(h.sorted())) == [
+        "skipped data: 0 of 16 replica batches; 2 left by absent replicas were trained later",
+        "repeated data: none because of failures",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_no_batch_is_trained_twice_and_a_constant_replica_count_skips_none(seed)
                 take(loader, dice.choice([0, 2, REPLAY_BATCHES + 1]))
                 loader.rewind()
                 trained += take(loader, dice.randint(1, 4))
-                loader.has(dice.randint(0, 2))
+                loader.find_end(dice.randint(0, 2))
             state = commit(loaders)
     assert len(trained) == len(set(trained))
     if seed % 2:

@@ -33,6 +33,7 @@ COMMANDS = {
     "report": "Report incidents, recovery times and goodput.",
     "metrics": "Export a run's metrics to Prometheus.",
     "save": "Save a checkpoint now.",
+    "export": "Convert a checkpoint of titan to a model for transformers.",
     "replace": "Move a node's ranks to a spare node.",
     "nodes": "Show failures by node and cause, and name the nodes to drain.",
     "check": "Run node health checks.",

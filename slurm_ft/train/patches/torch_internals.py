@@ -39,6 +39,28 @@ def dtensor_spec(dtensor: Any) -> Any:
     return dtensor._spec
 
 
+def shard_offsets(tensor: Any) -> tuple[int, ...]:
+    """Returns where this rank's shard begins in the whole tensor, as torch.distributed.checkpoint records it."""
+    from torch.distributed.tensor import DTensor
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    if not isinstance(tensor, DTensor):
+        return (0,) * len(tensor.shape)
+    return tuple(compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)[1])
+
+
+def innermost_tensor(tensor: Any) -> Any:
+    """Unwraps subclasses around one tensor, such as the weights of float8 training."""
+    while hasattr(tensor, "__tensor_flatten__"):
+        tensor = getattr(tensor, tensor.__tensor_flatten__()[0][0])
+    return tensor
+
+
+def file_offset(tensor: Any) -> int:
+    """Returns where a tensor's storage begins in the file that `torch.load` has mapped to the meta device."""
+    return int(tensor.untyped_storage()._checkpoint_offset)
+
+
 def has_own_buffers(module: Any) -> bool:
     return len(module._buffers) > 0
 

@@ -169,7 +169,8 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": ["-h", "--help"]}, epilog=EPILOG)
 @click.option(
     "--config", default=DEFAULT_CONFIG, show_default=True,
-    help="A config of torchtitan or slurm-ft, such as llama3_8b, or your own as module:function.",
+    help="A config of torchtitan or slurm-ft, such as llama3_8b, your own as module:function, or the path of a "
+    "Hugging Face Llama model to train further, such as ./model.",
 )  # fmt: skip
 @click.option("--module", help="Module that defines --config: a torchtitan model such as llama3, or your own module.")
 @click.option("--check", is_flag=True, help="Check the config and exit without training.")

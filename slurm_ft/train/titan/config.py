@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import zlib
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -25,6 +25,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
@@ -62,7 +63,12 @@ SPLIT_BACKWARD = (*V_SCHEDULES, "interleavedzerobubble")
 
 def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Trainer.Config:
     """Returns the config for these options. torchtitan's own options in `rest` override them. Raises UsageError."""
-    function = find_config(options["config"], options["module"])
+    folder = Path(options["config"])
+    is_model = "/" in options["config"]
+    if is_model and not (folder / hf_config.FILE).is_file():
+        hint = "name the folder of a downloaded Hugging Face model, or your own config as module:function"
+        raise UsageError(f"--config {folder}: there is no {folder / hf_config.FILE}", hint)
+    function = partial(hf_config.pretrained, folder) if is_model else find_config(options["config"], options["module"])
     try:
         config = fault_tolerant(upstream.load_config(function, options["seq_len"]), info)
         _apply(config, options)

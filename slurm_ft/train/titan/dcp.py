@@ -25,13 +25,16 @@ from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.train.state.shards import State
+from slurm_ft.train.titan import initial_load
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.save_reader import is_save
 from slurm_ft.train.titan.verification import parameter_names
 
 logger = logging.getLogger(__name__)
 
 DATA = "dataloader"
 MOMENTUM = "outer_momentum"
+INITIAL_HINT = "name a folder such as RUN/titan/saves/step-100; copy it first if its run goes on, and may delete it"
 
 
 def _keys(path: str) -> Collection[str]:
@@ -101,19 +104,30 @@ class Checkpointer(CheckpointManagerBase):
         return f"positions_{rank}_of_{ranks}"
 
     def dcp_load(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
+        folder = Path(checkpoint_id)
+        if is_save(folder):
+            self.loaded_stamp = initial_load.load(self._trainer, folder, state_dict.keys())
+        else:
+            self._load_distributed(state_dict, checkpoint_id, from_hf, from_quantized)
+        self.loaded_path = checkpoint_id
+        for fragment in fragments(self._trainer.sync):
+            fragment.save_parameters()
+
+    def _load_distributed(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
         keys = _keys(checkpoint_id)
+        if not keys and not from_hf:
+            from_hf = "train_state" not in state_dict and any(Path(checkpoint_id).glob("*.safetensors"))
+            if not from_hf:
+                raise UsageError(f"{checkpoint_id} is not a complete checkpoint", INITIAL_HINT)
         state = {key: value for key, value in state_dict.items() if key in keys or not key.startswith(MOMENTUM)}
         if DATA in state:
             state[DATA] = {key.removeprefix(f"{DATA}."): b"" for key in keys if self._is_position(key)}
         if stamp.KEY in keys:
             state[stamp.KEY] = ""
         super().dcp_load(state, checkpoint_id, from_hf, from_quantized)
-        self.loaded_path = checkpoint_id
         self.loaded_stamp = state.get(stamp.KEY, "")
         if DATA in state:
             self._restore_position(state[DATA], checkpoint_id)
-        for fragment in fragments(self._trainer.sync):
-            fragment.save_parameters()
 
     @staticmethod
     def _is_position(key: str) -> bool:

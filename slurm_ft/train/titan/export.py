@@ -1,77 +1,169 @@
-"""Completes torchtitan's Hugging Face export, which holds weights only, so that `from_pretrained` loads it."""
+"""Converts a checkpoint of `titan` to a model for transformers, in one process and one layer at a time."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
+import os
 import shutil
+import sys
+import warnings
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-from slurm_ft.train.patches.titan import upstream
+import torch
+import torch.distributed.checkpoint as dcp
+from click import ClickException
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import RunFailed, UsageError
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.recovery.last_save import last_save
+from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.state.shards import State, module_buffers
+from slurm_ft.train.titan import cli, description
+from slurm_ft.train.titan.config import build
+from slurm_ft.train.titan.description import Description
+from slurm_ft.train.titan.save_reader import Save, is_save, unreadable
+from slurm_ft.util import durable, private
 
 logger = logging.getLogger(__name__)
 
-ASSETS = ("config.json", "generation_config.json", "tokenizer*", "special_tokens_map.json", "vocab.*", "merges.txt",
-          "chat_template.*")  # fmt: skip
+
+def newest_checkpoint(run: Path) -> Path:
+    """Returns the newest complete one. A save wins a tie, because only it has DiLoCo's agreed weights."""
+    folders = [folder for folder in run.glob("titan/*/step-*") if folder.name[5:].isdigit()]
+    steps = {folder: int(folder.name[5:]) for folder in folders}
+    if (last := last_save(run)) and last.path:  # `dump_folder` may be elsewhere
+        steps.setdefault(Path(last.path), last.step)
+    for folder in sorted(steps, key=lambda folder: (steps[folder], is_save(folder)), reverse=True):
+        try:
+            with contextlib.ExitStack() as stack:
+                _open(folder, stack)
+            return folder
+        except UsageError as failure:
+            logger.warning("skipping step %d: %s", steps[folder], failure.message)
+    raise UsageError(f"{run} has no complete checkpoint of `titan`", f"request one with `slurm-ft save {run}`")
 
 
-def complete(folder: Path, config: Any, tokenizer: Any) -> None:
-    """Adds the tokenizer and `config.json` to the export in `folder`. `config` is the trainer's."""
-    for pattern in ASSETS:
-        for file in Path(config.hf_assets_path).glob(pattern):
-            if file.is_file():
-                shutil.copyfile(file, folder / file.name)
-    shutil.rmtree(folder / "sharded", ignore_errors=True)  # the ranks' files, which torchtitan has merged
-    file = folder / "config.json"
-    if type(config.model_spec.model).__qualname__ in ("Llama3Model.Config", "FaultTolerantLlama3Model.Config"):
-        settings = {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
-        settings |= json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
-        # The assets may describe another size than the one that was trained.
-        settings |= _llama(config.model_spec.model, upstream.seq_len(config))
-        settings.pop("rope_parameters", None)
-        settings["dtype"] = settings["torch_dtype"] = config.checkpoint.export_dtype
-        file.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
-    elif not file.exists():
-        logger.warning("%s has no config.json; add one to %s for transformers", config.hf_assets_path, folder)
+def export(checkpoint: Path, output: Path, dtype: str | None = None) -> None:
+    """Creates the folder `output`, which appears only when it is complete. Raises UsageError or RunFailed."""
+    output = output.resolve()
+    partial = output.with_name(f".{output.name}.{os.getpid()}.partial")
+    with contextlib.ExitStack() as stack:
+        save = _open(checkpoint, stack)
+        _require_private(checkpoint)
+        described = description.stored(checkpoint, save) or _describe_command(checkpoint)
+        dtype = dtype or described.dtype
+        stack.callback(shutil.rmtree, partial, ignore_errors=True)
+        try:
+            partial.mkdir(parents=True)
+            _write_weights(_converted(described, checkpoint, save), partial, getattr(torch, dtype))
+            described.write_assets(partial, dtype)
+            durable.flush_tree(partial)
+            partial.rename(output)
+        except (OSError, SafetensorError) as failure:
+            raise RunFailed(f"cannot write {output}: {failure}", "choose a writable folder with enough space") from None
 
 
-def _llama(model: Any, seq_len: int) -> dict[str, Any]:
-    layer = model.layers[0]
-    attention = layer.attention
-    rope = layer.attention.rope
-    scalings = {
-        "none": None,
-        "llama": {
-            "rope_type": "llama3",
-            "factor": rope.scaling_factor,
-            "low_freq_factor": rope.low_freq_factor,
-            "high_freq_factor": rope.high_freq_factor,
-            "original_max_position_embeddings": rope.original_max_position_embeddings,
-        },
-        "yarn": {
-            "rope_type": "yarn",
-            "factor": rope.rope_factor,
-            "attention_factor": 1.0,
-            "beta_fast": rope.beta_fast,
-            "beta_slow": rope.beta_slow,
-            "truncate": rope.truncate,
-            "original_max_position_embeddings": rope.original_seq_len,
-        },
-    }
-    return {
-        "architectures": ["LlamaForCausalLM"],
-        "model_type": "llama",
-        "vocab_size": model.vocab_size,
-        "hidden_size": model.dim,
-        "intermediate_size": layer.feed_forward.w2.in_features,
-        "num_hidden_layers": len(model.layers),
-        "num_attention_heads": attention.n_heads,
-        "num_key_value_heads": attention.n_kv_heads or attention.n_heads,
-        "head_dim": attention.head_dim or model.dim // attention.n_heads,
-        "rms_norm_eps": model.norm.eps,
-        "tie_word_embeddings": model.enable_weight_tying,
-        "max_position_embeddings": max(seq_len, 131072),  # torchtitan cuts Llama 3's to the training length
-        "rope_theta": float(rope.theta),
-        "rope_scaling": scalings[rope.scaling],
-    }
+def _open(folder: Path, stack: contextlib.ExitStack) -> Save | None:
+    """Returns None for the format of torch.distributed.checkpoint."""
+    if is_save(folder):
+        return Save(folder, stack)
+    if any(folder.glob("*.safetensors")):
+        raise UsageError(f"{folder} is already in the Hugging Face format", "pass it to `from_pretrained`")
+    if not (folder / ".metadata").exists():
+        hint = "name a run, or a folder such as RUN/titan/saves/step-100"
+        raise UsageError(f"{folder} is not a complete checkpoint", hint)
+    return None
+
+
+def _require_private(path: Path) -> None:
+    try:
+        private.check(path)
+    except private.NotPrivate as error:
+        hint = f"if you trust it, make it yours and run `chmod -R go-w {path}`"
+        raise UsageError(f"{error}, and loading it can run code", hint) from None
+
+
+def _describe_command(checkpoint: Path) -> Description:
+    """Earlier releases stored no description, so this builds the config of the run's command again."""
+    problem = f"{checkpoint} does not describe its model"
+    files = (RunPaths(folder).spec for folder in checkpoint.resolve().parents)
+    file = next(filter(Path.exists, files), None)
+    spec = RunSpec.from_json(json.loads(file.read_bytes())) if file else None
+    if file is None or spec is None or spec.replica.command[:1] != ("titan",):
+        hint = "start a run from it with --checkpoint.initial_load_path, and export that run"
+        raise UsageError(f"{problem}, and is not in the folder of a `titan` run", hint)
+    _require_private(file)
+    sys.path.append(os.getcwd())  # the ranks had it too
+    try:
+        options = cli.command.make_context("titan", list(spec.replica.command[1:])).params
+        config = build(options, options["rest"], RankInfo(ranks=spec.replica.ranks))
+        return description.describe(config, config.tokenizer.build(tokenizer_path=config.hf_assets_path))
+    except (ClickException, OSError) as failure:
+        hint = "export it in the directory and the environment from which the run was submitted"
+        raise UsageError(f"{problem}, and the run's config fails here: {failure}", hint) from None
+
+
+def _converted(described: Description, checkpoint: Path, save: Save | None) -> Iterator[State]:
+    """Yields the tensors of each layer, in the names and the layout of transformers."""
+    model, adapter = described.build()
+    # A save has tied weights under their first name only.
+    first_names = {parameter: name for name, parameter in model.named_parameters()}
+    saved_names = {name: first_names[tied] for name, tied in model.named_parameters(remove_duplicate=False)}
+    missing = sum(parameter.numel() for parameter in model.parameters())
+    for prefix, layer in _layers(model):
+        layer.to_empty(device="cpu")
+        if save is None:
+            state = _load_distributed(layer.state_dict(prefix=prefix), checkpoint)
+        else:
+            for name, tensor in (dict(layer.named_parameters()) | module_buffers(layer)).items():
+                save.fill(tensor, saved_names.get(prefix + name, prefix + name))
+            state = layer.state_dict(prefix=prefix)  # its hooks split fused weights
+        layer.to_empty(device="meta")
+        state = adapter.to_hf(state)
+        missing -= sum(tensor.numel() for tensor in state.values())
+        yield state
+        state.clear()
+    if missing > 0:  # torchtitan silently drops what it does not know
+        raise UsageError(
+            f"torchtitan has no Hugging Face names for {missing:,} of the model's weights, such as those of LoRA",
+            "an export would be another model; load the checkpoint with --checkpoint.initial_load_path instead",
+        )
+
+
+def _layers(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
+    for name, child in model.named_children():
+        if isinstance(child, torch.nn.ModuleDict | torch.nn.ModuleList):
+            yield from ((f"{name}.{key}.", layer) for key, layer in child.named_children())
+        else:
+            yield f"{name}.", child
+
+
+def _load_distributed(state: State, checkpoint: Path) -> State:
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is")  # a single process is intended
+            dcp.load(state, checkpoint_id=checkpoint, no_dist=True)
+    except dcp.CheckpointException as failure:
+        raise unreadable(checkpoint, failure.failures[0][0]) from None
+    return state
+
+
+def _write_weights(layers: Iterator[State], folder: Path, dtype: torch.dtype) -> None:
+    files: dict[str, str] = {}
+    size = 0
+    for number, state in enumerate(filter(None, layers), start=1):
+        file = folder / f"model-{number:05}.safetensors"
+        for name in state:
+            state[name] = state[name].to(dtype if state[name].is_floating_point() else None).contiguous()
+        save_file(state, file, metadata={"format": "pt"})
+        file.chmod(folder.stat().st_mode & 0o666)  # safetensors ignores the umask
+        files |= dict.fromkeys(state, file.name)
+        size += sum(tensor.nbytes for tensor in state.values())
+    index = {"metadata": {"total_size": size}, "weight_map": files}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")

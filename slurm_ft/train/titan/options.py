@@ -49,6 +49,8 @@ def _registry_of(name: str) -> str:
             return module
     similar = " or ".join(difflib.get_close_matches(name, set(known)))
     hint = f"did you mean {similar}?" if similar else "name a config such as llama3_8b, or your own as module:function"
+    if Path(name, "config.json").is_file():
+        hint = f"for the model in that folder, write --config ./{name}"
     raise UsageError(f"--config {name}: neither torchtitan nor slurm-ft has this config", hint)
 
 

@@ -3,7 +3,8 @@
     <run>/titan/saves/step-<n>/rank-<r>.pt      one rank's shards of the state that a peer would heal from
 
 Writing needs no collective, so it runs in a thread. The run's `saved.json` lists the complete checkpoints.
-The controller deletes old ones (controller/checkpoints/retention.py).
+The controller deletes old ones (controller/checkpoints/retention.py). Other runs and exports read them through
+save_reader.py.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torch_internals import map_tensors
+from slurm_ft.train.patches.torch_internals import map_tensors, shard_offsets
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.train.titan.verification import parameter_names
 from slurm_ft.util import durable, private
 
 logger = logging.getLogger(__name__)
@@ -41,6 +43,19 @@ def capture(trainer: Replica) -> State:
         user[FRAGMENT.format(index)] = {"original_parameters": fragment.original_parameters, "outer_optimizer": outer}
     counters = trainer.manager.state_dict() if trainer.manager else {"step": trainer.step, "batches_committed": 0}
     return {"user": user, "torchft": counters}
+
+
+def layout(trainer: Replica) -> State:
+    """Returns where this rank's state belongs in the whole model, for a reader with another parallelism."""
+    weights = trainer.state.named_weights()
+    names = parameter_names(trainer)
+    parts = fragments(trainer.sync)
+    return {
+        "layout": {name: (tuple(tensor.shape), shard_offsets(tensor)) for name, tensor in weights.items()},
+        "fragments": [[names[parameter] for parameter in part.module.parameters()] for part in parts],
+        "outer_parameters": [[names[parameter] for parameter in parameters_of(part.outer_optimizer)] for part in parts],
+        "data_parallel": trainer.data_parallel,
+    }
 
 
 def stage(state: State) -> State:
@@ -78,11 +93,11 @@ def restore(trainer: Replica, state: State, folder: Path, excluded: list[str]) -
     if trainer.manager is not None:
         trainer.manager.load_state_dict(state["torchft"])
     if "dataloader" not in excluded:
-        _restore_position(trainer, user)
+        restore_position(trainer, user)
     return all(restored)
 
 
-def _restore_position(trainer: Replica, user: State) -> None:
+def restore_position(trainer: Replica, user: State) -> None:
     if "data" in user:
         trainer.dataloader.load_state_dict(user["data"])
     else:

@@ -53,13 +53,20 @@ class TitanState(TrainingState):
     def load_state_dict(self, state: State) -> None:
         """Loads in place, because the keeper may own the memory. Raises ValueError for another model's state."""
         self.load_weights(state["model"])
-        saved = state.get("modules", {})
-        keys = {name: upstream.canonical_fqn(name) for name in self.module_state.names}
-        self.module_state.load({name: saved[key] for name, key in keys.items() if key in saved})
+        self.load_modules(state.get("modules", {}))
         self.load_hyperparameters([optimizer["groups"] for optimizer in state["optimizers"]])
         for optimizer, received in zip(self.optimizers, state["optimizers"], strict=True):
             _load_shards(optimizer, received["tensors"])
         self.load_extra_state(state)
+
+    def load_modules(self, saved: State) -> None:
+        keys = {name: upstream.canonical_fqn(name) for name in self.module_state.names}
+        self.module_state.load({name: saved[key] for name, key in keys.items() if key in saved})
+
+    def named_weights(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters and persistent buffers with their sharding, by their names in the whole model."""
+        parts = [self.parameters(part) | module_buffers(part) for part in self.modules]
+        return {upstream.canonical_fqn(name): tensor for part in parts for name, tensor in part.items()}
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import logging
 import os
+import shutil
 import sys
 import threading
 import zlib
@@ -36,11 +37,12 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, local_shard
-from slurm_ft.train.titan import export, saves, verification
+from slurm_ft.train.titan import description, saves, verification
 from slurm_ft.train.titan.completion import is_finished, mark_finished
-from slurm_ft.train.titan.dcp import Checkpointer
+from slurm_ft.train.titan.dcp import INITIAL_HINT, Checkpointer
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.util import private
+from slurm_ft.util.files import write_atomic
 
 logger = logging.getLogger(__name__)
 
@@ -78,10 +80,15 @@ class Storage:
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
                 self._marker.touch(exist_ok=False)
         self._conditions = verification.conditions(trainer)
+        self._description = self._describe() if self._info.rank == 0 else None
         self._rejected: Candidate | None = None
         self._writer: threading.Thread | None = None
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
+
+    def _describe(self) -> description.Description:
+        last = last_save(self._info.run)
+        return description.describe(self._trainer.config, self._trainer.tokenizer, last.path if last else "")
 
     # -- resume
 
@@ -198,6 +205,9 @@ class Storage:
         path = point.path or checkpointer.path_of(point.step)
         if point.step >= 0 and "://" not in path:  # and not `initial_load_path`, which the user has named
             trainer.group.broadcast(lambda: require_private(Path(path)))
+        initial = self._config.initial_load_path if point.step < 0 else ""
+        if initial and "://" not in initial and not os.path.isdir(initial):
+            raise UsageError(f"checkpoint.initial_load_path: there is no folder {initial}", INITIAL_HINT)
         if point.path:
             checkpointer.load_from(point.path)
         elif not checkpointer.load(step=point.step):
@@ -313,7 +323,9 @@ class Storage:
     def _start_own(self, state: State) -> Callable[[], str]:
         info = self._info
         folder = self._own_folder()
-        state = state | {stamp.KEY: self._stamp(own_format=True)}
+        state = state | saves.layout(self._trainer) | {stamp.KEY: self._stamp(own_format=True)}
+        if self._description:
+            state[description.KEY] = self._description.to_bytes()
 
         def write() -> str:
             saves.write(folder, info.rank, info.ranks, state)
@@ -343,6 +355,7 @@ class Storage:
             if future is not None:
                 future.result()
                 self._protect(path)
+            self._add_description(path)
             return path
 
         return result
@@ -351,6 +364,10 @@ class Storage:
         """torchtitan writes with the user's umask, and a resume refuses pickles that others could have written."""
         if self._info.rank == 0 and "://" not in path:
             private.forbid_foreign_writes(Path(path))
+
+    def _add_description(self, path: str) -> None:
+        if self._description and "://" not in path:
+            write_atomic(Path(path, description.FILE), self._description.to_bytes(), 0o644, sync=True)
 
     def wait(self) -> None:
         """Waits for the checkpoint that is being written."""
@@ -431,8 +448,11 @@ class Storage:
         path = _absolute(checkpointer.path_of(trainer.step))
         trainer.group.barrier()
         self._protect(path)
-        if self._config.last_save_in_hf and self._info.rank == 0:
-            export.complete(Path(path), trainer.config, trainer.tokenizer)
+        if not self._config.last_save_in_hf:
+            self._add_description(path)
+        elif self._description:
+            shutil.rmtree(Path(path, "sharded"), ignore_errors=True)  # the ranks' files, which torchtitan has merged
+            self._description.write_assets(Path(path), self._config.export_dtype)
         return path
 
 

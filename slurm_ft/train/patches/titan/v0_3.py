@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -76,6 +77,26 @@ def small_8b_config(seq_len: int, data: str) -> Any:
     config.validator.steps = 8
     config.dataloader.dataset_path = config.validator.dataloader.dataset_path = data
     return config
+
+
+def llama_config(seq_len: int, rope: dict[str, Any], **sizes: Any) -> Any:
+    """Returns llama3_8b with layers of these sizes, and with these fields of their RoPE changed."""
+    from torchtitan.models.llama3.config_registry import llama3_8b
+
+    config = load_config(llama3_8b, seq_len)
+    model = config.model_spec.model
+    changed = dataclasses.replace(model.layers[0].attention.rope, **rope)
+    model.layers = llama3._build_llama3_layers(rope=changed, attn_backend="flex", **sizes)
+    return config
+
+
+def start_from(config: Any, path: str) -> None:
+    """Makes a stock config load its initial weights, without turning on torchtitan's periodic checkpoints."""
+    config.checkpoint = CheckpointManager.Config(enable=True, load_only=True, initial_load_path=path)
+
+
+def expert_width(moe: Any) -> int:
+    return int(moe.routed_experts.inner_experts.hidden_dim)
 
 
 def replica_sections(config: Any, checkpoint: Callable[[Any], Any]) -> dict[str, Any]:

@@ -18,6 +18,8 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     check_config,
     chunked_length,
     debug_config,
+    expert_width,
+    llama_config,
     load_config,
     local_batch,
     model_config,
@@ -27,6 +29,7 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     set_batch_size,
     set_learning_rate,
     small_8b_config,
+    start_from,
     trains,
     validates,
 )

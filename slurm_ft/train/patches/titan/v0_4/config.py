@@ -50,6 +50,25 @@ def small_8b_config(seq_len: int, data: str) -> Any:
     return config
 
 
+def llama_config(seq_len: int, rope: dict[str, Any], **sizes: Any) -> Any:
+    config = importlib.import_module("torchtitan_recipes.models.llama3").llama3_8b(seq_len)
+    config.model.layers = llama3.flavors._build_llama3_layers(
+        rope=dataclasses.replace(config.model.layers[0].attention.rope, **rope),
+        attn_backend="varlen",
+        enable_sp=config.parallelism.enable_sequence_parallel,
+        **sizes,
+    )
+    return config
+
+
+def start_from(config: Any, path: str) -> None:
+    config.checkpointer = CheckpointManager.Config(load_only=True, initial_load_path=path)
+
+
+def expert_width(moe: Any) -> int:
+    return int(moe.routed_experts.w2.in_features)
+
+
 def replica_sections(config: Any, checkpoint: Callable[[Any], Any]) -> dict[str, Any]:
     optim = config.optim
     if type(optim) is Optim.Config:

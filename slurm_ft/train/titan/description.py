@@ -1,0 +1,119 @@
+"""What an export needs besides the weights: the model's config, its `config.json` and its tokenizer.
+
+Each checkpoint carries it as a zip archive, and passes it on to the training that loads it. So an export depends
+neither on the run's command and directory, nor on the model that it started from still being there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import logging
+import zipfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import dill  # configs contain closures. Unlike cloudpickle, it comes with torchtitan
+import torch
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.titan import hf_config
+from slurm_ft.train.titan.save_reader import RankFile, Save, is_save, unreadable
+
+logger = logging.getLogger(__name__)
+
+KEY = "description"
+FILE = "description.zip"
+"""The archive's key in a save's first file, and its name in a folder of torch.distributed.checkpoint."""
+ASSETS = ("config.json", "generation_config.json", "tokenizer*", "special_tokens_map.json", "added_tokens.json",
+          "vocab.*", "merges.txt", "chat_template.*")  # fmt: skip
+Files = dict[str, bytes]
+
+
+class Description(NamedTuple):
+    """`model` is a pickle of torchtitan's model config and adapter class, and `dtype` the config's export_dtype."""
+
+    assets: Files
+    model: bytes
+    dtype: str
+
+    def to_bytes(self) -> bytes:
+        buffer = io.BytesIO()
+        with zipfile.ZipFile(buffer, "w") as archive:
+            for name, content in (self.assets | {"model.pickle": self.model, "dtype": self.dtype.encode()}).items():
+                archive.writestr(name, content)
+        return buffer.getvalue()
+
+    @staticmethod
+    def from_bytes(data: bytes) -> Description:
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            files = {Path(name).name: archive.read(name) for name in archive.namelist()}
+        return Description(model=files.pop("model.pickle"), dtype=files.pop("dtype").decode(), assets=files)
+
+    def build(self) -> tuple[torch.nn.Module, Any]:
+        """Returns the whole model on the meta device, and torchtitan's adapter to the Hugging Face format."""
+        try:
+            config, adapter = dill.loads(self.model)
+        except (ImportError, AttributeError, TypeError, EOFError) as failure:
+            hint = "use the run's version of torchtitan, and put the modules of its config on PYTHONPATH"
+            raise UsageError(f"cannot rebuild the checkpoint's model: {failure}", hint) from None
+        if adapter is None:
+            raise UsageError("torchtitan has no Hugging Face format for this model", "give it a state_dict_adapter")
+        with torch.device("meta"):
+            return config.build(), adapter(config, None)
+
+    def write_assets(self, folder: Path, dtype: str) -> None:
+        """Adds the tokenizer and `config.json` to exported weights, so that `from_pretrained` loads them."""
+        for name, content in self.assets.items():
+            (folder / name).write_bytes(content)
+        if hf_config.FILE not in self.assets:
+            logger.warning("the run's --tokenizer-path has no config.json; add one to the export for transformers")
+            return
+        settings = json.loads(self.assets[hf_config.FILE]) | {"dtype": dtype, "torch_dtype": dtype}
+        settings.pop("quantization_config", None)  # torchtitan has dequantized the weights
+        (folder / hf_config.FILE).write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+
+
+def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
+    """Describes the model of a trainer's config. `resumed` is the run's last checkpoint, if it has one."""
+    initial = config.checkpoint.initial_load_path if config.checkpoint.enable else ""
+    inherited = _assets_of(resumed) or _assets_of(initial)
+    assets = _assets_of(config.hf_assets_path)
+    if inherited.get("tokenizer.json") in (None, assets.get("tokenizer.json")):  # so its chat template still applies
+        assets = inherited | assets
+    model = b""
+    try:
+        start = json.loads((assets | inherited).get(hf_config.FILE, b"{}"))
+        if settings := hf_config.settings_of(config, tokenizer, start):
+            assets[hf_config.FILE] = json.dumps(settings).encode()
+        model = dill.dumps((config.model_spec.model, config.model_spec.state_dict_adapter))
+    except Exception as failure:  # a user's config can contain anything, and must still train
+        logger.warning("`slurm-ft export` will not work, because the model cannot be described: %r", failure)
+    return Description(assets, model, config.checkpoint.export_dtype)
+
+
+def stored(folder: Path, save: Save | None = None) -> Description | None:
+    """Returns the description in a checkpoint, which `save` may have open already. Raises UsageError."""
+    with contextlib.ExitStack() as stack:
+        if save or is_save(folder):
+            data = (save.files[0] if save else RankFile(folder, 0, stack)).state.get(KEY)
+        else:
+            data = (folder / FILE).read_bytes() if (folder / FILE).exists() else None
+    try:
+        return Description.from_bytes(data) if data else None
+    except zipfile.BadZipFile as failure:
+        raise unreadable(folder, failure) from None
+
+
+def _assets_of(path: str | None) -> Files:
+    """Returns those of a checkpoint or a Hugging Face folder. If it is unreadable, its loader reports that."""
+    if not path:
+        return {}
+    try:
+        if described := stored(Path(path)):
+            return described.assets
+        files = [file for pattern in ASSETS for file in Path(path).glob(pattern)]
+        return {file.name: file.read_bytes() for file in files if file.is_file()}
+    except (UsageError, OSError):
+        return {}

@@ -196,10 +196,8 @@ def _outer_tensors(state: State) -> dict[tuple[str, str], torch.Tensor]:
             logger.warning("an earlier release has not named DiLoCo's weights; using those of the replica that saved")
             return {}
         tensors |= {(name, WEIGHT): tensor for name, tensor in zip(names, agreed.values(), strict=True)}
-        outer = fragment["outer_optimizer"]
-        numbers = [number for group in outer["param_groups"] for number in group["params"]]
-        outer_names = state["outer_parameters"][index] if "outer_parameters" in state else names
-        for number, entry in outer["state"].items() if len(numbers) == len(outer_names) else ():
-            tensors[outer_names[number], OUTER_MOMENTUM] = entry["momentum_buffer"]
+        outer = fragment["outer_optimizer"]["state"]
+        if len(outer) == len(names):  # earlier releases also listed frozen parameters, which have no momentum
+            tensors |= {(names[number], OUTER_MOMENTUM): entry["momentum_buffer"] for number, entry in outer.items()}
         index += 1
     return tensors

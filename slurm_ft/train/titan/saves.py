@@ -53,7 +53,6 @@ def layout(trainer: Replica) -> State:
     return {
         "layout": {name: (tuple(tensor.shape), shard_offsets(tensor)) for name, tensor in weights.items()},
         "fragments": [[names[parameter] for parameter in part.module.parameters()] for part in parts],
-        "outer_parameters": [[names[parameter] for parameter in parameters_of(part.outer_optimizer)] for part in parts],
         "data_parallel": trainer.data_parallel,
     }
 

@@ -20,7 +20,8 @@ class StepBuffers:
     """The values of a model's persistent buffers `before` a training step and `after` its first micro-batch."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self._model = model
+        # `get_buffer` cannot find a child with a dot in its name, as torchtitan's fragments have.
+        self._modules = dict(model.named_modules())
         buffers = sorted(module_buffers(model).items(), key=lambda item: item[1].numel())
         totals = itertools.accumulate(buffer.numel() * buffer.element_size() for _, buffer in buffers)
         self._names = [name for (name, _), total in zip(buffers, totals, strict=True) if total <= MAX_BYTES]
@@ -28,14 +29,18 @@ class StepBuffers:
         self.after = self.before  # the same object until the first micro-batch is computed
 
     def live(self) -> State:
-        return {name: self._model.get_buffer(name) for name in self._names}  # a module may replace the tensor
+        return {name: self._buffer(name) for name in self._names}  # a module may replace the tensor
+
+    def _buffer(self, name: str) -> torch.Tensor:
+        owner, _, leaf = name.rpartition(".")
+        return self._modules[owner].get_buffer(leaf)
 
     def copy(self) -> State:
         return {name: local_shard(buffer).clone() for name, buffer in self.live().items()}
 
     def assign(self, values: State) -> None:
         for name, value in values.items():
-            local_shard(self._model.get_buffer(name)).copy_(value)
+            local_shard(self._buffer(name)).copy_(value)
 
     def changed(self, device: torch.device) -> torch.Tensor:
         """Returns for each buffer whether `after` differs from `before`."""

@@ -56,6 +56,8 @@ def qwen(flavor="debugmodel", expert_parallel_degree=1):
         config.model_spec = qwen3.model_registry(flavor)
         model = config.model_spec.model
     model.layers = model.layers[:1]
+    if flavor == "debugmodel_moe":  # transformers has no expert bias
+        (model.layers[0].feed_forward or model.layers[0].moe).load_balance_coeff = None
     return config
 
 

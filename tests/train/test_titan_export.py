@@ -1,11 +1,15 @@
 """A save of `titan` starts a run with another parallelism, and its export computes the logits of the trained model."""
 
 import importlib.util
+import json
 import shutil
 
 import export_workers as workers
 import pytest
+import titan_workers
 from test_titan_stock import INTERLEAVED, SECONDS, TENSOR, batches
+
+from slurm_ft.core.spec import ReplicaSpec, RunSpec
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("transformers"), reason="needs transformers")
 long = pytest.mark.tier("long")
@@ -43,6 +47,22 @@ def test_life_of_a_tied_model(train, in_fork, model):
     second = train(save, 2, *TENSOR, *WHOLE_STATE, *NEW_DATA, save_at=3)
     in_fork(workers.assert_loaded, first.folder, second.folder, True)
     in_fork(workers.assert_export_survives_deletion, second.folder / "titan/saves/step-3", second.folder, model)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"model_type": "gpt2"}, "gpt2, not llama"),
+        ({"attention_bias": True}, "does not support attention_bias"),
+        ({"rope_scaling": {"type": "linear"}}, "only Llama 3's rope_scaling"),
+        ({}, "has no 'num_hidden_layers'"),
+        ({"num_hidden_layers": 1, "intermediate_size": 8, "vocab_size": 8}, "has no weights"),
+    ],
+)
+def test_models_that_torchtitan_cannot_reproduce_are_refused(in_fork, tmp_path, changes, message):
+    settings = {"model_type": "llama", "hidden_size": 8, "num_attention_heads": 2}
+    (tmp_path / "config.json").write_text(json.dumps(settings | changes))
+    in_fork(titan_workers.refused, f"--config {tmp_path}", message)
 
 
 @long
@@ -96,6 +116,10 @@ def test_a_new_run_continues_the_data_and_outlives_its_origin(train, in_fork, mo
     in_fork(workers.assert_export, second.folder / "titan/checkpoint/step-3", second.folder, "llama", model)
     train(save, 2, *WHOLE_STATE, error="does not fit 2 data-parallel ranks")
     train(first.folder, 1, error="is not a complete checkpoint")
+    in_fork(workers.make_released, save)
+    spec = RunSpec(name="released", replica=ReplicaSpec(command=("titan", "--config", str(model))))
+    (first.folder / "run.json").write_text(json.dumps(spec.to_json()))
+    in_fork(workers.assert_export, save, first.folder, "llama", model)
     shutil.rmtree(save)
     train(save, 1, error="there is no folder")
     train(save, 1, "--steps", "4", "--checkpoint.last_save_in_hf", save_at=4, run=second)

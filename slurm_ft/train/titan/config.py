@@ -67,7 +67,7 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     is_model = "/" in options["config"]
     if is_model and not (folder / hf_config.FILE).is_file():
         hint = "name the folder of a downloaded Hugging Face model, or your own config as module:function"
-        raise UsageError(f"--config {folder}: there is no {folder / hf_config.FILE}", hint)
+        raise UnavailableHere(f"--config {folder}: there is no {folder / hf_config.FILE}", hint)
     function = partial(hf_config.pretrained, folder) if is_model else find_config(options["config"], options["module"])
     try:
         config = fault_tolerant(upstream.load_config(function, options["seq_len"]), info)

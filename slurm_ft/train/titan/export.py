@@ -100,6 +100,7 @@ def _describe_command(checkpoint: Path) -> Description:
         raise UsageError(f"{problem}, and is not in the folder of a `titan` run", hint)
     _require_private(file)
     sys.path.append(os.getcwd())  # the ranks had it too
+    logging.disable(logging.WARNING)  # the warnings about a config concern its training
     try:
         options = cli.command.make_context("titan", list(spec.replica.command[1:])).params
         config = build(options, options["rest"], RankInfo(ranks=spec.replica.ranks))
@@ -107,6 +108,8 @@ def _describe_command(checkpoint: Path) -> Description:
     except (ClickException, OSError) as failure:
         hint = "export it in the directory and the environment from which the run was submitted"
         raise UsageError(f"{problem}, and the run's config fails here: {failure}", hint) from None
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def _converted(described: Description, checkpoint: Path, save: Save | None) -> Iterator[State]:
@@ -116,6 +119,8 @@ def _converted(described: Description, checkpoint: Path, save: Save | None) -> I
     first_names = {parameter: name for name, parameter in model.named_parameters()}
     saved_names = {name: first_names[tied] for name, tied in model.named_parameters(remove_duplicate=False)}
     missing = sum(parameter.numel() for parameter in model.parameters())
+    buffers = module_buffers(model).keys()
+    dropped = []
     for prefix, layer in _layers(model):
         layer.to_empty(device="cpu")
         if save is None:
@@ -125,15 +130,20 @@ def _converted(described: Description, checkpoint: Path, save: Save | None) -> I
                 save.fill(tensor, saved_names.get(prefix + name, prefix + name))
             state = layer.state_dict(prefix=prefix)  # its hooks split fused weights
         layer.to_empty(device="meta")
+        learned = {name: state[name] for name in state if name in buffers and state[name].any()}
         state = adapter.to_hf(state)
+        dropped += [name for name, buffer in learned.items() if id(buffer) not in map(id, state.values())]
         missing -= sum(tensor.numel() for tensor in state.values())
         yield state
         state.clear()
     if missing > 0:  # torchtitan silently drops what it does not know
         raise UsageError(
-            f"torchtitan has no Hugging Face names for {missing:,} of the model's weights, such as those of LoRA",
+            f"torchtitan has no Hugging Face names for {missing:,} of the model's weights",
             "an export would be another model; load the checkpoint with --checkpoint.initial_load_path instead",
         )
+    if dropped:
+        text = "warning: the Hugging Face format has no place for buffers such as %s, so the export's outputs differ"
+        logger.warning(text, dropped[0])
 
 
 def _layers(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:

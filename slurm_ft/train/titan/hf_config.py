@@ -9,6 +9,7 @@ from typing import Any
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.torchtitan_compat import has_accelerator
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +63,8 @@ def pretrained(folder: Path, seq_len: int = 2048) -> Any:
         raise UsageError(f"{folder} has no weights", "download the model's *.safetensors files too")
     config.hf_assets_path = str(folder)
     config.profiler.enable_profiling = False
+    if not has_accelerator():  # most CPUs emulate bfloat16, which is many times slower
+        config.training.mixed_precision_param = "float32"
     upstream.start_from(config, str(folder.absolute()))
     return config
 

@@ -191,7 +191,8 @@ def assert_bad_saves_are_refused(run, save):
     file = bad / "rank-1.pt"
     data = file.read_bytes()
     state = torch.load(file)
-    weight = next(reversed(state["user"]["StreamingDiLoCoFragment_0"]["original_parameters"].values())).numpy().tobytes()
+    agreed = state["user"]["StreamingDiLoCoFragment_0"]["original_parameters"]
+    weight = next(reversed(agreed.values())).numpy().tobytes()
     damages = {
         "checksum": lambda: file.write_bytes(data.replace(weight, weight[::-1])),
         "different states": lambda: torch.save(state | {"slurm_ft_stamp": "{}"}, file),

@@ -187,7 +187,7 @@ def _inner_tensors(state: State) -> dict[tuple[str, str], torch.Tensor]:
 
 def _outer_tensors(state: State) -> dict[tuple[str, str], torch.Tensor]:
     """Returns DiLoCo's tensors. The writer's own weights are ahead of them in all fragments but the last one synced."""
-    tensors = {}
+    tensors: dict[tuple[str, str], torch.Tensor] = {}
     index = 0
     while fragment := state["user"].get(FRAGMENT.format(index)):
         agreed = fragment["original_parameters"]

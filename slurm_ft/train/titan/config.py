@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import zlib
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -25,10 +25,20 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.runtime.rank_info import RankInfo
+from slurm_ft.train.titan import hf_config
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule, find_config
+from slurm_ft.train.titan.options import (
+    MODES,
+    UnavailableHere,
+    check_constant_batch,
+    check_outer_mode,
+    check_outer_values,
+    check_schedule,
+    find_config,
+)
+from slurm_ft.train.titan.own_data.config import set_path, use_files
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -39,6 +49,8 @@ FIELDS = {
     "sync_steps": "fault_tolerance.sync_steps",
     "constant_batch": "fault_tolerance.constant_batch",
     "fragments": "fault_tolerance.num_fragments",
+    "outer_lr": "fault_tolerance.outer_lr",
+    "outer_momentum": "fault_tolerance.outer_momentum",
     "min_replicas": "fault_tolerance.min_replica_size",
     "quorum_timeout": "fault_tolerance.quorum_timeout_s",
     "tokenizer_path": "hf_assets_path",
@@ -51,13 +63,21 @@ SPLIT_BACKWARD = (*V_SCHEDULES, "interleavedzerobubble")
 
 def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Trainer.Config:
     """Returns the config for these options. torchtitan's own options in `rest` override them. Raises UsageError."""
-    function = find_config(options["config"], options["module"])
+    folder = Path(options["config"])
+    is_model = "/" in options["config"]
+    if is_model and not (folder / hf_config.FILE).is_file():
+        hint = "name the folder of a downloaded Hugging Face model, or your own config as module:function"
+        raise UnavailableHere(f"--config {folder}: there is no {folder / hf_config.FILE}", hint)
+    function = partial(hf_config.pretrained, folder) if is_model else find_config(options["config"], options["module"])
     try:
         config = fault_tolerant(upstream.load_config(function, options["seq_len"]), info)
         _apply(config, options)
         parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
+    check_outer_mode(options, parsed.fault_tolerance.semi_sync_method)
+    if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
+        use_files(parsed, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
     _adjust(parsed, info)
     _check(parsed, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
@@ -160,7 +180,7 @@ def _apply(config: Any, options: dict[str, Any]) -> None:
     if options["batch_size"] is not None:
         upstream.set_batch_size(config, options["batch_size"])
     if options["dataset_path"] is not None:
-        upstream.set_dataset_path(config.dataloader, options["dataset_path"])
+        set_path(config.dataloader, options["dataset_path"])
 
 
 def _disable_graphs(config: Any, info: RankInfo) -> None:
@@ -223,6 +243,7 @@ def _check(config: Any, info: RankInfo) -> None:
     tolerance = config.fault_tolerance
     if tolerance.semi_sync_method == "diloco":
         check_schedule(tolerance.sync_steps, tolerance.num_fragments)
+        check_outer_values(tolerance.outer_lr, tolerance.outer_momentum)
     if tolerance.constant_batch:
         check_constant_batch(tolerance.semi_sync_method)
     if not upstream.trains(config):

@@ -18,6 +18,8 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     check_config,
     chunked_length,
     debug_config,
+    expert_width,
+    llama_config,
     load_config,
     local_batch,
     model_config,
@@ -27,17 +29,24 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     set_batch_size,
     set_learning_rate,
     small_8b_config,
+    start_from,
     trains,
     validates,
 )
 from slurm_ft.train.patches.titan.v0_4.data import (
     LOADER_ARGUMENTS,
     BaseDataLoader,
+    Packer,
     batch_shape,
+    chat_function,
     dataset_name,
     make_batch,
+    reads_plain_text,
+    reads_repository,
     repeats,
+    set_data_files,
     set_dataset_path,
+    subset,
 )
 from slurm_ft.train.patches.titan.v0_4.overrides import parse_overrides
 from slurm_ft.train.patches.titan.v0_4.trainer import (

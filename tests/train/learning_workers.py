@@ -75,6 +75,20 @@ def tied():
     return untied(tie=True)
 
 
+def lora():
+    from torchtitan.components.lora import LoRAConverter
+    from torchtitan.models.llama3 import model_registry
+
+    config = titan_workers.llama()
+    config.model_spec = model_registry("debugmodel", converters=[LoRAConverter.Config(target_modules=["wo", "w2"])])
+    config.model_spec.model.layers = config.model_spec.model.layers[:2]
+    return config
+
+
+def without_its_package():
+    raise ImportError("torchao is not installed")
+
+
 def titan_with_overlapping_fragments(*arguments):
     """Trains and saves like the releases that took torchtitan's fragments as they were."""
     from slurm_ft.train.titan import semi_sync
@@ -121,6 +135,19 @@ def each_parameter_is_in_one_fragment(kind):
             parts = [list(map(id, part.parameters())) for part in _split(model, count, pipeline=pipeline)]
             assert len(parts) == count and all(parts)
             assert sorted(parameter for part in parts for parameter in part) == trainable, count
+
+
+def buffers_of_fragments_are_guarded():
+    import torch
+
+    from slurm_ft.train.state.buffers import StepBuffers
+
+    model = _model("plain")
+    model.layers["1"].register_buffer("expert_bias", torch.ones(2))
+    buffers = StepBuffers(torch.nn.ModuleList(_split(model, 2)))
+    model.layers["1"].expert_bias = torch.full((2,), math.nan)
+    buffers.assign(buffers.before)
+    assert model.layers["1"].expert_bias.tolist() == [1, 1]
 
 
 def empty_fragments_are_refused():

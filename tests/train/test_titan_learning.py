@@ -4,7 +4,7 @@ import learning_workers as workers
 import pytest
 import replicas
 import titan_workers
-from test_titan_stock import TENSOR, train
+from test_titan_stock import TENSOR, only_0_3, train
 
 STEPS = 60
 MODES = {
@@ -42,6 +42,17 @@ def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, langu
     assert_learned(run)
 
 
+@pytest.mark.tier("long")
+@only_0_3
+def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_fork, language):
+    run = start_run(2, min_replicas=2)
+    train(
+        run, "learning_workers:lora", *language, "--sync-steps=4", "--fragments=4", "--steps=24", "--lr=0.01", kill_at=6
+    )
+    assert replicas.mean_final_loss(run.agent.events, 2, 24, last=4) < 6  # it starts at 8
+    in_fork(titan_workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
+
+
 def test_an_outer_step_of_one_without_momentum_is_ordinary_training(start_run, in_fork, language):
     ordinary = start_run(1)
     diloco = start_run(1)
@@ -66,6 +77,10 @@ def test_a_save_with_overlapping_fragments_resumes_with_the_new_outer_rate(start
 @pytest.mark.parametrize("kind", ["plain", "tied", "shared-layer", "tied tower", "tied frozen"])
 def test_each_trainable_parameter_is_in_one_fragment(in_fork, kind):
     in_fork(workers.each_parameter_is_in_one_fragment, kind)
+
+
+def test_buffers_of_fragments_are_guarded(in_fork):
+    in_fork(workers.buffers_of_fragments_are_guarded)
 
 
 def test_empty_fragments_are_refused(in_fork):

@@ -205,6 +205,8 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
             "cannot validate",
         ),
         ("--constant-batch", "needs replicas that synchronize in every step"),
+        ("--config learning_workers:without_its_package", "package that is missing: torchao"),
+        ("--fault_tolerance.outer_momentum 1.5", "outer momentum 1.5 is out of range"),
         ("--fragments 3", "--sync-steps 10 is not a multiple of --fragments 3"),
     ],
 )

@@ -75,6 +75,9 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
         parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
+    except ImportError as failure:
+        hint = "install it in the training's environment"
+        raise UnavailableHere(f"the config needs a package that is missing: {failure}", hint) from None
     check_outer_mode(options, parsed.fault_tolerance.semi_sync_method)
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
         use_files(parsed, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
@@ -213,7 +216,8 @@ def _adjust(config: Any, info: RankInfo) -> None:
     if isinstance(config.loss, ChunkedLossWrapper.Config):
         length = upstream.chunked_length(config) // max(config.parallelism.context_parallel_degree, 1)
         _set(config, "loss.num_chunks", math.gcd(length, config.loss.num_chunks), "it must divide the sequence length")
-    if info.ranks > 1 and getattr(config.parallelism, "spmd_backend", "") == "spmd_types":
+    uses_types = info.ranks > 1 or config.debug.spmd_typechecking
+    if uses_types and getattr(config.parallelism, "spmd_backend", "") == "spmd_types":
         _set(config, "parallelism.spmd_backend", "partial_dtensor", "FSDP in torch 2.13 does not support spmd_types")
 
 

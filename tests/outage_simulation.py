@@ -79,7 +79,7 @@ class OutageSimulation(Simulation):
     def _new_controller(self):
         controller = super()._new_controller()
         controller.liveness.prober = SimpleNamespace(
-            probe=lambda host: None, is_unreachable=self._unreachable, is_unknown=lambda host: False
+            probe=lambda host: None, is_unreachable=self._unreachable, has_missed_probe=lambda host: False
         )
         return controller
 

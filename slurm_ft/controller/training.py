@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from slurm_ft.controller.earlier_jobs import Resume
@@ -60,6 +61,8 @@ class TrainingTracker:
     def on_phase(self, replica: int, report: protocol.Phase) -> None:
         if report.get("source"):
             self._restored[replica] = report["attempt"]
+        if donor := report.get("donor"):
+            self._on_donated(donor)
         if report["phase"] in phases.TRAINING_STARTS:  # the steps so far belong to the training before
             self.sample(replica, last=True)
         is_training = self._supervisor.state.replicas[replica].state is State.TRAINING
@@ -70,6 +73,12 @@ class TrainingTracker:
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
         else:
             self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
+
+    def _on_donated(self, donor: str) -> None:
+        """A donor that had stalled is back, although its next commit may be reported after that of the healed peer."""
+        for number, member in self.progress.members.items():
+            if member == donor:
+                self._hangs.donated(number, time.monotonic())
 
     def on_launcher(self, replica: int, report: protocol.LauncherStarted) -> None:
         self._supervisor.record(Kind.LAUNCHER, replica, **protocol.payload(report))

@@ -138,7 +138,6 @@ class HangDetector:
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
         self._waits: dict[int, dict[int, int]] = {}  # ranks waiting for a quorum, by replica and node
         self._waited_at: dict[int, float] = {}
-        self._spared: tuple[int, float] | None = None  # the last holder, and when it last moved
         self.startups = StartupActivity()
         self._enough = True  # enough replicas for a quorum are running or starting
 
@@ -189,6 +188,12 @@ class HangDetector:
         if times := self._step_times.get(replica):
             times.moved_at = now
             times.pauses.append((now, math.inf))
+
+    def donated(self, replica: int, now: float) -> None:
+        """Ends the stall of a replica that has healed a peer, for which all its ranks must have joined a quorum."""
+        times = self._step_times.get(replica)
+        if times and now - times.moved_at > self._hang_after:
+            self.excuse(replica, now)
 
     def reset_timers(self, now: float) -> None:
         """Restarts all hang timers after a stall that the replicas did not cause."""
@@ -273,26 +278,21 @@ class HangDetector:
         waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting)
         if hung and not alone:
-            hung = self._without_last_holder(hung, state, now)
+            hung = self._without_last_holder(hung, state)
         if not hung and self._quorum_possible(state, now):
             hung = deadlocked(self._step_times, training, now, self._hang_after)
             if hung:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
         return {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
 
-    def _without_last_holder(self, hung: dict[int, float], state: RunState, now: float) -> dict[int, float]:
+    def _without_last_holder(self, hung: dict[int, float], state: RunState) -> dict[int, float]:
         """Spares the replica whose restart would lose the newest state, until the outage timeout."""
         newest = max(hung, key=lambda number: (state.replicas[number].sync_steps, -hung[number]))
         holder = state.replicas[newest]
         is_needed = holder.sync_steps > 0 and holders.is_needed_as_donor(holder, state, leaving=hung)
-        stall = newest, self._step_times[newest].moved_at
         if is_needed and hung[newest] < min(self._outage_timeout, GRACE_FACTOR * self._hang_after):
-            self._spared = stall
-        elif not is_needed and stall == self._spared:  # it has donated, and its peer's commit has arrived first
-            self.excuse(newest, now)
-        else:
-            return hung
-        return {number: seconds for number, seconds in hung.items() if number != newest}
+            return {number: seconds for number, seconds in hung.items() if number != newest}
+        return hung
 
     def _optimizer_runs(self, replica: int, now: float) -> bool:
         return now - self._stepped_at.get(replica, -math.inf) <= self._hang_after

@@ -420,7 +420,7 @@ class RunState:
         bad_links: How often each node has been blamed for failed sync steps since it last took part in a commit.
         injected_links: When the injected fault `link` ends on each node.
         cut_off: The replicas that a stop ends at once, so that the others can commit and save.
-        held_writers: A majority with replica 0 that waits for a newer state. Should its holders exit without a final
+        held_writers: A quorum with replica 0 that waits for a newer state. Should its holders exit without a final
             checkpoint, these replicas finish the training themselves, because the result may be left to replica 0.
         saved_state: The last checkpoint that a torchft replica has completed in this job.
     """

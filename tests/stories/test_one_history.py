@@ -22,8 +22,9 @@ failing, and a Lighthouse that does not know the holders of a script with its ow
 SEEDS += [23349, 23813, 25846, 26942, 29624]
 """A checkpoint in a partly healed replica, an outdated quorum with dead links at a stop, a late replica whose write has
 failed, quorums that never fail twice with the same members, and a request from a quorum that has broken up."""
-SEEDS += [36139, 36441]
-"""One card with an error while all links are dead, and a failed checkpoint of a run that is given up."""
+SEEDS += [36139, 36441, 41494, 41863]
+"""One card with an error while all links are dead, a failed checkpoint of a run that is given up, two silent holders
+after a failover, and a replica 0 that waits for the last step of a script with its own Manager."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

@@ -25,13 +25,14 @@ class HostProber:
         self._spawn = spawn
         self._reachable = dict[str, bool]()
         self._probing = set[str]()
+        self._missed = set[str]()
 
     def is_unreachable(self, address: str) -> bool:
         return self._reachable.get(address) is False
 
-    def is_unknown(self, address: str) -> bool:
-        """Returns whether the node has never responded: it has a firewall, or was cut off before the first probe."""
-        return address not in self._reachable
+    def has_missed_probe(self, address: str) -> bool:
+        """Returns whether the node has ever failed to respond, be it only because of a firewall."""
+        return address in self._missed
 
     def probe(self, address: str) -> None:
         """Starts a probe in the background, unless one is already running for this address."""
@@ -45,10 +46,10 @@ class HostProber:
         self._probing.discard(address)
         if reachable:
             self._reachable[address] = True
-        elif (
-            address in self._reachable and time.monotonic() - began < 2 * PROBE_TIMEOUT
-        ):  # else this process was paused
-            self._reachable[address] = False
+        elif time.monotonic() - began < 2 * PROBE_TIMEOUT:  # else this process was paused
+            self._missed.add(address)
+            if address in self._reachable:
+                self._reachable[address] = False
 
 
 async def _responds(address: str) -> bool:

@@ -61,9 +61,11 @@ class LivenessMonitor:
     def _may_be_cut_off(self, replica: Replica, address: str) -> bool:
         """In doubt, the ranks with the newest state are kept. A new controller has not probed any node yet."""
         state = self._supervisor.state
-        is_in_doubt = self._can_probe and self.prober.is_unknown(address)
+        is_in_doubt = self._can_probe and self.prober.has_missed_probe(address)
         is_ending = bool(state.stop) or state.training_is_finished
-        return is_in_doubt and not is_ending and holders.is_needed_as_donor(replica, state)
+        missing = self._peers.missing
+        silent = [peer.id for peer in state.replicas if not missing.isdisjoint(peer.hosts)]
+        return is_in_doubt and not is_ending and holders.is_needed_as_donor(replica, state, leaving=silent)
 
     def lost_agents(self, replica_id: int) -> list[bool]:
         """Returns for each lost agent of the replica whether its node is unreachable."""

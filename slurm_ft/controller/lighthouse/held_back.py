@@ -144,7 +144,8 @@ class HeldBack:
         held = {number: (self._state.replicas[number].attempt, hold) for number in members}
         if any(self._held.get(number) != entry for number, entry in held.items()):
             self._held |= held
-            may_write = 0 in members and not proposal.is_minority and not holder.has_finished
+            may_lack_last_step = holder.committed == proposal.step and not proposal.hands_over
+            may_write = 0 in members and (not proposal.is_minority or may_lack_last_step) and not holder.has_finished
             newest = {"step": holder.held_steps - 1, "may_write": may_write}
             self._supervisor.record(Kind.HELD_BACK, holder.id, replicas=members, **newest)
 

@@ -190,6 +190,7 @@ def test_one_of_the_stalled_holders_is_spared_until_its_peer_has_healed():
     detector.waits(2, 0, 1)
     assert [number for number, _, _ in detector.find(state, RunProgress(), 25.0, 25.0)] == [0]
     state = state.with_replica(replace(first, state=State.CLEARING))
+    detector.donated(1, 25.5)
     healed = state.with_replica(replace(joiner, state=State.TRAINING, committed=10))
     assert not list(detector.find(healed, RunProgress(), 26.0, 26.0)), "its own commit is still on the way"
 

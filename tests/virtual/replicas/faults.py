@@ -14,6 +14,11 @@ class Faults(faults.Faults):
             strike = strike._replace(host=self._cluster.heads()[-1])
         super()._inject(strike, actor)
 
+    def _is_survivable(self, kind, victims):
+        """Once all agents have exited, the controller ends its deputy, so nobody could replace a lost head."""
+        has_only_head = not self._kernel.living("agent") and bool(self._loop.judge.attempts)
+        return not (kind == "kill node" and has_only_head) and super()._is_survivable(kind, victims)
+
     def _victims(self, role, host, actor):
         if role == "peers":
             spared = {replica_of(rank) for rank in self._kernel.living("rank", host=host)}

@@ -78,7 +78,7 @@ class TrainingTracker:
         """A donor that had stalled is back, although its next commit may be reported after that of the healed peer."""
         for number, member in self.progress.members.items():
             if member == donor:
-                self._hangs.donated(number, time.monotonic())
+                self._hangs.came_back(number, time.monotonic())
 
     def on_launcher(self, replica: int, report: protocol.LauncherStarted) -> None:
         self._supervisor.record(Kind.LAUNCHER, replica, **protocol.payload(report))

@@ -131,6 +131,7 @@ class HangDetector:
         self._restarts_unreported = restarts_unreported
         self._reporting: set[int] = set()
         self._evaluating: set[int] = set()
+        self._waiting: frozenset[int] = frozenset()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
         self._hang_after = hang_after
         self._min_replicas = min_replicas
@@ -189,8 +190,8 @@ class HangDetector:
             times.moved_at = now
             times.pauses.append((now, math.inf))
 
-    def donated(self, replica: int, now: float) -> None:
-        """Ends the stall of a replica that has healed a peer, for which all its ranks must have joined a quorum."""
+    def came_back(self, replica: int, now: float) -> None:
+        """Ends the stall of a replica whose ranks have all joined a quorum, before it can report a commit."""
         times = self._step_times.get(replica)
         if times and now - times.moved_at > self._hang_after:
             self.excuse(replica, now)
@@ -264,6 +265,7 @@ class HangDetector:
         """Returns the replicas that hang during training, each with the seconds since its last progress."""
         if all(now - times.moved_at <= self._hang_after for times in self._step_times.values()):
             self._quorum_possible(state, now)
+            self._waiting = frozenset()
             return {}  # fast path
         replicas = state.replicas
         finished = state.uses_torchft and state.first_done is not None  # the rest may be writing the last checkpoint
@@ -276,6 +278,9 @@ class HangDetector:
         stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self.all_ranks_wait(r))
+        for number in self._waiting - waiting:  # the wait was no fault of its own
+            self.came_back(number, now)
+        self._waiting = waiting
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting)
         if hung and not alone:
             hung = self._without_last_holder(hung, state)

@@ -190,9 +190,21 @@ def test_one_of_the_stalled_holders_is_spared_until_its_peer_has_healed():
     detector.waits(2, 0, 1)
     assert [number for number, _, _ in detector.find(state, RunProgress(), 25.0, 25.0)] == [0]
     state = state.with_replica(replace(first, state=State.CLEARING))
-    detector.donated(1, 25.5)
+    detector.came_back(1, 25.5)
     healed = state.with_replica(replace(joiner, state=State.TRAINING, committed=10))
     assert not list(detector.find(healed, RunProgress(), 26.0, 26.0)), "its own commit is still on the way"
+
+
+def test_a_long_wait_for_a_quorum_is_no_hang_when_it_ends():
+    detector = HangDetector(HANG_AFTER, min_replicas=1)
+    state = run(State.TRAINING, State.RUNNING)
+    detector._step_times = {0: step_times(0.0, 0.1, 0.2)}
+    detector.waits(0, 0, 1)
+    detector.waits(1, 0, 1)
+    assert not list(detector.find(state, RunProgress(), 25.0, 25.0))
+    detector.waits(0, 0, 0)
+    assert not list(detector.find(state, RunProgress(), 26.0, 26.0))
+    assert [number for number, _, _ in detector.find(state, RunProgress(), 27 + HANG_AFTER, 27 + HANG_AFTER)] == [0]
 
 
 def test_peer_waiting_for_a_quorum_counts_as_progressing() -> None:

@@ -459,7 +459,7 @@ class Agent:
             self._spawn(self._inject_when_started(message))
         elif message["type"] == "abort":
             for rank in self._socket.ranks():  # a replica has failed: abort the collectives that wait for it
-                self._socket.send(rank, {"type": "abort", "member": message["member"]})
+                self._socket.send(rank, message)
         elif message["type"] == "save":
             if message["attempt"] == self._attempt.number:
                 if message.get("pause"):

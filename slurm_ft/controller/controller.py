@@ -218,6 +218,7 @@ class Controller:
             final_saves=FinalSaves(policy, self.supervisor, self.peers, self.training, self._hangs, self._clock),
             training=self.training,
             failures=self.failures,
+            survivors=self.survivors,
             checkpoints=self.checkpoints,
             stopper=self.stopper,
             preemption=self.preemption,

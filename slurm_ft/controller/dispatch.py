@@ -28,6 +28,7 @@ from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
+from slurm_ft.controller.survivors import SurvivorNotifier
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
@@ -57,6 +58,7 @@ class Dispatcher:
     final_saves: FinalSaves
     training: TrainingTracker
     failures: FailureDetector
+    survivors: SurvivorNotifier
     checkpoints: CheckpointManager
     stopper: Stopper
     preemption: PreemptionCheck
@@ -156,6 +158,7 @@ class Dispatcher:
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "quorum":
             training.on_quorum(replica, report)
+            self.survivors.on_quorum(replica, report.get("quorum_id"))
         elif report["type"] == "stepped":
             training.on_stepped(replica, report)
         elif report["type"] == "rank_done" or report["type"] == "rank_failed":

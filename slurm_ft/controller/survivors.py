@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.loop import Supervisor
@@ -16,14 +19,28 @@ from slurm_ft.wire import protocol
 
 BATCH_SIZE = 50
 BATCH_PAUSE = 0.001
+REQUEST_LIFETIME = 60.0
+"""Seconds after a failure in which the Lighthouse may still answer the dead replica's request, with a wide margin."""
+REPORT_TIMEOUT = 3.0
+"""Seconds within which all live members report a new quorum, once one of them has."""
+
+
+@dataclass
+class _Loss:
+    """A failed member. `returned_in` is the first quorum of a later attempt that has the same ID."""
+
+    at: float
+    returned_in: float = math.inf
 
 
 def failed_members(state: RunState, members: Collection[int]) -> list[int]:
     """Returns the quorum `members` whose attempt has ended prematurely.
 
-    While the run is stopping, the survivors do not continue. They only need to know of those that were cut off.
+    While the run is stopping, the survivors only continue until they have saved.
     """
-    if state.stop or state.ended is not None:
+    if state.stop and state.save:
+        members = set(members) - state.left
+    elif state.stop or state.ended is not None:
         members = state.cut_off.intersection(members)
     return [replica.id for replica in state.replicas if replica.id in members and not _runs_or_is_done(replica)]
 
@@ -49,6 +66,7 @@ class SurvivorNotifier:
         self._training = training
         self._spawn = spawn
         self._unreachable: set[int] = set()  # unreachable replicas that the survivors already know of
+        self._losses: dict[str, _Loss] = {}  # by torchft replica ID
 
     def notify(self) -> None:
         """Announces the replicas that have failed or become unreachable since the last call."""
@@ -58,6 +76,7 @@ class SurvivorNotifier:
             self._training.progress.of(replica).member = None  # so that it is announced only once
             if _has_left_for_move(state, replica):
                 continue  # it is in no collective, and an abort could hit a peer that is still finishing the last one
+            self._losses[members[replica]] = _Loss(time.monotonic())
             self._spawn(self._send_aborts(replica, members[replica], list(state.running)))
         unreachable = {
             replica for replica in state.running if replica in members and state.replicas[replica].unreachable
@@ -66,6 +85,26 @@ class SurvivorNotifier:
             survivors = [other for other in state.running if other not in unreachable]
             self._spawn(self._send_aborts(replica, members[replica], survivors, may_return=True))
         self._unreachable = unreachable
+
+    def on_quorum(self, replica: int, quorum_id: int | None) -> None:
+        """A request for a quorum outlives its sender, so a replica can become a member after its failure was announced.
+
+        The ranks cannot tell it from its next attempt, which has the same ID. Only that one reports the quorum.
+        """
+        now = time.monotonic()
+        self._losses = {member: loss for member, loss in self._losses.items() if now - loss.at < REQUEST_LIFETIME}
+        if quorum_id is None or not self._losses:
+            return
+        if own := self._losses.get(self._training.progress.of(replica).member or ""):
+            own.returned_in = min(own.returned_in, quorum_id)
+        self._spawn(self._abort_dead_members(replica, quorum_id, dict(self._losses)))
+
+    async def _abort_dead_members(self, survivor: int, quorum_id: int, losses: dict[str, _Loss]) -> None:
+        await asyncio.sleep(REPORT_TIMEOUT)
+        for member, loss in losses.items():
+            if loss.returned_in > quorum_id:
+                command = protocol.Abort(type="abort", member=member, quorum_id=quorum_id)
+                self._peers.send_to_replica(self._supervisor.state.replicas[survivor], command)
 
     async def _send_aborts(self, lost: int, member: str, survivors: list[int], **extra: bool) -> None:
         """Sends in batches, so that notifying a thousand replicas does not delay the restart of the failed one."""

@@ -610,10 +610,12 @@ class Inject(FaultRequest):
 
 
 class Abort(_Message):
-    """Aborts collectives with a failed replica. `member` is its torchft replica ID."""
+    """Aborts collectives with a failed replica. `member` is its torchft replica ID, and `quorum_id` limits the command
+    to that quorum."""
 
     type: Literal["abort"]
     member: str
+    quorum_id: NotRequired[int]
 
 
 class Save(_Message):

@@ -25,6 +25,8 @@ failed, quorums that never fail twice with the same members, and a request from 
 SEEDS += [36139, 36441, 41494, 41863]
 """One card with an error while all links are dead, a failed checkpoint of a run that is given up, two silent holders
 after a failover, and a replica 0 that waits for the last step of a script with its own Manager."""
+SEEDS += [31979, 33505, 60258, 60235]
+"""Two quorums with a member that has just died, a node that dies during a stop, and a head that loses its successor."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

@@ -106,6 +106,7 @@ class FailedSyncs:
         self._close_tests()
         self._test_groups.append(group)
         watched = survivors.WatchedManager(group)
+        watched.store_port = self._store.port
         watched.on_quorum(["self", "partner"])
         result: futures.Future[str] = futures.Future()
 

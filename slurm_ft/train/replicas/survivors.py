@@ -60,15 +60,18 @@ class WatchedManager:
         self.is_shut_down = False  # set by slurm-ft's Manager only
         self.requested_at: float | None = None  # time.monotonic() of the pending quorum request
         self.reductions: Any = None  # set by slurm-ft's Manager only; see reductions.py
+        self.store_port: int | None = None  # of this replica's store, which may run in this process
         self._group = group
+        self._quorum_id: int | None = None
         self._lock = threading.Lock()
         self._preexisting: frozenset[str] | None = None  # during configure(): the connections that existed before
         self._connections: frozenset[str] = frozenset()
 
-    def on_quorum(self, members: Iterable[str]) -> None:
+    def on_quorum(self, members: Iterable[str], quorum_id: int | None = None) -> None:
         """Records a new quorum. Blocks while an abort of the previous one is running."""
         with self._lock:
             self.members = frozenset(members)
+            self._quorum_id = quorum_id
             self.aborted = False
             for member in self.members:
                 lost.pop(member, None)
@@ -95,11 +98,12 @@ class WatchedManager:
             raise injected
         return result
 
-    def abort_member(self, member: str) -> bool:
-        """Aborts the process group if `member` is in the current quorum. Returns whether it is."""
+    def abort_member(self, member: str, quorum_id: int | None = None) -> bool:
+        """Aborts the process group if `member` is in the current quorum, and returns whether it did."""
         with self._lock:
-            if member not in self.members:
+            if member not in self.members or quorum_id not in (None, self._quorum_id):
                 return False
+            lost[member] = time.monotonic()
             self.members -= {member}
             self.aborted = True
             quorum = self.members
@@ -109,7 +113,7 @@ class WatchedManager:
                 is_same_quorum = self.members is quorum
                 if self._preexisting is None or not is_same_quorum or not is_gloo(self._group):
                     return True
-                shut_down(frozenset(open_connections()) - self._preexisting)
+                shut_down(frozenset(open_connections()) - self._preexisting, self.store_port)
             threading.Event().wait(POLL_INTERVAL)
 
     def traffic(self) -> int:
@@ -125,7 +129,7 @@ class WatchedManager:
         if self._preexisting is not None:  # the group is still forming; see abort_member and configure
             return
         if is_gloo(self._group):
-            shut_down(self._connections)
+            shut_down(self._connections, self.store_port)
             if self.reductions is not None:
                 self.reductions.abort()
         else:  # NCCL closes its own connections. Breaking them first would report an error to torch's watchdog.
@@ -163,7 +167,7 @@ class _SurvivorClient(ClientProxy):
             quorum = super().request_quorum(*args, **kwargs)
         finally:
             self._watched.requested_at = None
-        self._watched.on_quorum(quorum.replica_ids)
+        self._watched.on_quorum(quorum.replica_ids, quorum.quorum_id)
         return quorum
 
 
@@ -189,10 +193,14 @@ lost: dict[str, float] = {}
 """When the agent reported each replica ID as lost (time.monotonic()). An ID is removed when it rejoins a quorum."""
 
 
-def abort_member(member: str) -> int:
-    """Aborts every process group whose quorum contains `member`, and returns their number."""
-    lost[member] = time.monotonic()
-    return sum(watched.abort_member(member) for watched in list(_managers.values()))
+def abort_member(member: str, quorum_id: int | None = None) -> int:
+    """Aborts every process group whose quorum contains `member`, and returns their number.
+
+    With `quorum_id`, the member is only known to be missing from that quorum, and may have joined a later one.
+    """
+    if quorum_id is None:
+        lost[member] = time.monotonic()
+    return sum(watched.abort_member(member, quorum_id) for watched in list(_managers.values()))
 
 
 def abort_all() -> int:
@@ -301,3 +309,4 @@ def _watch(manager: Any, report: Report) -> None:
     report("member", id=view.replica_id, timeouts=view.timeouts)
     protection.update(peers=True)
     protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing
+    watched.store_port = view.store.port

@@ -23,7 +23,7 @@ def watch_torchft(channel: progress.Channel) -> None:
 
 
 def _on_abort(command: Mapping[str, Any]) -> None:
-    survivors.abort_member(str(command.get("member")))
+    survivors.abort_member(str(command.get("member")), command.get("quorum_id"))
 
 
 @functools.cache

@@ -19,12 +19,13 @@ def open_connections() -> dict[str, int]:
     return {target: number for number, target in procfs.descriptors().items() if target.startswith("socket:")}
 
 
-def shut_down(inodes: Iterable[str]) -> int:
+def shut_down(inodes: Iterable[str], server_port: int | None = None) -> int:
     """Shuts down the TCP connections with these inodes, and returns their number.
 
-    Listening sockets are skipped: they block no rank, and shutting down gloo's would abort the process.
+    Listening sockets are skipped: they block no rank, and shutting down gloo's would abort the process. So are the
+    connections that this process has accepted on `server_port`, on which other ranks depend.
     """
-    return _sum_over(inodes, _shut_down_tcp)
+    return _sum_over(inodes, lambda descriptor: _shut_down_tcp(descriptor, server_port))
 
 
 def bytes_moved(inodes: Iterable[str]) -> int:
@@ -54,10 +55,12 @@ def _sum_over(inodes: Iterable[str], function: Callable[[int], int]) -> int:
     return count
 
 
-def _shut_down_tcp(descriptor: int) -> bool:
+def _shut_down_tcp(descriptor: int, server_port: int | None) -> bool:
     with socket.socket(fileno=os.dup(descriptor)) as connection:
         tcp = connection.family in (socket.AF_INET, socket.AF_INET6) and connection.type == socket.SOCK_STREAM
         if not tcp or connection.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            return False
+        if connection.getsockname()[1] == server_port:
             return False
         connection.shutdown(socket.SHUT_RDWR)
         return True

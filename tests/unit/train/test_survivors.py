@@ -85,10 +85,17 @@ class Manager:
         self._connect_timeout = connect_timeout
         self._logger = SimpleNamespace(_replica_id="replica_0:aaaa")
         self.members: list[str] = []
-        self._client = SimpleNamespace(_quorum=lambda: SimpleNamespace(replica_ids=list(self.members)), other=5)
+        self.quorum_id = 0
+        self._min_replica_size = 1
+        self._store = SimpleNamespace(port=getattr(pg, "store_port", 1))
+        self._client = SimpleNamespace(_quorum=self._result, other=5)
+
+    def _result(self):
+        return SimpleNamespace(replica_ids=list(self.members), quorum_id=self.quorum_id)
 
     def quorum(self, *members: str) -> None:
         self.members = list(members)
+        self.quorum_id += 1
         self._client._quorum()
         self._pg.configure("store", "0", 0, len(members))
 
@@ -115,7 +122,7 @@ def test_slow_quorum_is_reported_once(make, peer, monkeypatch) -> None:
     reports = lambda: sum(kind == "waits" for kind, _ in make.reports)  # noqa: E731
     manager = make(ProcessGroupGloo(peer))
     come = threading.Event()
-    manager._client.inner._quorum = lambda: (come.wait(10), SimpleNamespace(replica_ids=[]))[1]
+    manager._client.inner._quorum = lambda: (come.wait(10), manager._result())[1]
     for count in (1, 2):
         asks = threading.Thread(target=manager._client._quorum)
         asks.start()
@@ -162,6 +169,28 @@ def test_abort_after_the_next_quorum_is_ignored(make, peer) -> None:
     manager.quorum("replica_0:aaaa", "replica_1:cccc")
     assert survivors.abort_member("replica_1:bbbb") == 0
     assert all(alive(c) for c in manager._pg.connections)
+
+
+def test_abort_for_one_quorum_spares_the_member_in_the_next(make, peer) -> None:
+    manager = make(ProcessGroupGloo(peer))
+    manager.quorum("replica_0:aaaa", "replica_1:bbbb")
+    manager.quorum("replica_0:aaaa", "replica_1:bbbb")
+    assert survivors.abort_member("replica_1:bbbb", quorum_id=1) == 0
+    assert "replica_1:bbbb" not in survivors.lost
+    assert survivors.abort_member("replica_1:bbbb", quorum_id=2) == 1
+    assert "replica_1:bbbb" in survivors.lost
+
+
+def test_abort_keeps_the_store_open_for_other_ranks(make, peer) -> None:
+    """A rank that loses the store while it connects leaves its peer in a wait that gloo cannot interrupt."""
+    group = ProcessGroupGloo(peer)
+    group.store_port = peer.server.getsockname()[1]
+    group.configure = lambda *args: peer.ends.append(peer.server.accept()[0])
+    manager = make(group)
+    with socket.create_connection(peer.server.getsockname()) as other_rank:
+        manager.quorum("replica_0:aaaa", "replica_1:bbbb")
+        assert survivors.abort_member("replica_1:bbbb") == 1
+        assert alive(other_rank)
 
 
 def test_early_and_repeated_aborts_are_ignored(make, peer) -> None:

@@ -127,23 +127,7 @@ def left_at_stop(judge, holder, lost_steps):
     return 0 < _stopped_at(judge) < holder.ended_at and holder.has_finished and has_relied_on_peer
 
 
-def dead_member(judge, holder, lost_steps):
-    """The Lighthouse has answered the request of a dead replica. The holder waits for it with the long timeout of a
-    first step, which exceeds the outage timeout here, though not by default."""
-    failure = _failure_of(judge, holder)
-    has_waited = (
-        failure and failure.data.get("hung") and failure.data["age"] >= judge.cluster.spec.policy.outage_timeout
-    )
-    quorums = [manager.last_quorum.source for manager in holder.managers if manager.last_quorum]
-    dead = [
-        (each.server, other.ended_at) for other in judge.attempts.values() if other.has_ended for each in other.managers
-    ]
-    requests = [(request.sender, quorum.at) for quorum in quorums for request in quorum.requests.values()]
-    return has_waited and any(sender is server and end < at for sender, at in requests for server, end in dead)
-
-
 DROPPED_STATE = (
-    dead_member,
     silent_holder,
     failed_write,
     trained_after_stop,

@@ -93,6 +93,7 @@ class Script:
             outage_timeout=OUTAGE_TIMEOUT,
             reconnect_timeout=20.0,
             launch_timeout=60.0,
+            orphan_timeout=200.0,
         )
         return RunSpec("story", replica, self.replicas, self.spares, policy=policy)
 

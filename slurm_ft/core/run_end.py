@@ -77,7 +77,7 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
         return ""
     why = f"{PEERS_FINISHED} {grace:g} s ago"
     if replica.id == 0 and state.writes.final_writer:
-        why += "; warning: what the script does in replica 0 after its final save has not run"
+        why += "; warning: if the script has more to do in replica 0 after its final save, that has not run"
     return why
 
 

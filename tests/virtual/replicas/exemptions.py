@@ -110,9 +110,10 @@ def silent_holder(judge, holder, lost_steps):
 
 
 def own_repeat_stopped(judge, holder, lost_steps):
-    """A replica that has only repeated steps under `own_writer_repeats` is stopped, because its peers have finished."""
+    """A replica that has only repeated steps under `own_writer_repeats` is stopped without a checkpoint, because a
+    peer has finished the training."""
     was_left_behind = judge.cluster.events(Kind.STEP_ENDING, holder.replica, reason_code="peers_finished")
-    return "own_writer_repeats" in judge.exempted and bool(was_left_behind)
+    return "own_writer_repeats" in judge.exempted and bool(was_left_behind or _stopped_at(judge))
 
 
 def cut_off_by_stop(judge, holder, lost_steps):

@@ -37,7 +37,8 @@ class Attempt:
         self.replica = replica_of(ranks.members[0])
         self.number = attempt_of(ranks.members[0])
         self.processes = list(ranks.members.values())
-        self.hosts = {process.host for process in self.processes}
+        self.host_of_rank = {rank: process.host for rank, process in ranks.members.items()}
+        self.hosts = set(self.host_of_rank.values())
         self.managers = []
         self.committed_at = {}  # by state
         self.ended_at = None

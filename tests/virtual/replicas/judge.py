@@ -53,6 +53,17 @@ class Judge:
         self.faults[-1].host = host
         if kind.startswith("kill"):
             self._killed.update(victims)
+        if kind == "kill node":
+            for attempt in self.attempts.values():
+                if attempt.has_finished and self._has_unreported_exit(attempt, host):
+                    attempt.has_finished = False
+                    attempt.was_killed = True
+
+    def _has_unreported_exit(self, attempt, host):
+        """If its node dies then, nobody can tell that a rank has finished, and was not killed."""
+        exits = self.cluster.events(Kind.RANK_DONE, attempt.replica, attempt=attempt.number)
+        reported = {attempt.host_of_rank[event.data["rank"]] for event in exits}
+        return host in attempt.hosts and host not in reported
 
     def started(self, manager):
         attempt = self.attempts.setdefault(manager.ranks, Attempt(manager.ranks))
@@ -108,7 +119,7 @@ class Judge:
 
     def check_end(self, code):
         for attempt, lost_steps in self._dropped:
-            if self._has_lost_to_rival(attempt.state):
+            if attempt.was_killed or self._has_lost_to_rival(attempt.state):  # a kill may follow its first exit
                 continue
             violation = f"{attempt} has ended at {attempt.ended_at:.1f} as the last holder of {attempt.state}"
             self._require_exemption(violation, exemptions.DROPPED_STATE, attempt, lost_steps)

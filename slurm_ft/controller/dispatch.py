@@ -15,6 +15,7 @@ from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.host_probe import HostProber
+from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
@@ -122,6 +123,8 @@ class Dispatcher:
             self.confirmations.request(name, message, now)
         elif message["type"] == "final_save":
             turn = self.final_saves.turn(peer.replica, message, now)
+            if turn == "leave":  # the next head must know why, because it has no holder left to ask
+                self.recorder.writer.flush(FLUSH_TIMEOUT)
             self.peers.send(name, {"type": "final_turn", "id": message["id"], "turn": turn})
         elif message["type"] == "sync_failed":
             self.peers.send(name, self.failures.links.advise(peer.replica, message, now))

@@ -27,8 +27,9 @@ SEEDS += [36139, 36441, 41494, 41863]
 after a failover, and a replica 0 that waits for the last step of a script with its own Manager."""
 SEEDS += [31979, 33505, 60258, 60235]
 """Two quorums with a member that has just died, a node that dies during a stop, and a head that loses its successor."""
-SEEDS += [70578, 71219, 72720]
-"""A node and a rank that die while their replica exits, and a stop while replicas repeat a finished training."""
+SEEDS += [70578, 71219, 72720, 73084]
+"""A node and a rank that die while their replica exits, a stop while replicas repeat a finished training, and a head
+that dies as it releases the holders of the final model."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

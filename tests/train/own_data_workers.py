@@ -7,9 +7,11 @@ import gzip
 import itertools
 import json
 import lzma
+import shutil
 import tracemalloc
 from unittest import mock
 
+import datasets
 import pyarrow
 import pytest
 from pyarrow import parquet
@@ -201,6 +203,29 @@ def columns(folder):
     assert str(path) in repr(configure("sft_debugmodel", path).dataloader)
     with pytest.raises(UsageError, match="line 1: there is no column 'question'"):
         configure("sft_debugmodel", ASSETS / "data.jsonl")
+
+
+def saved_dataset(folder):
+    splits = {name: datasets.Dataset.from_dict({"text": [name]}) for name in ("train", "test")}
+    datasets.DatasetDict(splits).save_to_disk(folder)
+    datasets.load_from_disk(folder).map(lambda _: {"text": "cached"})
+    assert trained(build(folder)) == trained(build(folder / "train")) == "train$"
+
+
+def held_out_in_archive(folder, kind):
+    folder.mkdir()
+    for name in ("train.jsonl", "test.jsonl"):
+        (folder / name).write_bytes(jsonl(["a"]))
+    with mock.patch.object(records, "read", return_value=["a"]):
+        configure("llama3_8b_tiny", shutil.make_archive(str(folder), kind, folder))
+    assert "test.jsonl" in notices._warnings["held_out"]
+
+
+def chat_formats(folder, names, message):
+    for name in names:
+        (folder / name).write_bytes(b"data")
+    with mock.patch.dict("sys.modules", zstandard=None), pytest.raises(UsageError, match=message):
+        configure("sft_debugmodel", folder)
 
 
 def broken_link(folder):

@@ -88,6 +88,23 @@ def test_columns_of_texts_and_chats(check):
     check("columns")
 
 
+def test_saved_dataset_is_read_without_its_caches(check):
+    check("saved_dataset")
+
+
+@pytest.mark.parametrize("kind", ["zip", "gztar"])
+def test_held_out_file_in_an_archive_warns(check, kind):
+    check("held_out_in_archive", "splits", kind)
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [(["a.jsonl", "a.parquet"], "mixes json and parquet"), (["a.jsonl.zst"], "zstandard"), (["a.zip"], "the archive")],
+)
+def test_chat_config_refuses_formats_it_cannot_read(check, names, message):
+    check("chat_formats", "", names, message)
+
+
 def test_broken_link_is_named(check):
     check("broken_link")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -22,16 +23,31 @@ CHECK_SECONDS = 10.0
 START_RECORDS = 100
 """What each start of a rank reads. A count, because all ranks must come to the same result."""
 NAMED_FILES = 3
+LISTED_ARCHIVES = 8
 LARGE_COMPRESSED_BYTES = 2**30
+CODEC_PACKAGES = {".zst": "zstandard", ".zstd": "zstandard", ".lz4": "lz4"}
 
 
 def set_path(loader: Any, path: str) -> None:
     """Points the config's own loader at `path`. A chat loader passes it to `datasets`, which takes no plain file."""
     if upstream.chat_function(loader) and not _is_repository(loader, Path(path)):
         train = files.find(Path(path), "").train
+        _check_chat_formats(path, train)
         upstream.set_data_files(loader, train[0].kind, [str(file.path) for file in train])
     else:
         upstream.set_dataset_path(loader, path)
+
+
+def _check_chat_formats(path: str, train: list[files.DataFile]) -> None:
+    if len(kinds := sorted({file.kind for file in train})) > 1:
+        hint = "pass one file, or a folder with one format"
+        raise UsageError(f"{path} mixes {' and '.join(kinds)} files, but this config reads only one format", hint)
+    if kinds == ["archive"]:
+        raise UsageError(f"this config cannot read the archive {train[0].path}", "unpack it, and pass the folder")
+    for file in train:
+        if (package := CODEC_PACKAGES.get(file.path.suffix.lower())) and not find_spec(package):
+            hint = f"decompress it, or run `pip install {package}`"
+            raise UsageError(f"this config needs the package {package} to read {file.path}", hint)
 
 
 def _is_repository(loader: Any, path: Path) -> bool:
@@ -71,6 +87,9 @@ def _replace_loaders(config: Any, path: str, column: str, is_thorough: bool) -> 
         names = ", ".join(file.name for file in unused[:NAMED_FILES])
         more = f" and {len(unused) - NAMED_FILES} more" if len(unused) > NAMED_FILES else ""
         warn("unused_files", f"not training on these files of {path}: {names}{more}")
+    for archive in [file for file in splits.train if file.kind == "archive"][:LISTED_ARCHIVES]:
+        if held_out := [name for name in archive.members() if files.split_of(name) in ("validation", "test")]:
+            warn("held_out", f"training on all of {archive.path}, even {held_out[0]}; unpack it to leave that out")
     if large := [file for file in splits.train if file.is_compressed and file.size > LARGE_COMPRESSED_BYTES]:
         warn("slow_resume", f"a restart may need minutes to find its place in {large[0].path}; split or decompress it")
     _check(used, lambda block: records.read(block, column, None, _fail), is_thorough)

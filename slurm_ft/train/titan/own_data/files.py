@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import contextlib
 import functools
 import glob
 import gzip
@@ -10,6 +11,8 @@ import io
 import lzma
 import os
 import re
+import tarfile
+import zipfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +39,9 @@ COMPRESSIONS: dict[str, Callable[[Path], Any]] = {
 }
 FORMATS_HINT = "pass a file or folder of .txt, .jsonl or .parquet; the first two may be compressed (.gz, .zst, .xz)"
 NOT_DATA = re.compile(
-    r"(readme|licen[cs]e|merges|requirements)\.txt|(tokenizer.*|vocab|config|state|dataset_(infos?|dict))\.json", re.I
+    r"(readme|licen[cs]e|merges|requirements)\.txt|(tokenizer.*|vocab|config|state|dataset_(infos?|dict))\.json"
+    r"|cache-[0-9a-f]{16}.*\.arrow",
+    re.I,
 )
 MAYBE_METADATA = (".json", ".csv", ".tsv", ".zip", ".tar")
 SPLIT_WORDS = {
@@ -45,6 +50,8 @@ SPLIT_WORDS = {
     "test": {"test", "testing", "eval", "evaluation"},
 }
 HEAD_BYTES = 16_384
+LISTED_TAR_BYTES = 2**26
+"""A tar file has no index, so listing all of it would delay each start."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +80,16 @@ class DataFile:
             content = stream.read(HEAD_BYTES)
         encoding, _ = detect_encoding(content)
         return content.decode(encoding, "replace"), encoding
+
+    def members(self) -> Iterator[str]:
+        """Yields the names in an archive. Damage is left for the reader to report."""
+        with self.open() as stream, contextlib.suppress(Exception):
+            if self.path.suffix.lower() == ".zip":
+                yield from zipfile.ZipFile(stream).namelist()
+                return
+            with tarfile.open(fileobj=stream, mode="r|") as archive:
+                while archive.offset < LISTED_TAR_BYTES and (member := archive.next()):
+                    yield member.name
 
     @functools.cached_property
     def has_lines(self) -> bool:
@@ -156,16 +173,19 @@ def _by_card(folder: Path) -> Splits | None:
     return None
 
 
+def split_of(name: str) -> str:
+    words = re.split(r"[-._/\d]", name.lower())
+    return next((split for word in words for split, keywords in SPLIT_WORDS.items() if word in keywords), "unnamed")
+
+
 def _by_name(files: list[DataFile], column: str) -> Splits:
     """Assigns files to splits by the words in their paths."""
     main_size = sum(file.size for file in files if file.path.suffix not in MAYBE_METADATA)
     groups: dict[str, list[DataFile]] = {name: [] for name in (*SPLIT_WORDS, "unnamed", "metadata")}
     for file in files:
-        words = re.split(r"[-._/\d]", file.name.lower())
-        named = (split for word in words for split, keywords in SPLIT_WORDS.items() if word in keywords)
         is_minor = file.path.suffix in MAYBE_METADATA and file.size < main_size
         is_metadata = is_minor and not re.search(rf"\b{re.escape(column)}\b", file.head()[0])
-        groups["metadata" if is_metadata else next(named, "unnamed")].append(file)
+        groups["metadata" if is_metadata else split_of(file.name)].append(file)
     held_out = groups["validation"] + groups["test"]
     train = groups["train"]
     # Among many texts, `night-train.txt` is a title.

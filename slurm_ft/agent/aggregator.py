@@ -136,6 +136,8 @@ class ReportAggregator:
     first_rank: int = 0
     waiting: set[int] = field(default_factory=set)
     """Ranks that have reported a long wait for a quorum."""
+    quorum_id: int | None = field(default=None, init=False)
+    """The latest quorum, for the heartbeat. A batch names it only after its first vote."""
     timings: dict[int, Packet] = field(default_factory=dict)
     """Each rank's latest timing sample since the last heartbeat, for straggler detection."""
     _ranks: dict[int, _RankState] = field(default_factory=dict)
@@ -190,8 +192,10 @@ class ReportAggregator:
             self._on_commit(state, packet, origin)
         elif kind == "torchft_error":
             self._on_torchft_error({"type": "torchft_error", **origin, "error": packet.get("error")})
-        elif kind == "quorum" and rank == 0 and not self.batching:  # all ranks are in the same quorum
-            self.send({"type": "quorum", **origin, "quorum_id": packet.get("quorum_id"), "step": packet.get("step")})
+        elif kind == "quorum" and rank == 0:  # all ranks are in the same quorum
+            self.quorum_id = packet.get("quorum_id")
+            if not self.batching:
+                self.send({"type": "quorum", **origin, "quorum_id": self.quorum_id, "step": packet.get("step")})
         elif kind == "member":
             if self.attempt > 1 and not state.votes:
                 state.weights = _Weights.INITIAL
@@ -247,12 +251,15 @@ class ReportAggregator:
         """Returns the summary of rank activity for the next heartbeat."""
         ranks = self._ranks.values()
         intervals = next((state.step_times.usual for state in ranks if state.step_times), None)
-        return {
+        activity: RankActivity = {
             "waits": len(self.waiting),
             "pace": self._take_timings(),
             "optimizer_steps": max((state.optimizer_steps for state in ranks), default=0),
             "report_seconds": round(median(intervals), 3) if intervals else 0.0,
         }
+        if self.batching and self.quorum_id is not None:
+            activity["quorum_id"] = self.quorum_id
+        return activity
 
     def _take_timings(self) -> Packet:
         """Merges and clears the ranks' timing samples, keeping the maximum of each metric and network link."""

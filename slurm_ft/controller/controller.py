@@ -139,6 +139,7 @@ class Controller:
             policy.restarts_unreported,
             policy.startup_timeout,
             policy.outage_timeout,
+            policy.save_within,
         )
         self._hangs = hangs
         self._prober = HostProber(self.tasks.spawn)

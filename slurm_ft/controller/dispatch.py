@@ -209,6 +209,7 @@ class Dispatcher:
             self.peers.request_hello(name)
         else:
             self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
+            self.survivors.on_quorum(peer.replica, message.get("quorum_id"))
             self.moves.on_heartbeat(peer, message)
             self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
             if use and self.layout.settled:

@@ -67,6 +67,7 @@ class SurvivorNotifier:
         self._spawn = spawn
         self._unreachable: set[int] = set()  # unreachable replicas that the survivors already know of
         self._losses: dict[str, _Loss] = {}  # by torchft replica ID
+        self._quorums: dict[int, int] = {}  # the latest of each replica, which its heartbeats repeat
 
     def notify(self) -> None:
         """Announces the replicas that have failed or become unreachable since the last call."""
@@ -91,9 +92,12 @@ class SurvivorNotifier:
 
         The ranks cannot tell it from its next attempt, which has the same ID. Only that one reports the quorum.
         """
+        if quorum_id is None or self._quorums.get(replica) == quorum_id:
+            return
+        self._quorums[replica] = quorum_id
         now = time.monotonic()
         self._losses = {member: loss for member, loss in self._losses.items() if now - loss.at < REQUEST_LIFETIME}
-        if quorum_id is None or not self._losses:
+        if not self._losses:
             return
         if own := self._losses.get(self._training.progress.of(replica).member or ""):
             own.returned_in = min(own.returned_in, quorum_id)

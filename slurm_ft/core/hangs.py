@@ -10,6 +10,8 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
 - It is the only replica still training, and GRACE_FACTOR times `hang_after` has passed.
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
 
+If a stop runs out of time while peers wait for a quorum, a much shorter time replaces `hang_after`, so that they save.
+
 The last torchft replica with the newest state gets the outage timeout, up to GRACE_FACTOR times `hang_after`.
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
@@ -41,6 +43,8 @@ FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""
 GRACE_FACTOR = 10.0
 """Multiplies `hang_after` if no peer moves or the step time is unknown: the replica may be saving a checkpoint."""
+LAST_CALL = 1 / 3
+"""With this share of `save_within` left, a stop is out of time: it would have been extended at one half."""
 
 
 def hang_timeout(times: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
@@ -125,7 +129,9 @@ class HangDetector:
         restarts_unreported: bool = False,
         startup_timeout: float = 0.0,
         outage_timeout: float = 0.0,
+        save_within: float = 0.0,
     ) -> None:
+        self._last_call = LAST_CALL * save_within
         self._outage_timeout = outage_timeout
         self._startup_timeout = startup_timeout
         self._restarts_unreported = restarts_unreported
@@ -209,7 +215,7 @@ class HangDetector:
         exempt = self._exempt(state)
         for number in exempt & self._step_times.keys():
             self._step_times[number].moved_at = now  # the timeout starts when the phase ends
-        hung = self._find_stalled(state, now)
+        hung = self._find_stalled(state, now) or self._find_blocking_stop(state, now, wall)
         for number, seconds in self._find_stuck_at_exit(state, now):
             if number not in hung and number not in exempt:
                 yield number, seconds, f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
@@ -289,6 +295,20 @@ class HangDetector:
             if hung:
                 self.reset_timers(now)  # the others may only have been waiting for this replica
         return {r: seconds for r, seconds in hung.items() if not self._optimizer_runs(r, now)}
+
+    def _find_blocking_stop(self, state: RunState, now: float, wall: float) -> dict[int, float]:
+        """Returns the stalled replicas without which their peers get no quorum for the checkpoint of a stop."""
+        save = state.save
+        if not state.stop or save is None or save.answers or save.due - wall >= self._last_call:
+            return {}
+        training = [r for r in state.replicas if r.state is State.TRAINING]
+        waiting = frozenset(r.id for r in training if self.all_ranks_wait(r))
+        if not 0 < len(waiting) < self._min_replicas:
+            return {}
+        suspects = frozenset(r.id for r in training if not state.is_saving(r))
+        hung = hanging(self._step_times, suspects, frozenset(), False, now, self._last_call, waiting)
+        newest = max(state.replicas[number].sync_steps for number in waiting)
+        return {number: seconds for number, seconds in hung.items() if state.replicas[number].sync_steps <= newest}
 
     def _without_last_holder(self, hung: dict[int, float], state: RunState) -> dict[int, float]:
         """Spares the replica whose restart would lose the newest state, until the outage timeout."""

@@ -48,7 +48,8 @@ def _may_repeat(proposal: Proposal, holder: Replica, state: RunState) -> bool:
 
 
 def _may_train_again(replica: Replica, state: RunState) -> bool:
-    has_started_late = replica.committed is None and replica.failure is None
+    trains_since_finish = state.first_done is not None and replica.since >= state.first_done
+    has_started_late = (replica.committed is None or trains_since_finish) and replica.failure is None
     return has_started_late or replica.id in state.held_writers
 
 

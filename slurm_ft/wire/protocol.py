@@ -400,6 +400,7 @@ class RankActivity(_Message):
 
     waits: int  # ranks that are waiting for a quorum
     pace: Packet  # fractions of the step time, for detecting stragglers
+    quorum_id: NotRequired[int]  # the latest of rank 0, once its commits are batched
     optimizer_steps: NotRequired[int]
     report_seconds: NotRequired[float]  # median time between progress reports
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests

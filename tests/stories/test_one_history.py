@@ -4,6 +4,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
+from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
@@ -30,6 +31,8 @@ SEEDS += [31979, 33505, 60258, 60235]
 SEEDS += [70578, 71219, 72720, 73084]
 """A node and a rank that die while their replica exits, a stop while replicas repeat a finished training, and a head
 that dies as it releases the holders of the final model."""
+SEEDS += [102364, 103281]
+"""A new quorum while late replicas repeat a finished training, and a dead link after all holders have died."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 
@@ -163,3 +166,22 @@ def test_a_replica_that_was_healed_in_one_rank_is_healed_again():
     cluster = finishes(restart, link, replicas=2, nodes=2, min_replicas=2, heals_over_link=True)
     assert len(cluster.events(Kind.PHASE, 1, attempt=2, rank=0, source="peer")) > 1
     assert cluster.attempts() == [1, 2]
+
+
+def test_a_stop_saves_although_a_required_replica_is_frozen():
+    strikes = [Strike("freeze rank", "begins step 12", seconds=FOR_GOOD), Strike("stop")]
+    script = Script(steps=10 * STEPS, replicas=2, min_replicas=2, hang_after=300.0, save_within=60.0)
+    training = play(1, Plan(script, strikes))
+    (ended,) = training.cluster.events(Kind.SAVE_ENDED)
+    assert ended.data["complete"]
+    assert training.disk[ended.data["path"]].step >= 11
+
+
+def test_a_joiner_that_dies_before_its_quorum_does_not_stall_a_long_training():
+    step = 2 * UNBATCHED_COMMITS
+    # Replica 1 asks for its first quorum while replica 0 is delayed.
+    delays = Delay(1, 0, 12.0), Delay(0, step, 12.0)
+    strike = Strike("kill rank", f"begins step {step + 1}", host="node1")
+    cluster = play(1, Plan(Script(steps=step + 5, replicas=2, delays=delays), [strike])).cluster
+    assert cluster.attempts() == [1, 2]
+    assert len(cluster.events(Kind.COMMIT, 0, committed=False)) == 1

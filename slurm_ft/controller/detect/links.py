@@ -355,7 +355,9 @@ class LinkMonitor:
     def _cut_off(self, evidence: Evidence, hosts: list[str]) -> None:
         """Has all replicas stopped at once, except for those that are to save."""
         self._outage = None
-        has_work_to_save = any(progress.committed for progress in self._training.progress.replicas.values())
+        has_trained = any(progress.committed for progress in self._training.progress.replicas.values())
+        is_held = evidence.step > 0 or any(self._state.replicas[number].held_steps for number in self._state.running)
+        has_work_to_save = has_trained and is_held
         savers = link_blame.savers(evidence, self._state) if has_work_to_save else []
         if has_work_to_save and not savers:  # the replica that has the state is not known yet
             return

@@ -8,7 +8,7 @@ import os
 import sys
 import traceback
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -69,6 +69,7 @@ class Script:
         is_gloo: Whether a collective fails when a peer has left it. Otherwise it hangs, as with NCCL.
         heals_over_link: Whether a dead link also breaks state transfers.
         reports_failed_steps: Whether the script calls `report`, and so may save, after a step that has not committed.
+        save_within: A fixed time for the checkpoint of a stop, or 0 for the default.
     """
 
     replicas: int = 3
@@ -83,18 +84,22 @@ class Script:
     is_gloo: bool = True
     heals_over_link: bool = False
     reports_failed_steps: bool = False
+    hang_after: float = HANG_AFTER
+    save_within: float = 0.0
     delays: tuple[Delay, ...] = ()
 
     def spec(self):
         replica = ReplicaSpec(("rank",), self.nodes, zygote=False, compile_cache=False, pin_files=False)
         policy = Policy(
             min_replicas=self.min_replicas,
-            hang_after=HANG_AFTER,
+            hang_after=self.hang_after,
             outage_timeout=OUTAGE_TIMEOUT,
             reconnect_timeout=20.0,
             launch_timeout=60.0,
             orphan_timeout=200.0,
         )
+        if self.save_within:
+            policy = replace(policy, save_within=self.save_within, save_within_given=True)
         return RunSpec("story", replica, self.replicas, self.spares, policy=policy)
 
 

@@ -87,10 +87,13 @@ def describe(holder: Replica) -> str:
 def is_last_holder(replica: Replica, state: RunState, leaving: Collection[int] = ()) -> bool:
     """Returns whether work would be lost with the replica and those that are `leaving` too.
 
-    A peer that is one sync step behind still has its own.
+    A peer that is one sync step behind still has its own. But it must not replace a writer of the final model, which
+    may only be cut off, and would later write another result to the same place.
     """
+    writes = (event for event in state.writes.open if event.replica == replica.id and event.data.get("final"))
+    lag = 0 if any(event.data["attempt"] == replica.attempt for event in writes) else 1
     donors = (peer for peer in state.replicas if peer.is_donor and peer.id != replica.id and peer.id not in leaving)
-    return not (state.uses_torchft and any(peer.sync_steps + 1 >= replica.sync_steps for peer in donors))
+    return not (state.uses_torchft and any(peer.sync_steps + lag >= replica.sync_steps for peer in donors))
 
 
 def is_needed_as_donor(replica: Replica, state: RunState, leaving: Collection[int] = ()) -> bool:

@@ -31,8 +31,9 @@ SEEDS += [31979, 33505, 60258, 60235]
 SEEDS += [70578, 71219, 72720, 73084]
 """A node and a rank that die while their replica exits, a stop while replicas repeat a finished training, and a head
 that dies as it releases the holders of the final model."""
-SEEDS += [102364, 103281]
-"""A new quorum while late replicas repeat a finished training, and a dead link after all holders have died."""
+SEEDS += [102364, 103281, 112966]
+"""A new quorum while late replicas repeat a finished training, a dead link after all holders have died, and a writer
+that is cut off while its peer is one step behind."""
 STEPS = 20
 """Enough for all replicas to have joined long before the end."""
 

@@ -39,6 +39,12 @@ def _is_out_of_reach(cluster: Cluster, rank: Process) -> bool:
     return any(map(cluster.was_just_isolated, [rank.host, *cluster.heads()[-2:]]))
 
 
+def _was_left_by_dead_head(cluster: Cluster, rank: Process) -> bool:
+    """A head has given up the rank's unreachable node, and has died before it could kill the job step."""
+    losses = cluster.events(Kind.AGENT_LOST, host=rank.host)
+    return any(loss.epoch < cluster.events(Kind.RUN_ENDED)[0].epoch for loss in losses)
+
+
 def check_job_end(cluster: Cluster) -> None:
     """Slurm does not have to kill a rank: the run has ended before its job."""
     if cluster.slurm.state == "PREEMPTED":  # a checkpoint may take the whole grace time
@@ -46,6 +52,7 @@ def check_job_end(cluster: Cluster) -> None:
     assert cluster.events(Kind.RUN_ENDED), "the job ends before the run"
     if cluster.events(Kind.RUN_ENDED)[0].data["code"] == 0:
         left = [p for p in cluster.kernel.living("rank") if not _is_out_of_reach(cluster, p)]
+        left = [p for p in left if not _was_left_by_dead_head(cluster, p)]
         assert not left, f"{left} outlive the run"
 
 

@@ -4,6 +4,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
+from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
 from tests.virtual.cluster import seed_offset
@@ -186,3 +187,12 @@ def test_a_joiner_that_dies_before_its_quorum_does_not_stall_a_long_training():
     cluster = play(1, Plan(Script(steps=step + 5, replicas=2, delays=delays), [strike])).cluster
     assert cluster.attempts() == [1, 2]
     assert len(cluster.events(Kind.COMMIT, 0, committed=False)) == 1
+
+
+def test_a_replica_that_has_rejoined_is_not_taken_for_its_dead_attempt():
+    strike = Strike("kill rank", "begins step 10", host="node1")
+    cluster = play(1, Plan(Script(steps=3 * STEPS, replicas=2), [strike])).cluster
+    rejoined = cluster.events(Kind.COMMIT, 1, attempt=2, committed=True)[0]
+    later = [event for event in cluster.events(Kind.COMMIT, 0) if event.data["step"] > rejoined.data["step"]]
+    assert later[-1].t - rejoined.t > REPORT_TIMEOUT
+    assert all(event.data["committed"] for event in later)

@@ -151,14 +151,7 @@ def model_unreported(judge, model, other):
     return bool(lost) and (are_gone or are_known_rivals) and not is_known
 
 
-def writer_returns(judge, model, other):
-    """A writer was out of reach for the outage timeout, so nobody could kill it. It then completes its write."""
-    writers = (attempt for attempt in judge.attempts.values() if attempt.state == other)
-    failures = (_failure_of(judge, writer) for writer in writers if _has_failed_by_fault(judge, writer))
-    return any(failure.data.get("age", 0.0) >= judge.cluster.spec.policy.outage_timeout - 0.1 for failure in failures)
-
-
-REPLACED_MODEL = model_unreported, writer_returns
+REPLACED_MODEL = (model_unreported,)
 
 # The run exits with code 0, and has no final model.
 

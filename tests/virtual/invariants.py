@@ -41,8 +41,11 @@ def _is_out_of_reach(cluster: Cluster, rank: Process) -> bool:
 
 def _was_left_by_dead_head(cluster: Cluster, rank: Process) -> bool:
     """A head has given up the rank's unreachable node, and has died before it could kill the job step."""
-    losses = cluster.events(Kind.AGENT_LOST, host=rank.host)
-    return any(loss.epoch < cluster.events(Kind.RUN_ENDED)[0].epoch for loss in losses)
+    starts = cluster.events(Kind.RANKS_STARTED, replica_of(rank), attempt=attempt_of(rank))
+    losses = cluster.events(Kind.AGENT_LOST, replica_of(rank), host=rank.host)
+    last_epoch = cluster.events(Kind.RUN_ENDED)[0].epoch
+    was_given_up = any(start.t < loss.t and loss.epoch < last_epoch for start in starts for loss in losses)
+    return was_given_up and any(host in cluster.network.dead for host in cluster.heads())
 
 
 def check_job_end(cluster: Cluster) -> None:

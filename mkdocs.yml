@@ -30,6 +30,7 @@ nav:
       - presets.md
       - replicas.md
       - titan.md
+      - meshes.md
       - submitting.md
       - checkpoints.md
       - monitoring.md

@@ -64,6 +64,7 @@ SPARE_CHECK = "SLURM_FT_SPARE_CHECK"
 NODE_RECORDS = "SLURM_FT_NODE_RECORDS"
 SHARE_RECORDS = "SLURM_FT_SHARE_RECORDS"
 BAD_NODES = "SLURM_FT_BAD_NODES"
+MAX_REQUEUES = "SLURM_FT_MAX_REQUEUES"
 SAVE_EVERY = "SLURM_FT_SAVE_EVERY"
 ON_EVENT = "SLURM_FT_ON_EVENT"
 IMAGE = "SLURM_FT_IMAGE"
@@ -73,11 +74,15 @@ OPTIONS = "SLURM_FT_OPTIONS"
 SIGNAL = "SLURM_FT_SIGNAL"
 SIGNALS_ALL = "SLURM_FT_SIGNALS_ALL"
 CHAIN = "SLURM_FT_CHAIN"
+FIRST_JOB = "SLURM_FT_FIRST_JOB"
+QUEUE_FOLDER = "SLURM_FT_QUEUE_FOLDER"
 TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
 STATE_INTERFACE = "SLURM_FT_STATE_INTERFACE"
 STATE_ADDRESS = "SLURM_FT_STATE_ADDRESS"
 MESH = "SLURM_FT_MESH"
+LOST_NODES = "SLURM_FT_LOST_NODES"
+MESH_ID = "SLURM_FT_MESH_ID"
 MESH_RANK = "SLURM_FT_MESH_RANK"
 LOG_LEVEL = "SLURM_FT_LOG_LEVEL"
 
@@ -141,6 +146,8 @@ VARIABLES = (
     Variable(CHECK, "check", "the checks that `slurm-ft check --hosts` runs on each node (JSON)"),
     Variable(HURRY, "check", "set if training is waiting for the health check, which should skip tests over 5 s"),
     Variable(MESH_RANK, "mesh", "1 while a mesh process runs as a rank, which has no controller to ask"),
+    Variable(LOST_NODES, "submit", "the nodes on which a launched program has run before in this job"),
+    Variable(MESH_ID, "launcher", "tells the training meshes of a job apart"),
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
     Variable(PRESET, "agent", "the run's preset, with the options that apply to it (JSON), or empty"),
@@ -215,6 +222,8 @@ VARIABLES = (
     Variable(ROOT, "module", "the install prefix; its etc/slurm-ft/config.toml is the site file, if present"),
     Variable(LINES, "submit", "the `# SLURM_FT` lines of a script, for the `slurm-ft run` in it"),
     Variable(CHAIN, "submit", "the number of this job in its chain, from 1"),
+    Variable(FIRST_JOB, "submit", "in the later jobs of a script's chain, the ID of the first"),
+    Variable(QUEUE_FOLDER, "submit", "the folder that represents a script's run until its job starts"),
     Variable(OPTIONS, "submit", "options of `slurm-ft submit SCRIPT`; they override those of the `slurm-ft run` in it"),
     Variable(SIGNAL, "submit", "the job's --signal, by which Slurm warns it of its time limit"),
 )

@@ -1,5 +1,6 @@
 """Settings that all tests share. Helpers are in `tests.waiting` and `tests.world`."""
 
+import hashlib
 import os
 
 import hypothesis
@@ -26,6 +27,13 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
 # No deadline, because a loaded machine is slow. No randomness, so that failures are reproducible.
 hypothesis.settings.register_profile("slurm-ft", deadline=None, max_examples=50, derandomize=True)
 hypothesis.settings.load_profile("slurm-ft")
+
+
+@pytest.fixture(autouse=True)
+def own_job_records(tmp_path_factory, request):
+    """The clusters of the tests all count their jobs from 1, and must leave nothing in the home directory."""
+    name = hashlib.sha256(request.node.nodeid.encode()).hexdigest()[:12]
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.getbasetemp() / "state" / name)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -44,6 +44,7 @@ SECTIONS = (
         (
             "observe.status.RunStatus",
             "observe.status.ReplicaRow",
+            "observe.status.JobRow",
             "observe.report.Report",
             "observe.transfers.Transfer",
             "observe.incidents.Incident",

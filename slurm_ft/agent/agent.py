@@ -20,6 +20,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from slurm_ft import env
 from slurm_ft.agent import health_check, stacks
@@ -33,6 +34,7 @@ from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.layout_reports import LayoutReports
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
+from slurm_ft.agent.mesh_relay import run_relay
 from slurm_ft.agent.network import free_port
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
@@ -49,7 +51,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.gpu_visibility import bus_ids
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
-from slurm_ft.node.rank_command import needs_launcher_hook
+from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
@@ -71,6 +73,7 @@ from slurm_ft.wire.protocol import (
     Packet,
     Start,
 )
+from slurm_ft.wire.rank_packets import MeshStop
 from slurm_ft.wire.state_network import select_network
 
 PROGRESS_INTERVAL = 0.25
@@ -121,6 +124,7 @@ class Agent:
         self._has_donor = False  # as of the controller's last reply
         self._orphaned = False
         self._time_limit_warned = False
+        self._mesh_stop: tuple[str, int] | None = None
         self._sigterm = SigtermHold(link.request_heartbeat, partial(self._on_signal, signal.SIGTERM))
         self._outlived_sigterm: set[int] = set()  # the ranks that have left it to the agent
 
@@ -176,6 +180,8 @@ class Agent:
             self._ranks.has_own_sigterm = lambda rank: self._sigterm.is_preempted and rank not in self._outlived_sigterm
         healthy, _ = await asyncio.gather(self._check_new_node(), self._prepare_node())
         if healthy:
+            if is_mesh_worker(self._spec.replica.command):
+                self._spawn(run_relay(self._paths, self._global_index, self._socket.name))
             self._send_hello()
             self._spawn(self._receive_loop())
             self._spawn(self._heartbeat_loop())
@@ -289,7 +295,7 @@ class Agent:
             await attempt.report_exit(rank_exit)
 
     def _on_packet(self, rank: int, packet: Packet) -> None:
-        """The layout and the keeper outlast an attempt. All other packets concern only the current one."""
+        """The layout, the keeper and a stop outlast an attempt. All other packets concern only the current one."""
         if packet.get("type") == "replica_use":
             self._layout.handle_packet(packet)
         elif packet.get("type") == "keeper" and packet.get("handed_over"):
@@ -300,6 +306,10 @@ class Agent:
             self._socket.send(rank, {"type": "donor", "exists": self._has_donor})
         elif packet.get("type") == "sigterm":
             self._on_rank_sigterm(rank)
+        elif packet.get("type") == "mesh_stop":
+            stop = cast(MeshStop, packet)
+            self._mesh_stop = stop["why"], stop["code"]
+            self._link.request_heartbeat()
         else:
             self._attempt.on_packet(rank, packet)
 
@@ -399,6 +409,8 @@ class Agent:
         self._attempt.add_status(heartbeat)
         if self._sigterm.is_waiting:
             heartbeat["sigterm"] = True
+        if self._mesh_stop:
+            heartbeat["mesh_stop"] = self._mesh_stop
         if self._keeper.wanted:
             heartbeat["keeper"] = True
         if self._keeper.take_handover():
@@ -567,6 +579,7 @@ class Agent:
             is_starting=lambda: attempt is self._attempt and not attempt.aggregator.is_past_startup,
             has_trained=lambda: attempt.aggregator.trained,
             show_stacks=lambda: self._socket.broadcast({"type": "show_stacks"}),
+            is_between_trainings=lambda: attempt.is_between_trainings,
         )
         self._spawn(attempt.startup.run())
 

@@ -21,6 +21,7 @@ from slurm_ft.agent.startup import StartupWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
+from slurm_ft.node.rank_command import is_mesh_worker
 from slurm_ft.wire import rank_packets
 from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet
 
@@ -77,6 +78,8 @@ class Attempt:
         )
         self.startup: StartupWatch | None = None
         self._link_down_until = -math.inf
+        self._serves_mesh = is_mesh_worker(spec.replica.command)  # until its client closes the mesh
+        self._waiting_for_calls: set[int] = set()
         self.set_ranks_per_host(spec.replica.ranks_per_host)
 
     @property
@@ -87,6 +90,11 @@ class Attempt:
     def needs_snapshot(self) -> bool:
         """Whether a stop must request a snapshot. Ranks that write a just-in-time checkpoint need none."""
         return self.pauses.serves_stops and not self.jit.state
+
+    @property
+    def is_between_trainings(self) -> bool:
+        """Whether all ranks are workers of a mesh that are outside of `as_rank`."""
+        return len(self._waiting_for_calls) == len(self._local_ranks)
 
     def set_ranks_per_host(self, count: int) -> None:
         """Numbers this node's ranks. A launcher may do that again, with ranks that have not registered yet."""
@@ -121,6 +129,10 @@ class Attempt:
         elif kind == "rehearsal":
             self.aggregator.flush(last=True)
             self._link.report(self.exits.rehearsal(rank, self.first_rank, str(packet.get("why"))))
+        elif kind == "mesh_worker":
+            self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
+        elif kind == "mesh_request":
+            self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
         elif kind == "resume_arguments":
             self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":
@@ -134,6 +146,32 @@ class Attempt:
             self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
         if kind in URGENT_PACKETS:
             self._link.request_heartbeat()
+
+    def _on_mesh_worker(self, rank: int, packet: rank_packets.MeshWorker) -> None:
+        if packet["state"] == "training":
+            self._waiting_for_calls.discard(rank)
+            return
+        self._waiting_for_calls.add(rank)
+        if packet["state"] == "finished":
+            if self.is_between_trainings:
+                self.checkpoints.close()
+            self.aggregator.flush(last=True)
+            self._link.report({"type": "rank_done", "attempt": self.number, "rank": rank, "serves": True})
+
+    def _on_mesh_request(self, packet: rank_packets.MeshRequest) -> None:
+        if packet["attempt"] != self.number:
+            return
+        if packet["request"] == "close":
+            self._serves_mesh = False
+            return
+        if error := packet["error"]:
+            rank_exit = Exit(error["rank"], EXIT_FAILED, time.monotonic())
+            report = self.exits.failure(rank_exit, self.first_rank, traceback=error["traceback"])
+            report["what"] = error["what"]
+        else:
+            report = self.exits.rehearsal(self.first_rank, self.first_rank, "restarted on request")
+            report["requested"] = True
+        self._link.report(report)
 
     def on_exit(self, rank_exit: Exit) -> Exit:
         """Reports all that the rank has said, which must precede its exit in the event log. Returns the exit to
@@ -158,7 +196,10 @@ class Attempt:
                 ranks.died_behind_wrapper(rank)
 
     async def report_exit(self, rank_exit: Exit) -> None:
-        self._link.report(await self.exits.describe(rank_exit, self.first_rank))
+        if rank_exit.code == 0 and self._serves_mesh:
+            self._link.report(self.exits.failure(rank_exit, self.first_rank, "its mesh is still open"))
+        else:
+            self._link.report(await self.exits.describe(rank_exit, self.first_rank))
 
     def add_status(self, heartbeat: Heartbeat) -> None:
         if savers := self.checkpoints.savers:
@@ -169,4 +210,6 @@ class Attempt:
             heartbeat["protection"] = self.protection.descriptions
         if self.startup is not None and self.startup.status:
             heartbeat["startup"] = self.startup.status
+        if self.is_between_trainings:
+            heartbeat["between_trainings"] = True
         self.pauses.add_status(heartbeat)  # reads "jit"

@@ -11,7 +11,6 @@ from typing import cast
 from slurm_ft.agent.outbox import Outbox
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.storage import retry
 from slurm_ft.wire.channel import AgentClient
 from slurm_ft.wire.peer_stream import address_towards
 from slurm_ft.wire.protocol import AgentIdentity, AgentMessage, Command, Heartbeat, Progress, Report
@@ -30,7 +29,6 @@ class ControllerLink:
     """
 
     def __init__(self, paths: RunPaths, identity: AgentIdentity, label_reports: bool) -> None:
-        self._paths = paths
         self._index = identity["index"]
         self._label_reports = label_reports
         name = f"{identity['replica']}.{identity['index']}.{identity['step']}.{os.getpid()}"
@@ -52,12 +50,12 @@ class ControllerLink:
         return max(0.0, time.monotonic() - self._last_received - expected)
 
     def address(self) -> str:
-        """Returns this node's address on the route to the controller, cached in case the run folder is unavailable."""
+        """Returns this node's address on the route to the controller, or the last one if there is no route."""
         try:
-            self._last_address = address_towards(self._paths.endpoint.read_text())
+            self._last_address = address_towards(self._client.endpoint)
         except OSError:
             if not self._last_address:
-                self._last_address = address_towards(retry(self._paths.endpoint.read_text))
+                raise
         return self._last_address
 
     def send(self, message: AgentMessage) -> None:
@@ -111,8 +109,7 @@ class ControllerLink:
 
     def redial(self) -> None:
         """Follows the controller if it has published another address."""
-        with contextlib.suppress(OSError):  # the run folder may be unavailable too
-            self._client.dial()
+        self._client.dial()
 
     def close(self, exit_code: int) -> None:
         self.outbox.flush()  # the commits since the last heartbeat

@@ -6,10 +6,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from slurm_ft.run_folder import linked_files
 from slurm_ft.util.aio import wait_for
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 
@@ -36,6 +39,7 @@ class LighthouseProxy:
 
     def __init__(self, address_file: Path) -> None:
         self._address_file = address_file
+        self._read_address = partial(linked_files.read, address_file)
         self._server: asyncio.Server | None = None
         self._files = IOThread("lighthouse")
         self._last_address = ""
@@ -46,9 +50,9 @@ class LighthouseProxy:
 
     async def start(self) -> str:
         """Starts listening. Returns the URL for the ranks, or '' if the run has no Lighthouse."""
-        if not retry(self._address_file.exists):
+        if not retry(refreshed(self._address_file).exists):
             return ""
-        self._last_address = retry(self._address_file.read_text).strip()
+        self._last_address = retry(self._read_address).strip()
         self._server = await asyncio.start_server(self._forward, "127.0.0.1", 0)
         return f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
@@ -76,7 +80,7 @@ class LighthouseProxy:
     async def _address(self) -> str:
         with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ADDRESS_READ_TIMEOUT:
-                self._last_address = await wait_for(self._files.do(self._address_file.read_text), ADDRESS_READ_TIMEOUT)
+                self._last_address = await wait_for(self._files.do(self._read_address), ADDRESS_READ_TIMEOUT)
         return self._last_address.strip()
 
     async def _connect(self, timeout: float = CONNECT_TIMEOUT) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -17,8 +17,10 @@ import sys
 from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.deputy import deputize
 from slurm_ft.agent.standby import stand_by
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.util import log_level
+from slurm_ft.util.coherence import reserve_for_writing
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.wire.protocol import DEPUTY_PREFIX
 
@@ -29,6 +31,7 @@ async def _main(arguments: argparse.Namespace) -> int:
     if host not in hosts:
         print(f"slurm-ft agent: this node ({host}) is not in --hosts={arguments.hosts}", file=sys.stderr)
         return 2
+    reserve_for_writing(RunPaths(arguments.run_dir).events)  # the next head may be on this node
     if arguments.replica is not None:
         return await Agent(arguments.run_dir, arguments.replica, arguments.step, hosts, host).run()
     if arguments.standby.startswith(DEPUTY_PREFIX):

@@ -7,7 +7,6 @@ that a replica that loses a node does not have to wait for those imports.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import time
 
@@ -47,8 +46,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
     last_sent = float("-inf")
     while time.monotonic() - last_received < spec.policy.orphan_timeout:
         if time.monotonic() - last_sent >= READY_INTERVAL:
-            with contextlib.suppress(OSError):
-                client.dial()  # the controller may have moved
+            client.dial()  # the controller may have moved
             client.send({"type": "ready", "host": host, "number": standby_id})
             last_sent = time.monotonic()
         try:

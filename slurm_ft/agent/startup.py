@@ -72,6 +72,7 @@ class StartupWatch:
         is_starting: Returns whether the attempt still runs, and may still count as starting to the controller.
         has_trained: Returns whether it has made a step. Then it can still get stuck, but its start is not slow.
         show_stacks: Makes the ranks write their stacks to their logs.
+        is_between_trainings: Returns whether the ranks belong to a mesh, and have not been told to train.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class StartupWatch:
         is_starting: Callable[[], bool],
         has_trained: Callable[[], bool],
         show_stacks: Callable[[], None],
+        is_between_trainings: Callable[[], bool] = lambda: False,
     ) -> None:
         self._timeout = timeout
         self._interval = min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
@@ -88,6 +90,7 @@ class StartupWatch:
         self._is_starting = is_starting
         self._has_trained = has_trained
         self._show_stacks = show_stacks
+        self._is_between_trainings = is_between_trainings
         self.status: Startup | None = None
 
     async def run(self) -> None:
@@ -101,6 +104,10 @@ class StartupWatch:
                 await asyncio.sleep(self._interval)
                 if not self._is_starting():
                     break
+                if self._is_between_trainings():
+                    elapsed = 0.0
+                    idle = 0.0
+                    continue
                 elapsed += self._interval
                 current = await proc.do(partial(sample, self._pids()))
                 is_idle = previous is not None and not has_worked(previous, current)

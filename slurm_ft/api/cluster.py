@@ -146,9 +146,12 @@ class Cluster:
         return jobs.allocate(request, partition, print_status)
 
     def launch(self, function: Callable[..., Any], *args: Any, nodes: int, name: str = "mesh") -> submitit.Job[Any]:
-        """Submits a job that calls `function(allocation, *args)` once, on its first node, and returns immediately.
+        """Submits a job that calls `function(allocation, *args)` on its first node, and returns immediately.
 
         Unlike with `allocate`, the job does not depend on this process. It ends when the function does.
+
+        With `Cluster(requeue=True)`, the function is called again after a requeue or the loss of its node, and its
+        training meshes continue their runs. Otherwise it is called once.
 
         Args:
             function: The meshes' client. It is serialized with cloudpickle.
@@ -166,26 +169,29 @@ class Cluster:
         """
         from slurm_ft.mesh import jobs  # most programs use no mesh
 
-        client = jobs.RunClient(function, args, str(self._runs.absolute()))
+        is_repeatable = self._options.get("requeue") is True
+        client = jobs.RunClient(function, args, str(self._runs.absolute()), is_repeatable=is_repeatable)
         if self.kind == "local":
             return jobs.launch_locally(client, nodes)
-        return jobs.launch(self._mesh_request(nodes, name), client)
+        return jobs.launch(self._mesh_request(nodes, name, is_repeatable), client)
 
     def _check_shared(self, folder: Path, nodes: int | None) -> None:
         if not self._shared:
             hint = "pass Cluster(runs=...) a directory on a shared file system, or shared=True if this one is shared"
             slurm_job.check_shared(folder, nodes, hint)
 
-    def _mesh_request(self, nodes: int, name: str) -> slurm_job.JobRequest:
+    def _mesh_request(self, nodes: int, name: str, is_repeatable: bool = False) -> slurm_job.JobRequest:
         if nodes < 1:
             raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
         self._check_shared(self._runs, None)
         request = self._job_request(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), None)
-        request = replace(request, options=(*request.options, "--no-requeue"))  # a mesh cannot continue in another job
+        if not is_repeatable:
+            request = replace(request, options=(*request.options, "--no-requeue"))
         return slurm_job.avoiding_bad_nodes(request)
 
     def _job_request(self, spec: RunSpec, folder: str | None) -> slurm_job.JobRequest:
         settings = config.settings(os.environ, Path.cwd())
+        spec = replace(spec, policy=settings.with_max_requeues(spec.policy))
         spec = replace(spec, host=settings.with_node_records(spec.host, os.environ)).validate()
         defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
         named, flags = _sbatch_options({**defaults, **self._options})

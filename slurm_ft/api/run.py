@@ -19,7 +19,8 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import liveness, logs, report, runs, status
 from slurm_ft.observe.job_failure import diagnose
-from slurm_ft.observe.jobs import JobWatch
+from slurm_ft.observe.jobs import JobWatch, whole_run
+from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.summary import exit_summary
@@ -190,7 +191,8 @@ class Run:
         Raises:
             RunFolderError: The run folder is not writable.
         """
-        control.stop(self.paths)
+        own_job = [self._job_id] if self._job_id.isdigit() else []
+        control.stop(self.paths, [*own_job, *control.jobs_to_stop(self.paths, self.status())])
 
     def replace(self, node: str, *, force: bool = False, wait: bool = True) -> dict[str, str]:
         """Moves a node's ranks to a spare node at a step boundary, without losing an update.
@@ -224,13 +226,14 @@ class Run:
             TryAgain: Slurm did not respond.
             UsageError: The run is on Kubernetes, or is a local run on another machine.
         """
-        run_status = control.await_settled(self.paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
+        run_status = control.await_settled(self.paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT), self._cluster)
         code = None if liveness.is_held(self.paths, time.time()) else self.exit_code
         if self._since and self._job_id:  # state.json may still describe an earlier job
-            run_status = replace(run_status, job_id=self._job_id)
-        if code is not None and not control.pending_job(self.paths, run_status, self._cluster):
+            queued = None if code is None else run_status.queued
+            run_status = replace(run_status, job_id=self._job_id, queued=queued)
+        if code is not None and not control.pending_job(self.paths, run_status):
             return f"the run already ended with exit code {code}"
-        return control.cancel(self.paths, control.plan_cancel(self.paths, run_status), self._cluster)
+        return control.cancel(self.paths, control.plan_cancel(self.paths, run_status, self._cluster), self._cluster)
 
     def _poll(self) -> Iterator[tuple[list[Event], int | None]]:
         """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""
@@ -264,7 +267,7 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Renders the `slurm-ft status` table in a notebook."""
-        run_status = self.status()
+        run_status = whole_run(self.paths, self.status(), ledger_of(self.paths), self._cluster)
         now = time.time()
         headline = status.headline(run_status, now, self._alive(run_status))
         names = status.COLUMNS

@@ -91,7 +91,7 @@ class LazyGroup(click.Group):
 
 EPILOG = """\b
 Examples:
-  slurm-ft submit --cluster local --replicas 4 -- python train.py
+  slurm-ft submit --cluster local -- python train.py
   slurm-ft status --follow
 """
 

@@ -10,7 +10,7 @@ from slurm_ft.cli import common
 from slurm_ft.observe import explain, liveness, runs, status, story
 from slurm_ft.observe import policy as policy_view
 from slurm_ft.observe.explain import unhealthy_node_lines
-from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.jobs import describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
 
 
@@ -30,9 +30,10 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
     reading = runs.read(paths, now)
     ledger = ledger_of(paths)
     policy, warning = runs.policy_of(paths)
-    common.warn(*reading.warnings, warning)
-    run_status = status.select(reading.status, replicas)
-    alive = liveness.is_alive(paths, reading.status, now)
+    whole = whole_run(paths, reading.status, ledger)
+    common.warn(*reading.warnings, "" if whole.queued else warning)  # a script's job writes run.json when it starts
+    run_status = status.select(whole, replicas)
+    alive = liveness.is_alive(paths, whole, now)
     moment = run_status.t if alive is False and run_status.t is not None else now  # a dead run's clock stops
     explained = explain.explain(run_status, ledger, moment, policy, alive)
     used = policy_view.features_of_run(paths, ledger)
@@ -48,10 +49,9 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
             }
         )
         return
-    click.echo(status.headline(reading.status, now, alive))
-    queue = "" if run_status.started is not None else describe_job(paths, run_status)
-    shown = explain.lines(explained, reading.status, ledger, alive, queue)
-    shown += unhealthy_node_lines(ledger.state.unhealthy_nodes, reading.status.cluster)
+    click.echo(status.headline(whole, now, alive))
+    shown = explain.lines(explained, whole, ledger, alive, describe_job(paths, whole))
+    shown += unhealthy_node_lines(ledger.state.unhealthy_nodes, whole.cluster)
     shown += explain.lost_host_lines(ledger.state, run_status.ended is None and not ledger.state.is_mesh)
     if not ledger.state.is_mesh:  # it has no use for most of the options
         shown += ["", *policy_view.lines(policy, ledger, used)] if with_policy else []

@@ -9,7 +9,8 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.errors import RunFolderError
-from slurm_ft.observe import listing
+from slurm_ft.observe import listing, runs
+from slurm_ft.observe.status import describe_queue
 
 
 @common.command("list", examples=("slurm-ft list", "slurm-ft list --runs /shared/runs --json"))
@@ -20,21 +21,24 @@ def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
     """List runs, newest first.
 
     STATE includes the exit code of a finished run. DEAD means that the run's controller died without recording an end.
-    WAITING means that its job has not started.
+    QUEUED means that a job for it is in Slurm's queue, and WAITING that its job has not started it.
+    NEVER_RAN means that its job was cancelled or failed before that.
     """
     folder = Path(runs_folder)
     now = time.time()
     if not folder.is_dir():
-        raise RunFolderError(
-            f"there is no directory `{folder}`", "pass the parent directory of the run folders with --runs"
-        )
+        hint = runs.hint_for_elsewhere() or "pass the parent directory of the run folders with --runs"
+        raise RunFolderError(f"there is no directory `{folder}`", hint)
     entries = listing.entries(folder, now)
     common.warn(*(warning for entry in entries for warning in entry.warnings))
+    common.warn(*{describe_queue(entry.status) for entry in entries if entry.status.queue_error})
     if as_json:
         common.print_json(listing.to_json(entries, now))
         return
     if not entries:
         common.print_message(f"there are no runs in `{folder}`")
+        if hint := runs.hint_for_elsewhere():
+            common.print_message(f"hint: {hint}")
         return
     for line in listing.lines(entries, now, not noheader):
         click.echo(line)

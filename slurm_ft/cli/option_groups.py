@@ -45,6 +45,7 @@ GROUPS = {
         "--pin-files",
         "--jit-dir",
         "--requeue",
+        "--max-requeues",
         "--chain",
         "--force-resume",
     ),

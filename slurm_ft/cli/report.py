@@ -97,7 +97,7 @@ def _write_page(paths: RunPaths, file: Path) -> None:
 
 
 def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
-    reports = [report.of_run(run_paths) for run_paths in paths]
+    reports = [report.of_run(run_paths, queries_slurm=True) for run_paths in paths]
     now = time.time()
     alive = [
         liveness.is_alive(run_paths, computed.status, now) for run_paths, computed in zip(paths, reports, strict=True)
@@ -110,7 +110,7 @@ def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
 
 
 def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
-    computed = report.of_run(paths)
+    computed = report.of_run(paths, queries_slurm=True)
     alive = liveness.is_alive(paths, computed.status, time.time())
     common.warn("" if computed.sessions else f"`{paths.events}` has no events yet: the run has not started")
     accounts = None

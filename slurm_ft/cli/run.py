@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,19 +32,19 @@ from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
+from slurm_ft.submit import misplaced_runs, queue_folder, stages
 from slurm_ft.submit.batch_step import (
     cancel_job_if_stopped,
-    folder_in_job,
     is_secondary_task,
     job_warnings,
-    mark_skipped,
     wait_for_first_task,
 )
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.layout import with_recorded_layout
+from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
-from slurm_ft.submit.program_checks import check_here
+from slurm_ft.submit.program_checks import check_dashes, check_here
 from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
 from slurm_ft.submit.scripts.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
@@ -106,6 +107,7 @@ def run_command(**options: Any) -> None:
             f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
             "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
         )
+    check_dashes(options["command"][:1], "the command line")
     is_plain_job = env.LINES not in os.environ  # `slurm-ft submit` has neither read nor checked its script
     script = fetch_job_script(os.environ) if is_plain_job else None
     os.environ.update(variables_for(script) if is_plain_job else {})
@@ -125,8 +127,12 @@ def run_command(**options: Any) -> None:
     if in_job:
         check_gpus(location, os.environ)
     job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
-    root = naming.expand(options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}"), job_id, os.environ)
-    paths = folder_in_job(root, spec, location.job_id) if in_job else RunPaths(root)
+    default = runs / f"{spec.name}-{os.environ.get(env.FIRST_JOB, location.job_id)}"
+    root = naming.expand(options["run_dir"] or str(default), job_id, os.environ)
+    stage = _stage_in_job(root, spec, options) if "SLURM_JOB_ID" in os.environ else None
+    root = stage.own.root if stage else root
+    is_named = bool(options["run_dir"])
+    paths, folder_warning = folder_in_job(root, spec, location.job_id, is_named) if in_job else (RunPaths(root), "")
     spec = with_recorded_layout(spec, paths)
     if options["dry_run"]:
         click.echo(dry_run(paths, spec, location))
@@ -134,18 +140,41 @@ def run_command(**options: Any) -> None:
     if in_job and is_secondary_task(os.environ):
         wait_for_first_task(paths.lease)
         return
+    warn(folder_warning)
+    if stage:
+        paths.create()
+        queue_folder.hand_over(paths, os.environ)
+        stage.record(paths, os.environ)
     if not paths.spec.exists():
-        if paths.root != RunPaths(root).root:
-            click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
-        elif not options["run_dir"]:
-            warn_if_name_reused(runs, spec.name)
+        _announce_new_run(paths, root, spec.name, options)
     if backend_of(spec.cluster).can_requeue and (skip := skip_reason(paths, os.environ)):
         mark_skipped(paths, location.job_id)
         click.echo(skip.message, err=True)
         sys.exit(skip.code)
     if in_job and is_plain_job:
         warn(*plain_job_warnings(script, len(location.hosts), spec.policy, os.environ))
+    if stage and not stage.may_requeue:
+        spec = replace(spec, policy=replace(spec.policy, requeue=False))
     sys.exit(_supervise(paths, spec, location, options))
+
+
+def _announce_new_run(paths: RunPaths, root: str, name: str, options: dict[str, Any]) -> None:
+    """Names an earlier run that the user may have meant to continue. The command has asked for the folder `root`."""
+    if paths.root != RunPaths(root).root:
+        click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
+    elif not options["run_dir"]:
+        warn_if_name_reused(Path(options["runs"]), name)
+    elif not naming.is_fixed(queued := os.environ.get(env.QUEUE_FOLDER, "")):
+        warn_if_name_reused(Path(queued).parent, name)  # earlier releases have put the script's runs there
+
+
+def _stage_in_job(root: str, spec: RunSpec, options: dict[str, Any]) -> stages.StageChoice:
+    """Returns the stage of a command that asks for the folder `root`, and warns if it continues a run elsewhere."""
+    root, warning = misplaced_runs.adopt(root, spec, os.environ, options["dry_run"])
+    stage = stages.choose(root, options["run_dir"] or "", spec, os.environ)
+    if not is_secondary_task(os.environ):
+        warn(warning, stage.warning)
+    return stage
 
 
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:

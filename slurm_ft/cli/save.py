@@ -10,6 +10,8 @@ from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.errors import RunFailed
 from slurm_ft.observe import liveness, runs
+from slurm_ft.observe.jobs import whole_run
+from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.run_folder.event_log import Follower
 
 
@@ -29,7 +31,11 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         click.echo(f"touch {paths.save}")
         return
     now = time.time()
-    status = runs.read(paths, now).status
+    status = whole_run(paths, runs.read(paths, now).status, ledger_of(paths))
+    if status.queued and not status.queued.state.state.running:
+        raise RunFailed(f"run {paths.root.name} is queued", "only an active run can save a checkpoint")
+    if status.never_ran:
+        raise RunFailed(f"run {paths.root.name} never started, and its job has ended", "submit it again")
     if status.ended is not None:
         raise RunFailed(
             f"run {paths.root.name} has ended, with exit code {status.ended}",

@@ -125,6 +125,8 @@ spec_options = common.options(
                       "[default: the run folder]"),
     click.option("--requeue/--no-requeue", default=True, show_default=True,
                  help="Requeue the job and resume after its time limit, a preemption or the loss of nodes."),
+    click.option("--max-requeues", type=click.IntRange(min=0), metavar="N",
+                 help="Requeue the job at most N times.  [default: while the run makes progress]"),
     click.option("--zygote/--no-zygote", default=True, show_default=True,
                  help="Fork ranks from a process with preloaded imports, for faster restarts."),
     click.option("--standby", type=click.Choice(STANDBY), default="spares", show_default=True,
@@ -169,7 +171,7 @@ spec_options = common.options(
 """Adds the options that `make_spec` reads."""
 
 HOST_SETTINGS = ("health_check", "gpu_cpus", "stage")
-SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every", "state_interface")
+SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every", "state_interface", "max_requeues")
 """The settings that provide defaults for these options."""
 
 
@@ -214,6 +216,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
         save_every=options["save_every"],
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
+        max_requeues=_DEFAULTS.max_requeues if options["max_requeues"] is None else options["max_requeues"],
         require_protection=options["require_protection"],
     )
     return RunSpec(

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.errors import RunFailed
+from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs, status, story, text, training
-from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.jobs import JobWatch, array_id_of, describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import cluster_of
 
 HISTORY = 10
+QUEUE_POLL_SECONDS = 1.0
 
 
 @common.command(
@@ -48,6 +53,7 @@ def status_command(
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
     if following:
+        status.select(runs.read(paths, time.time()).status, replicas)  # an unknown job ID must not follow another run
         ctx.exit(_follow(paths, verbose))
     _print(paths, replicas, columns, noheader, as_json)
 
@@ -63,24 +69,58 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
             click.echo(line)
         return
     ledger = ledger_of(paths)
-    summary = training.summarize(ledger, reading.status, alive)
+    whole = whole_run(paths, reading.status, ledger)
+    summary = training.summarize(ledger, whole, alive)
     if as_json:
         details = {"training": training.to_json(summary), "last_failure": story.last_failure_json(ledger)}
-        common.print_json(status.to_json(run_status, now, alive, str(paths.root)) | details)
+        common.print_json(status.to_json(status.select(whole, replicas), now, alive, str(paths.root)) | details)
         return
-    shown = text.pick(status.COLUMNS, columns) if columns else status.columns_for(reading.status, status.COLUMNS)
-    table = status.table(run_status.replicas, now, shown)
-    top = status.headline(reading.status, now, alive)
-    click.echo(text.paint(top, status.color(run_status.state(alive)), common.use_color()))
-    if queue := "" if run_status.started is not None else describe_job(paths, run_status):
-        click.echo(f"the run has not started: {queue}")
-    lines = [*training.lines(summary), *story.outcome_lines(reading.status, ledger), *story.last_failure_lines(ledger)]
-    for line in (*lines, *status.note_lines(reading.status), *table):
+    shown = text.pick(status.COLUMNS, columns) if columns else status.columns_for(whole, status.COLUMNS)
+    if columns or replicas:
+        table = status.table(run_status.replicas, now, shown)
+    else:  # while the run is queued, the states at the end of its last job would read as its own
+        table = [] if whole.queued else status.table(status.shown_rows(whole, alive), now, shown)
+        table += status.job_lines(whole)
+    top = status.headline(whole, now, alive)
+    click.echo(text.paint(top, status.color(status.shown_state(whole, alive)), common.use_color()))
+    if job := describe_job(paths, whole):
+        click.echo(f"the run has not started: {job}")
+    lines = [
+        *training.lines(summary),
+        *story.outcome_lines(whole, ledger.end_reason),
+        *story.last_failure_lines(ledger),
+    ]
+    for line in (*lines, *status.note_lines(whole), *table):
         click.echo(line)
+
+
+def _await_submission(paths: RunPaths) -> int:
+    """Waits for a newly submitted job to start the run. Returns where its events begin, or 0 without such a job."""
+    current = whole_run(paths, runs.read(paths, time.time()).status, ledger_of(paths))
+    if current.never_ran:
+        raise RunFailed(f"run {paths.root.name} never started, and its job has ended", "submit it again")
+    continuations = [current.job_id, *links_after(paths, current.job_id)] if current.started else []
+    if current.queued is None or current.queued.job_id in continuations:
+        return 0
+    job = current.queued.job_id
+    gone = JobWatch(paths, job, common.print_message, cluster=cluster_of(os.environ))
+    while True:
+        has_ended = gone()
+        current = runs.read(paths, time.time()).status
+        array = array_id_of(paths, current.job_id).partition("_")[0]
+        is_local = current.cluster == "local"
+        if current.started and (is_local or job in (current.job_id, array)):
+            start = liveness.session_start(paths, 0, job if is_local else current.job_id)
+            if start is not None:
+                return start
+        if has_ended:
+            raise RunFailed(f"job {job} has ended without starting the run", "unless it was cancelled, see its log")
+        time.sleep(QUEUE_POLL_SECONDS)
 
 
 def _follow(paths: RunPaths, verbose: bool) -> int:
     """Follows the run and returns its exit code, or 1 if its controller died."""
+    since = _await_submission(paths)
     policy, _ = runs.policy_of(paths)
     code = follow(
         paths,
@@ -89,8 +129,12 @@ def _follow(paths: RunPaths, verbose: bool) -> int:
         liveness.AbandonedCheck(paths),
         history=HISTORY,
         policy=policy,
+        since=since,
         verbose=verbose,
     )
+    whole = whole_run(paths, runs.read(paths, time.time()).status, ledger_of(paths))
+    if whole.queued:
+        common.print_message(status.describe_queue(whole))
     if code is None:
         common.print_message(f"the run in `{paths.root}` has no live controller and did not end cleanly")
         return 1

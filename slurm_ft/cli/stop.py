@@ -10,7 +10,7 @@ from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.errors import RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
-from slurm_ft.observe.jobs import was_cancelled
+from slurm_ft.observe.jobs import job_of, other_jobs, was_cancelled
 from slurm_ft.observe.text import exit_meaning
 
 
@@ -22,29 +22,39 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     """Stop a run gracefully: ranks save a checkpoint if they support it, then receive SIGTERM.
 
     Waits while the ranks make progress toward the checkpoint, and says whether it was saved. `slurm-ft cancel` ends the
-    wait.
+    wait. The run's queued jobs have nothing to save, so they are cancelled.
 
-    Anyone with write access to the run folder can do the same with `touch stop` there.
+    Anyone with write access to the run folder can stop a running job with `touch stop` there.
     """
     paths = runs.find(run, runs_folder)
+    status = control.await_settled(paths, control.Deadline(0.0 if dry_run else control.SETTLE_TIMEOUT))
+    is_queued = status.queued is not None and not status.queued.state.state.running
+    others = () if is_queued else other_jobs(paths, status, control.pending_job(paths, status) or job_of(paths, status))
+    if others:  # they would start the run again
+        plan = control.Cancellation(others)
+        click.echo(plan if dry_run else control.cancel(paths, plan), err=not dry_run)
     if dry_run:
-        click.echo(f"touch {paths.stop}")
+        click.echo(control.plan_cancel(paths, status) if is_queued else f"touch {paths.stop}")
         return
-    status = control.await_settled(paths, control.Deadline(control.SETTLE_TIMEOUT))
-    pending_job = control.pending_job(paths, status)
-    if pending_job:
-        control.stop(paths)
-        common.print_message(
-            f"run {paths.root.name} is pending as job {pending_job} and will stop when that job starts;"
-            " `slurm-ft cancel` takes the job out of the queue"
-        )
+    if is_queued:
+        result = control.cancel(paths, control.plan_cancel(paths, status))
+        common.print_message(f"run {paths.root.name} was queued: {result}")
+        return
+    jobs = control.jobs_to_stop(paths, status)
+    if status.started is not None and (pending_job := control.pending_job(paths, status)):
+        control.stop(paths, jobs)
+        common.print_message(f"run {paths.root.name} will stop as soon as job {pending_job} starts it")
         return
     if status.ended is not None:
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         return
+    if status.never_ran:
+        what = "was cancelled" if was_cancelled(paths, status) else "lost its job"
+        common.print_message(f"run {paths.root.name} {what} before it started")
+        return
     if status.started is not None and liveness.is_alive(paths, status, time.time()) is False:
         raise RunFailed(f"run {paths.root.name} has no live controller", "there is nothing to stop")
-    control.stop(paths)
+    control.stop(paths, jobs)
     common.print_message(f"requested a stop of run {paths.root.name}")
     if no_wait:
         return

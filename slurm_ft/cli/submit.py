@@ -34,10 +34,10 @@ from slurm_ft.settings import config
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import arrays, local_run, slurm_job
-from slurm_ft.submit.chain import record_chain, submit_chain
+from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.placement import local_placement
-from slurm_ft.submit.program_checks import check_before_queue, check_here, check_image
-from slurm_ft.submit.script_submission import as_chain_link, avoiding_bad_nodes, submit_script
+from slurm_ft.submit.program_checks import check_before_queue, check_dashes, check_here, check_image
+from slurm_ft.submit.script_submission import avoiding_bad_nodes, submit_script
 from slurm_ft.submit.scripts import prologue, sbatch_lines
 from slurm_ft.submit.scripts import script as scripts
 from slurm_ft.submit.scripts.script import Script
@@ -52,7 +52,6 @@ from slurm_ft.submit.slurm_job import (
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
-from slurm_ft.util.files import write_json
 
 EPILOG = """\b
 Examples:
@@ -123,6 +122,7 @@ def submit_command(**options: Any) -> None:
     Exits with the run's exit code, unless --no-wait is set. Ctrl-C detaches without stopping the run; on a terminal it
     asks first.
     """
+    check_dashes(options["command"][:1], "the command line")
     script = scripts.find(options["command"])
     backend = backend_of(options["cluster"])
     if script is None or not backend.uses_slurm:  # only sbatch reads a script's options
@@ -161,7 +161,7 @@ def _submit_command(
     submitted = submit(options, spec)
     if submitted is None:
         return
-    _show(options, spec.name, submitted.job_id, submitted.paths, cluster, since, submitted.cluster)
+    _show(options, spec.name, submitted, cluster, since)
 
 
 def _convert_for_sbatch(options: dict[str, Any]) -> None:
@@ -200,27 +200,28 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
             click.echo(f"{name}={shlex.quote(value)} \\")
         click.echo(shlex.join(request.argv()))
         return
-    if not options["local_run_dir"]:
+    if run_dir and not options["local_run_dir"]:
         slurm_job.check_shared(Path(run_dir), nodes)
     request = avoiding_bad_nodes(request, settings.with_node_records(HostSpec(), os.environ))
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
-        folder = naming.for_chain(run_dir, first)
-        return submit_script(as_chain_link(request, number, folder, after) if number else request)
+        return submit_script(replace(request, options=request.options + after, chain=number, first_job=first))
 
-    since = _existing_log_size(run_dir)
-    with reserve_run_folder(run_dir):
+    queued = request.queue_folder
+    since = _existing_log_size(queued)
+    with reserve_run_folder(queued):
         links = submit_chain(options["chain"], link)
     first = links[0]
-    if arrays.has_separate_runs(scripts.options_with(script, request.options), run_dir):
-        _show_array(options, script.name, first.job_id, run_dir)
+    if arrays.has_separate_runs(scripts.options_with(script, request.options), queued):
+        _show_array(options, script.name, first.job_id, queued)
         return
-    paths = RunPaths(naming.expand(run_dir, first.job_id))
+    paths = RunPaths(naming.expand(queued, first.job_id))
     with after_submission(links):
         paths.create()
-        write_json(paths.submitted, {"job_id": first.job_id, "name": script.name})
-        record_chain(paths, links)
-    _show(options, script.name, first.job_id, paths, "slurm", since, first.cluster)
+        slurm_job.record_submission(paths, script.name, links)
+    if run_dir != queued and not options["parsable"]:
+        click.echo("note: the job chooses its run folder when it starts; the path below will lead to it", err=True)
+    _show(options, script.name, Submitted(first.job_id, paths, first.cluster), "slurm", since, is_script=True)
 
 
 def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -> None:
@@ -231,20 +232,21 @@ def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -
 
 
 def _show(
-    options: dict[str, Any], name: str, job_id: str, paths: RunPaths, cluster: str, since: int, slurm_cluster: str
+    options: dict[str, Any], name: str, submitted: Submitted, cluster: str, since: int, is_script: bool = False
 ) -> None:
     """Prints the job ID and follows the run, unless --no-wait or --parsable is set."""
+    job_id = submitted.job_id
     if options["parsable"]:
         click.echo(job_id)
         return
     uses_slurm = backend_of(cluster).uses_slurm
     click.echo(f"submitted {name} as {'job ' if uses_slurm else ''}{job_id}", err=True)
-    click.echo(f"run folder: {paths.root}", err=True)
+    click.echo(f"run folder: {submitted.paths.root}", err=True)
     if options["no_wait"]:
         return
-    code = follow_run(paths, job_id, cluster, slurm_cluster, since, options["verbose"])
+    code = follow_run(submitted.paths, job_id, cluster, submitted.cluster, since, options["verbose"], is_script)
     if 0 < code < 128 and uses_slurm:  # a setup line may have failed without ending the script
-        for log in SlurmClient(cluster=slurm_cluster).log_files(job_id)[-1:]:
+        for log in SlurmClient(cluster=submitted.cluster).log_files(job_id)[-1:]:
             click.echo(f"job log: {log}", err=True)
     sys.exit(code)
 
@@ -304,7 +306,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     announce(spec, runs, options["run_dir"])
     if options["dry_run"]:
         click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
-        click.echo(slurm_job.render(request, slurm_job.batch_command(request.folder)), nl=False)
+        click.echo(slurm_job.render(request, shlex.join(slurm_job.batch_argv(request.folder))), nl=False)
         return None
     submitted = submit_run(request, options["local_run_dir"], options["chain"])
     if arrays.has_separate_runs(job_options, request.run_dir):

@@ -23,20 +23,40 @@ from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.submit.queue_folder import await_run_folder
 
 DETACHED = "detached from the run"
 
 
 def follow_run(
-    paths: RunPaths, job_id: str, cluster: str, slurm_cluster: str = "", since: int = 0, verbose: bool = False
+    paths: RunPaths,
+    job_id: str,
+    cluster: str,
+    slurm_cluster: str = "",
+    since: int = 0,
+    verbose: bool = False,
+    is_script: bool = False,
 ) -> int:
-    """Follows the run and returns its exit code. Events before byte offset `since` belong to earlier jobs."""
+    """Follows the run and returns its exit code. Events before byte offset `since` belong to earlier jobs.
+
+    The job of a script may choose another folder than `paths`.
+    """
+    submitted_at = time.time()
     uses_slurm = backend_of(cluster).uses_slurm
     gone: Callable[[], bool] = _watch(paths, job_id, slurm_cluster) if uses_slurm else liveness.AbandonedCheck(paths)
     terminal = sys.stderr.isatty() and sys.stdin.isatty()
     history: int | None = None
     while True:
         try:
+            chosen = await_run_folder(paths, job_id, submitted_at, gone) if is_script else paths
+            if chosen.root != paths.root:
+                click.echo(f"the job's run folder is {chosen.root}", err=True)
+                paths = chosen
+                end = log_size(paths.events)
+                start = liveness.session_start(paths, 0, job_id)
+                since = end if start is None else start
+                gone = _watch(paths, job_id, slurm_cluster)
+                is_script = False
             since = _await_start(paths, since, gone) if since else 0
             code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since, verbose=verbose)
             next_job = _next_job(paths, job_id, code, slurm_cluster, since) if uses_slurm else ""
@@ -47,7 +67,7 @@ def follow_run(
             if answer == "watch":
                 continue
             if answer == "stop":
-                control.stop(paths)
+                control.stop(paths, [job_id, *requeue.links_after(paths, job_id)] if uses_slurm else [])
                 continue
             click.echo(f"{DETACHED}; reattach with `slurm-ft status {paths.root} --follow`", err=True)
             return 128 + signal.SIGINT

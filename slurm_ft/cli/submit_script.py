@@ -23,14 +23,15 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
+from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.job_signals import NO_SIGNAL
 from slurm_ft.slurm.requeue_settings import refuse_expedite
-from slurm_ft.submit import arrays, srun_options
+from slurm_ft.submit import arrays, queue_folder, srun_options
 from slurm_ft.submit.layout import ScriptSize, nodes_for_script
-from slurm_ft.submit.program_checks import check_before_queue, script_of
+from slurm_ft.submit.program_checks import check_before_queue, check_dashes, script_of
 from slurm_ft.submit.script_submission import Submission, missing_options
 from slurm_ft.submit.scripts import prologue, run_line, sbatch_lines, shell
 from slurm_ft.submit.scripts import script as scripts
@@ -54,7 +55,7 @@ SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
 
 
 def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int | None]:
-    """Returns the sbatch call, the run folder with its placeholders, and the node count, if known, for a script.
+    """Returns the sbatch call for a script. If they are known, also its run folder and its node count.
 
     Raises UsageError if the script is certain to fail at its `slurm-ft run`.
     """
@@ -71,7 +72,6 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     if run_line.has_alternatives(script.text) and "nodes" in script.options:
         own = {name: None if name in SIZE_OPTIONS else value for name, value in own.items()}
     effective = lines | own | {name: options[name] for name in typed}
-    run_dir = _run_dir(script, options, effective)
     nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS), (lines | own).get("spares") or 0)
     if detect_launcher(program) == "srun":
         srun, program = srun_syntax.split(program[1:], unexpanded=True)
@@ -104,16 +104,40 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
     warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
     warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
-    warn(*warnings, launch, arrays.check(job_options, run_dir, options["chain"]))
-    if "run_dir" not in typed:
-        warn(_check_run_dirs(script, own, run_dir))
+    name = effective.get("name") or folder_name(script.name)
+    run_dir = _plain_run_dir(effective_script, effective, options, name)
+    if run_dir and (effective.get("run_dir") or effective.get("runs")):
+        queued = run_dir
+    else:
+        is_per_task = naming.differs_by_task(effective.get("run_dir") or "%j")
+        queued = queue_folder.default(options["runs"], name, is_per_task)
+    warn(*warnings, launch, arrays.check(job_options, run_dir or effective.get("run_dir") or queued, options["chain"]))
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
-    _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
+    if run_dir:
+        _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
     if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
         argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
-    argv.append(f"--run-dir={run_dir}")
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
-    return request, run_dir, nodes
+    return replace(request, queue_folder=queued), run_dir, nodes
+
+
+def _plain_run_dir(script: Script, effective: dict[str, Any], options: dict[str, Any], name: str) -> str:
+    """Returns the folder of the script's first run if it is plain to see, or ''. The job is not bound by it."""
+    if is_explicit("run_dir"):
+        return os.path.abspath(str(options["run_dir"]))
+    line = run_line.first_run_line(script.text)
+    is_computed = any(effective.get(option, "") is None for option in ("", "run_dir", "runs", "name"))
+    if line is None or is_computed or run_line.has_alternatives(script.text):
+        return ""
+    runs = os.path.abspath(options["runs"]) if is_explicit("runs") else effective.get("runs", options["runs"])
+    folder = effective.get("run_dir") or f"{runs}/{name}-%j"
+    directory = "/" if os.path.isabs(folder) else _surroundings(script, line).directory
+    return "" if directory is None or folder.startswith("~") else os.path.abspath(Path(directory, folder))
+
+
+def _surroundings(script: Script, line: run_line.RunLine) -> prologue.Surroundings:
+    earlier = itertools.takewhile(lambda command: command != line.command, shell.commands(script.text))
+    return prologue.of_run(script.options, earlier, line.command)
 
 
 def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> list[str]:
@@ -121,8 +145,7 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     line = run_line.first_run_line(script.text)
     if line is None:
         return []
-    earlier = itertools.takewhile(lambda command: command != line.command, shell.commands(script.text))
-    surroundings = prologue.of_run(script.options, earlier, line.command)
+    surroundings = _surroundings(script, line)
     program = line.command.argv[line.command.argv.index("--") + 1 :]
     srun: dict[str, str] | None = None
     if detect_launcher(program) == "srun":
@@ -138,23 +161,6 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
     has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
     return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
-
-
-def _check_run_dirs(script: Script, own: dict[str, Any], run_dir: str) -> str:
-    """All runs of the job get `run_dir`, so that `submit` can follow them. Returns a warning if the script asks for
-    other folders, and raises UsageError if one training could resume from the state of another."""
-    folders = run_line.run_dirs(script.text)
-    if own.get("run_dir") and run_line.has_alternatives(script.text) and len(set(folders)) > 1:
-        raise UsageError(
-            f"only the job can know which of the run folders in {script.path} it needs",
-            "pass that one to `slurm-ft submit --run-dir`, or submit the script with sbatch",
-        )
-    remedy = "pass --run-dir to `slurm-ft submit`, or submit the script with sbatch"
-    if "run_dir" in own and own["run_dir"] is None:
-        return f"the shell computes the script's --run-dir, so {run_dir} is used instead; {remedy}"
-    if ignored := next((folder for folder in folders[1:] if folder not in ("", folders[0])), ""):
-        return f"the script's runs use {run_dir}, {run_dir}.2 and so on, and not {ignored}; sbatch would keep that"
-    return ""
 
 
 def _certain_nodes(script: Script) -> int | None:
@@ -193,6 +199,9 @@ def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
 
     Raises UsageError for invalid options.
     """
+    for command in run_line.run_commands(script.text):
+        before_program = itertools.takewhile(lambda word: word != "--", command.words)
+        check_dashes(before_program, f"{script.path}, line {command.line}")
     line = run_line.first_run_line(script.text)
     if line is None:
         return {}, ()
@@ -214,19 +223,14 @@ def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
 
 def _to_argv(item: click.Parameter, value: Any) -> list[str]:
     """Converts an option back to arguments, or to [] if the job does not need it."""
-    if not isinstance(item, click.Option) or item.name in ("cluster", "dry_run", "run_dir", "runs"):
+    if not isinstance(item, click.Option) or item.name in ("cluster", "dry_run"):
         return []
+    if item.name in ("run_dir", "runs"):  # the script may change its directory
+        value = os.path.abspath(value)
     if item.is_flag:
         return [item.opts[0]] if value else list(item.secondary_opts[:1])
     values = value if item.multiple else [value]
     return [f"{item.opts[0]}={entry}" for entry in values]
-
-
-def _run_dir(script: Script, options: dict[str, Any], effective: dict[str, Any]) -> str:
-    if effective.get("run_dir"):
-        return str(Path(effective["run_dir"]).absolute())
-    runs = Path(effective.get("runs") or options["runs"]).absolute()
-    return f"{runs}/{effective.get('name') or folder_name(script.name)}-%j"
 
 
 def _scaled_totals(script: Script, nodes: int) -> dict[str, str]:

@@ -1,7 +1,8 @@
 """Controls a run from another process: inject a fault, save a checkpoint, stop or cancel.
 
 Requests are files in the run folder. The controller deletes an injection request and responds with an `injected` event
-that has the request's ID. Save and stop requests are empty files. Canceling uses scancel, or SIGTERM for a local run.
+that has the request's ID. A save request is an empty file, and a stop request may list the jobs that it is meant for.
+Canceling uses scancel, or SIGTERM for a local run.
 
 `wait` and `clock` are parameters so that tests do not depend on real time.
 """
@@ -16,7 +17,7 @@ import signal
 import socket
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -26,15 +27,16 @@ from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
 from slurm_ft.head import requeue
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
-from slurm_ft.observe.jobs import job_of
+from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs, possible_jobs, whole_run
+from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.run_folder.lease import held_by_process
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
+from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable, cluster_of
 from slurm_ft.util import procfs
-from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.files import write_json
 from slurm_ft.util.syscalls import ProcessHandle
 
 POLL_SECONDS = 0.1
@@ -165,19 +167,27 @@ def write_error(path: Path, error: OSError) -> RunFolderError:
     )
 
 
-def stop(paths: RunPaths) -> None:
-    """Requests a graceful stop. Creates the run folder if the job has not done so yet."""
-    _touch(paths.stop)
+def stop(paths: RunPaths, jobs: Iterable[str] = ()) -> None:
+    """Requests a graceful stop. Creates the run folder if the job has not done so yet.
+
+    With `jobs`, any other job discards the request when it starts.
+    """
+    _write_request(paths.stop, " ".join(jobs))
+
+
+def jobs_to_stop(paths: RunPaths, status: RunStatus) -> list[str]:
+    """Returns the `jobs` for `stop`. A number in the folder's name alone may be no job ID, so it gives none."""
+    return possible_jobs(paths, status) if status.job_id or status.queued else []
 
 
 def request_save(paths: RunPaths) -> None:
-    _touch(paths.save)
+    _write_request(paths.save)
 
 
-def _touch(path: Path) -> None:
+def _write_request(path: Path, content: str = "") -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
+        path.write_text(content)
     except OSError as error:
         raise write_error(path, error) from None
 
@@ -220,7 +230,7 @@ def clear_stop(paths: RunPaths) -> None:
         paths.stop.unlink()
 
 
-def await_settled(paths: RunPaths, deadline: Deadline) -> RunStatus:
+def await_settled(paths: RunPaths, deadline: Deadline, cluster: str = "") -> RunStatus:
     """Waits until it is clear whether the run has ended or is between two jobs, and returns its status.
 
     An exit code is final only once the lease is released. Until then, the head may requeue the job, or the next job may
@@ -229,7 +239,7 @@ def await_settled(paths: RunPaths, deadline: Deadline) -> RunStatus:
     while True:
         status = runs.read(paths, time.time()).status
         if status.ended is None or not liveness.is_held(paths, time.time()):
-            return status
+            return whole_run(paths, status, ledger_of(paths), cluster)
         if deadline.expired_or_wait():
             holder = liveness.holder(paths)
             job = holder.job_id if holder is not None else ""
@@ -257,25 +267,14 @@ class Cancellation:
         return "; ".join(map(shlex.join, commands))
 
 
-def pending_job(paths: RunPaths, status: RunStatus, cluster: str = "") -> str:
-    """Returns the queued job that will resume a run whose last job has ended, or "" if there is none.
-
-    Queries Slurm if the run folder names no such job, because Slurm also requeues jobs itself, as after a preemption.
-    """
-    can_requeue = bool(status.cluster) and backend_of(status.cluster).can_requeue
-    if status.ended is None or not can_requeue:
-        return ""
-    job = requeue.next_job(paths, status.job_id, status.ended)
-    return job or ("" if status.ended in requeue.FINISHED else _if_pending(job_of(paths, status), cluster))
+def pending_job(paths: RunPaths, status: RunStatus) -> str:
+    """Returns the job that a run waits for, or "". If Slurm has not responded, the run folder has to tell."""
+    if status.queue_error and status.ended is not None:
+        return requeue.next_job(paths, status.job_id, status.ended)
+    return status.queued.job_id if status.queued else ""
 
 
-def _if_pending(job: str, cluster: str) -> str:
-    """Returns `job` if Slurm lists it as pending, otherwise ""."""
-    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).job(job) if job else None
-    return job if isinstance(response, JobView) and response.state.state.pending else ""
-
-
-def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
+def plan_cancel(paths: RunPaths, status: RunStatus, cluster: str = "") -> Cancellation:
     """Determines how to cancel a run.
 
     Raises:
@@ -286,13 +285,15 @@ def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
     backend.check_cancel(status.job_id or paths.root.name)
     holder = liveness.holder(paths)
     stop_file = paths.stop if os.path.exists(paths.mesh) and liveness.is_held(paths, time.time()) else None
-    if backend.uses_slurm:
+    if backend.uses_slurm or status.queued:
         job = job_of(paths, status)
+        if status.queued and status.queued.job_id not in requeue.links_after(paths, job):
+            job = status.queued.job_id
         if not job:
             raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
         # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
-        jobs = (*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job))
-        return Cancellation(jobs=jobs, stop_file=stop_file)
+        jobs = (*reversed(requeue.links_after(paths, job)), array_id_of(paths, job))
+        return Cancellation(jobs=other_jobs(paths, status, job, cluster) + jobs, stop_file=stop_file)
     if stop_file:
         return Cancellation(stop_file=stop_file)
     if not liveness.is_held(paths, time.time()):
@@ -306,16 +307,6 @@ def plan_cancel(paths: RunPaths, status: RunStatus) -> Cancellation:
             f"the run was started on {holder.host}: cancel it there, or use `slurm-ft stop`",
         )
     return Cancellation(pid=holder.pid)
-
-
-def _scancel_id(paths: RunPaths, job: str) -> str:
-    """Returns the ID to pass to scancel. Array tasks need the form `100_1`: the plain job ID may mean the whole
-    array."""
-    with contextlib.suppress(RunFolderError):
-        session = read_json(paths.session)
-        if session.get("job_id") == job and session.get("task"):
-            return str(session["task"])
-    return job
 
 
 def is_head(pid: int, paths: RunPaths) -> bool:

@@ -70,6 +70,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.launch.base import Ended, Launcher
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.node.rank_command import is_mesh_worker
 from slurm_ft.run_folder.event_log import Clock, EventLog
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
 from slurm_ft.run_folder.lease import LeaseHolder
@@ -182,7 +183,9 @@ class Controller:
         job_id = launcher.allocation.slurm_id if launcher.allocation else ""
         self.preemption = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
         self.stopper.check_preemption = self.preemption.on_signal
-        self.stopper.is_job_step = bool(job_id) and self.lease.claim.silence > 0
+        self.stopper.job_ends = lambda: self.state_writer.comment.ends
+        is_batch_script = not self.lease.claim.silence and not is_mesh_worker(spec.replica.command)
+        self.stopper.is_job_step = bool(job_id) and not is_batch_script
         save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
         self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers)
         self.write_behind.list_stored = partial(stored_checkpoints, paths, spec)

@@ -190,6 +190,8 @@ class Dispatcher:
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
             self.stopper.stop(*SIGNALS[signal.SIGUSR2])
             self.preemption.on_signal()
+        if "mesh_stop" in message:
+            self.stopper.stop_mesh(*message["mesh_stop"])
         if message.get("sigterm"):
             self.preemption.on_agent_sigterm(name)
         peer.jit = message.get("jit", "")

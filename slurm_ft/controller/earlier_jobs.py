@@ -20,6 +20,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.recovery.journal import Entry
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
 
 
@@ -95,7 +96,7 @@ def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> _ResumePoint | 
         if not part:
             continue
         point = _ResumePoint(part[0], part[1])
-        if not point.path or os.path.exists(point.path):
+        if not point.path or os.path.exists(refreshed(point.path)):
             return point
     return None
 
@@ -181,4 +182,5 @@ class Resume:
         else:
             return ""
         self._unchecked.clear()
-        return f"warning: replica {replica} {problem}"
+        subject = f"replica {replica}" if len(self._checkpoints) > 1 else "this job"
+        return f"warning: {subject} {problem}"

@@ -10,8 +10,8 @@ import contextlib
 from functools import partial
 from pathlib import Path
 
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.lease import LeaseHolder
-from slurm_ft.util.files import write_atomic
 from slurm_ft.util.io_thread import IOThread
 
 CHECK_INTERVAL = 1.0
@@ -22,5 +22,5 @@ async def keep_published(path: Path, endpoint: str, files: IOThread, lease: Leas
     while True:
         await asyncio.sleep(CHECK_INTERVAL)
         with contextlib.suppress(OSError):
-            if await files.do(path.read_text) != endpoint and lease.may_act():
-                await files.do(partial(write_atomic, path, endpoint, 0o600))
+            if await files.do(partial(linked_files.read, path)) != endpoint and lease.may_act():
+                await files.do(partial(linked_files.write, path, endpoint))

@@ -15,12 +15,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from slurm_ft import env
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import is_transient
@@ -42,7 +44,7 @@ class InjectRequest:
 def consume_flag(path: Path) -> bool:
     """Deletes a stop or save file, so that it takes effect only once. Returns whether it existed."""
     with contextlib.suppress(OSError):
-        path.unlink()
+        refreshed(path).unlink()
         return True
     return False
 
@@ -78,6 +80,14 @@ def _parse(value: dict[str, object]) -> InjectRequest:
     return InjectRequest(str(value["id"]), replica, rank, str(kind), seconds)
 
 
+def _client_request(paths: RunPaths) -> tuple[str, int] | None:
+    """Returns the reason and the exit code if the client of a training mesh has asked for a stop."""
+    with contextlib.suppress(RunFolderError):
+        request = read_json(paths.mesh_files(os.environ).stop)
+        return request["why"], request["code"]
+    return None
+
+
 async def poll_requests(
     paths: RunPaths,
     files: IOThread,
@@ -93,11 +103,14 @@ async def poll_requests(
     """
     while True:
         await asyncio.sleep(POLL_INTERVAL)
-        if await files.do(partial(os.path.exists, paths.stop)):
+        if await files.do(lambda: os.path.exists(refreshed(paths.stop))):
             if stopper.supervisor.state.stop_reason is not Reason.USER_STOP:
                 stopper.stop("the user requested a stop", 128 + signal.SIGTERM, Reason.USER_STOP)
             if is_logged():
                 await files.do(partial(consume_flag, paths.stop))
+        has_open_mesh = env.MESH_ID in os.environ and not stopper.supervisor.state.stop
+        if has_open_mesh and (stop := await files.do(partial(_client_request, paths))):
+            stopper.stop_mesh(*stop)
         if await files.do(partial(consume_flag, paths.save)):
             timeout = max(stopper.policy.save_timeout, stopper.policy.save_within)
             stopper.save("the user requested a checkpoint", timeout)

@@ -33,6 +33,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.relaunch import REASONS, describe
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
+from slurm_ft.errors import RunFolderError
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.node.affinity import few_cpus_warning
 from slurm_ft.node_records import marks
@@ -41,6 +42,7 @@ from slurm_ft.run_folder.event_log import CACHE_INTERVAL, Clock, Follower, fold_
 from slurm_ft.run_folder.lease import LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
+from slurm_ft.util.files import read_json
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 
@@ -81,13 +83,23 @@ class Startup:
         self._open_epoch(history.epoch)
         await asyncio.to_thread(history.catch_up, follower)
         adopted = self.restore(history)
-        if not adopted:
+        if adopted:
+            self.failures.divergence.equal_at = await asyncio.to_thread(self._last_comparison)
+        else:
             self.start_session(history, hosts, job_id, host, await self._marked_nodes(hosts))
             await self._record_resume(history)
         self.supervisor.record(Kind.CONTROLLER_STARTED, pid=os.getpid(), host=host, endpoint=endpoint, adopted=adopted)
         self.keepers.start(hosts)
         if adopted:
             self.adopt_steps()
+
+    def _last_comparison(self) -> int | None:
+        """Equal weights are no event, so only `state.json` has their last step. It may be from an earlier session."""
+        with contextlib.suppress(RunFolderError):
+            published = read_json(self.paths.state)
+            if published.get("session") == self.session:
+                return published.get("weights_equal_at")
+        return None
 
     async def refresh_history_cache(self) -> None:
         """Updates the cached history periodically, so that the next controller reads only the end of the log."""
@@ -150,11 +162,14 @@ class Startup:
         badness = {name: place for place, name in enumerate(reversed(marked.nodes), 1)}
         hosts = sorted(hosts, key=lambda name: (name in avoided, badness.get(name, 0)))  # those become the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
+        slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
+        outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
         self.supervisor.record(
             Kind.RUN_STARTED,
             session=self.session,
             name=spec.name,
             job_id=job_id,
+            **outer_job,
             cluster=spec.cluster,
             head_host=host,
             replicas=[list(names) for names in layout.replicas],

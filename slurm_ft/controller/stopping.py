@@ -20,6 +20,10 @@ from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.slurm.views import Preemption
 
+TIME_LIMIT_WINDOW = (-2.0, 90.0)
+"""Seconds after the time limit, which is known to a second, in which Slurm enforces it. A job that lives longer has
+been extended."""
+
 
 @dataclass
 class Stopper:
@@ -37,9 +41,12 @@ class Stopper:
     """The preemption of the job, once it is known."""
     check_preemption: Callable[[], None] = lambda: None
     """Called after a signal that may have come from Slurm."""
+    job_ends: Callable[[], float | None] = lambda: None
+    """Returns the Unix time of the job's time limit, if it is known."""
     is_job_step: bool = False
-    """Whether the head has replaced the batch script's. It then gets the SIGTERM that begins a grace time."""
+    """Whether the head runs outside of the batch script. It then gets the SIGTERM that begins a grace time."""
     _unexplained_signal: str = ""
+    _last_request: str = ""
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -56,10 +63,19 @@ class Stopper:
 
     def stop(self, why: str, code: int, reason: Reason = Reason.OTHER) -> None:
         """Requests a checkpoint, after which the run exits with `code`."""
+        if why == self._last_request:  # Slurm signals this process, and the head forwards its own signal too
+            return
+        self._last_request = why
         timeout = self.policy.save_within
         if not self.supervisor.state.stop:
             self.save(why, timeout)
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
+
+    def stop_mesh(self, why: str, code: int) -> None:
+        """Stops the run on behalf of a mesh's client, unless it is stopping already."""
+        if not self.supervisor.state.stop:
+            self.stop(why, code)
+            self.check_preemption()  # Slurm may have signaled the client
 
     def preempted(self, preemption: Preemption) -> None:
         """Stops the run as for the time limit, unless it is already stopping for a reason of its own."""
@@ -101,6 +117,10 @@ class Stopper:
 
     def _on_signal(self, why: str, code: int) -> None:
         """Runs in the asyncio loop like any other callback, and not in a signal handler."""
+        ends = self.job_ends()
+        earliest, latest = TIME_LIMIT_WINDOW
+        if code == 128 + signal.SIGTERM and ends is not None and earliest <= time.time() - ends <= latest:
+            why = "the job reached its time limit"
         if self.is_job_step and self.supervisor.state.stop and code == 128 + signal.SIGTERM:
             self._unexplained_signal = why  # it must not cut the checkpoint short if there is time for that
         else:

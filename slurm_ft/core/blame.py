@@ -8,7 +8,7 @@ from slurm_ft.core import known_errors, lending, repeated_failures, restart_leve
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy, Situation
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import SPARE, Replica, RunState, State
+from slurm_ft.core.state import IN_PLACE, SPARE, Replica, RunState, State
 
 MIN_FAILED_RESUMES = 2
 """A state is blamed only after this many attempts have failed from it. One failure may be a coincidence."""
@@ -44,6 +44,8 @@ def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tup
         falls_back=bool(failure and replica.given_up and replica.given_up.t >= failure.t),
         excused=bool(failure and failure.excused),
     )
+    if failure and failure.requested and situation.in_place:
+        return restart_levels.Remedy(IN_PLACE, "on request", free=True), ""
     return restart_levels.choose(now, situation, policy), bad_host or suspect.host
 
 

@@ -85,7 +85,8 @@ def explain_mesh(state: RunState) -> dict[int, str]:
         if replica.state in FINAL:
             return replica.why
         if replica.state in RANKS_RUN | {State.FINISHED}:
-            return f"{replica.ranks} of {replica.ranks} processes are up"
+            caveat = "; not watched for hangs" if replica.state is State.TRAINING else ""
+            return f"{replica.ranks} of {replica.ranks} processes are up{caveat}"
         return f"restarting: {replica.failure.what}" if replica.failure else "its processes are starting"
 
     return {replica.id: reason(replica) for replica in state.replicas}
@@ -233,6 +234,8 @@ def _choose(now: float, replica: Replica, state: RunState, policy: Policy, why_e
 def _end_finished(replica: Replica, state: RunState, policy: Policy) -> Choice:
     if replica.id in state.left:  # its ranks exited because of the stop, and not at the end of the training
         return EndStep(replica.id, State.STOPPED, state.stop, policy.stop_grace, state.stop_reason), state.stop
+    if replica.only_serves and not state.stop:
+        return None, "the training has finished, and its processes wait for calls"
     return EndStep(replica.id, State.DONE, ALL_RANKS_DONE, policy.stop_grace), ALL_RANKS_DONE
 
 

@@ -287,6 +287,10 @@ class DivergenceDetector:
         """The latest sync step at which the weights were compared and equal."""
         return self._comparison.equal_at
 
+    @equal_at.setter
+    def equal_at(self, step: int | None) -> None:
+        self._comparison.equal_at = step
+
     def add(self, replica: int, message: Mapping[str, Any], now: float) -> None:
         """Adds a node's fingerprints, and compares at once if all ranks have reported. `now` is monotonic time."""
         replicas = self._state().replicas

@@ -25,7 +25,7 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
     was_stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
     if (failure or was_stopped) and before.writing and before.committed is not None:
         state = replace(state, interrupted_write=(before.id, before.committed))
-    if failure is None:
+    if failure is None or failure.requested:
         return state
 
     past = _past_failure(before, event, failure.cause)

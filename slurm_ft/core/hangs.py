@@ -17,7 +17,7 @@ The last torchft replica with the newest state gets the outage timeout, up to GR
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
 it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
 Without torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its
-training never hangs.
+training never hangs, and neither does a replica of a mesh outside of `as_rank`.
 
 A replica that has not started to train hangs only once no rank has worked for the startup timeout (startups.py). A
 first attempt may be meant to wait, such as for its data. So it needs peers that train, or a timeout from the user.
@@ -145,6 +145,7 @@ class HangDetector:
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
         self._waits: dict[int, dict[int, int]] = {}  # ranks waiting for a quorum, by replica and node
         self._waited_at: dict[int, float] = {}
+        self._idle_until: dict[int, float] = {}  # on the event log's clock
         self.startups = StartupActivity()
         self._enough = True  # enough replicas for a quorum are running or starting
 
@@ -212,6 +213,10 @@ class HangDetector:
         `wall` is the time on the event log's clock."""
         if self._hang_after <= 0:
             return
+        for replica in filter(progress.is_between_trainings, state.replicas):
+            self.excuse(replica.id, now)
+            self._idle_until[replica.id] = wall
+            state = state.with_replica(replica.to(State.DONE, wall))  # its peers are judged as if it had exited
         exempt = self._exempt(state)
         for number in exempt & self._step_times.keys():
             self._step_times[number].moved_at = now  # the timeout starts when the phase ends
@@ -229,6 +234,7 @@ class HangDetector:
         starting = [r for r in state.replicas if r.state is State.RUNNING]
         if not starting or (state.uses_torchft and state.first_done is not None):
             return
+        starting = [r.to(r.state, max(r.since, self._idle_until.get(r.id, r.since))) for r in starting]
         limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
         members = progress.members
         peers_train = state.uses_torchft and any(r.state is State.TRAINING for r in state.replicas)

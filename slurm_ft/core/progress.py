@@ -14,7 +14,7 @@ from slurm_ft.core import notes
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING
-from slurm_ft.core.state import FINAL, Replica, RunState, State
+from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""
@@ -90,6 +90,8 @@ class ReplicaProgress:
     """Optimizer steps of this attempt, by node. They come from heartbeats, so only the controller has them."""
     optimizer_moves: int = 0
     """How many times a count in `optimizer_steps` has increased."""
+    idle_nodes: set[int] = field(default_factory=set)
+    """The nodes whose ranks are workers of a mesh, and outside of `as_rank`. They come from heartbeats too."""
 
     @property
     def reports(self) -> bool:
@@ -194,6 +196,8 @@ class RunProgress:
         monitored for hangs."""
         if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
             return decided
+        if self.is_between_trainings(replica) and not replica.unreachable:
+            return "its processes are outside of as_rank(): not watched for hangs"
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"
         if replica.state is State.RUNNING and not state.uses_torchft:
@@ -212,6 +216,10 @@ class RunProgress:
         entry.is_of_earlier_attempt = True
         entry.optimizer_steps.clear()
         entry.step_facts.clear()
+        entry.idle_nodes.clear()
+
+    def is_between_trainings(self, replica: Replica) -> bool:
+        return len(self.of(replica.id).idle_nodes) == len(replica.hosts) and replica.state in RANKS_RUN
 
     @property
     def members(self) -> dict[int, str]:

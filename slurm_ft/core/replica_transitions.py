@@ -102,6 +102,7 @@ def _ranks_started(replica: Replica, event: Event) -> Replica:
         attempt=int(event.data["attempt"]),
         restarts=restarts,
         done_ranks=frozenset(),
+        serving_ranks=frozenset(),
         committed=None,
         healed_steps=0,
         has_left=False,
@@ -143,8 +144,16 @@ def _progressed(replica: Replica, event: Event) -> Replica:
 
 
 def _rank_done(replica: Replica, event: Event) -> Replica:
-    replica = replace(replica, done_ranks=replica.done_ranks | {int(event.data["rank"])})
+    rank = {int(event.data["rank"])}
+    serving = replica.serving_ranks | rank if event.data.get("serves") else replica.serving_ranks - rank
+    replica = replace(replica, done_ranks=replica.done_ranks | rank, serving_ranks=serving)
     return replica.to(State.FINISHED, event.t) if len(replica.done_ranks) == replica.ranks else replica
+
+
+def stopped_serving(replica: Replica, event: Event) -> Replica:
+    """A finished replica of a mesh is not restarted, because its workers would lack the trained model."""
+    has_one_exited = event.kind is Kind.RANK_DONE
+    return _rank_done(replica, event) if has_one_exited else replace(replica, serving_ranks=frozenset())
 
 
 def _unreachable(replica: Replica, event: Event) -> Replica:
@@ -170,7 +179,7 @@ def _with_failure(replica: Replica, failure: Failure) -> Replica:
         replica,
         failure=replace(failure, number=replica.failures + 1),
         failures=replica.failures + 1,
-        streak=replica.streak + 1,
+        streak=replica.streak if failure.requested else replica.streak + 1,
         suspects=_suspects_of_launch(replica) if failure.launch else (),
         agents={},
         phases={},

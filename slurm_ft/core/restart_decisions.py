@@ -159,6 +159,7 @@ def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) 
     waits = f"{replica.why}; {lack}"
     active = sum(other.state not in FINAL | {State.PARKED} for other in state.replicas)
     if active < policy.min_replicas:
-        return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"
+        condition = "below --min-replicas " if len(state.replicas) > 1 else ""
+        return None, f"{waits}; {condition}the run pauses for up to {policy.outage_timeout:g} s"
     is_news = not replica.is_stranded and missing_nodes.is_stranded(replica, state)
     return Strand(replica.id, lack) if is_news else None, f"{waits}; the other replicas continue"

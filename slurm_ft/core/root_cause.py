@@ -44,6 +44,7 @@ def failure_of(event: Event, launch: bool) -> Failure:
         link=data.get("link") is True,
         diverged=data.get("parted") is True,
         refused=data.get("refused") is True,
+        requested=data.get("requested") is True,
         cause=known_errors.classify(data) if is_of_rank else "",
         category=_category(event),
         symptom=_symptom(event) if is_of_rank else "",

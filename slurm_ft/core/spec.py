@@ -237,6 +237,7 @@ class Policy:
         drain_interval: The time between two checks for nodes that Slurm drains. 0 ignores drains.
         require_protection: End the run unless a restart is known to resume the training. It decides after the first
             steps or, with a preset, at the first checkpoint and at each resume.
+        max_requeues: How often the run may requeue its Slurm job. -1 leaves it to the setting, or else unlimited.
     """
 
     min_replicas: int = 1
@@ -280,6 +281,7 @@ class Policy:
     jit_timeout: float = 60.0
     drain_interval: float = 60.0
     require_protection: bool = False
+    max_requeues: int = -1
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -338,6 +340,7 @@ class Policy:
              f"one of {', '.join(ON_DIVERGENCE)}"),
             (interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`", interval.HINT),
             (self.keep_saves < -1, f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"),
+            (self.max_requeues < -1, f"--max-requeues is {self.max_requeues}", "at least 0"),
             (self.same_failures < 0, f"same_failures is {self.same_failures}",
              "a number of times, or 0 to turn it off"),
             (not 0 <= self.backoff <= self.backoff_max,

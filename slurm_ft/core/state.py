@@ -62,7 +62,7 @@ class Failure:
     any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the attempt has made no update
     since it loaded a state of slurm-ft's. `refused`: a rank has found that it would not continue the same training, so
     the replica must not restart. `excused`: it is put down to the memory that the keepers held. `link`: the node cannot
-    communicate with the other replicas.
+    communicate with the other replicas. `requested`: the client of a mesh has asked for the restart.
 
     `category` is the stable name of its kind, and `lost_node` the node whose loss it is, if any. `symptom` describes it
     in short if the rank has only lost contact with another one. `consequence` is such a symptom that it has caused.
@@ -91,6 +91,7 @@ class Failure:
     consequence: str = ""
     number: int = 0
     link: bool = False
+    requested: bool = False
 
     @property
     def unfit(self) -> bool:
@@ -187,6 +188,7 @@ class Replica:
         healed_steps: The number of sync steps in the state that this attempt has last received from a peer.
         has_left: Whether this attempt has shut its torchft Managers down, so that no peer can heal from it.
         is_stranded: Whether it is parked for nodes that will not return, and the user has been told.
+        serving_ranks: Those that have finished the training of a mesh, and still answer its calls.
     """
 
     id: int
@@ -234,6 +236,7 @@ class Replica:
     healed_steps: int = 0
     is_stranded: bool = False
     has_left: bool = False
+    serving_ranks: frozenset[int] = frozenset()
 
     @property
     def ranks(self) -> int:
@@ -278,6 +281,11 @@ class Replica:
     def has_finished(self) -> bool:
         """Whether all its ranks have exited with code 0. Its job step may still exist."""
         return self.state in (State.FINISHED, State.DONE) or self.then is State.DONE
+
+    @property
+    def only_serves(self) -> bool:
+        """Whether it has finished the training of a mesh, and its ranks still answer calls."""
+        return self.state is State.FINISHED and bool(self.serving_ranks)
 
     @property
     def launch_failed(self) -> bool:

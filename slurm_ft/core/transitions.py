@@ -31,7 +31,14 @@ from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.replica_transitions import MESH_TRANSITIONS, TRANSITIONS, is_stale, ran_long, ranks_taken_over
+from slurm_ft.core.replica_transitions import (
+    MESH_TRANSITIONS,
+    TRANSITIONS,
+    is_stale,
+    ran_long,
+    ranks_taken_over,
+    stopped_serving,
+)
 from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, SavedState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
@@ -241,6 +248,8 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
             return _membership(state, replica, event)
         case Kind.RANKS_STARTED if "meet" in data:
             return state.with_replica(ranks_taken_over(replica, event))
+        case Kind.RANK_DONE | Kind.RANK_FAILED | Kind.AGENT_LOST if replica.only_serves:
+            return state.with_replica(stopped_serving(replica, event))
 
     if event.kind is Kind.AGENT_JOINED:  # an agent connects only after its node has passed the health check
         state = host_transitions.health_checked(state, event)

@@ -14,9 +14,10 @@ from functools import partial
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import TryAgain
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.aio import wait_for
-from slurm_ft.util.files import read_number, write_atomic
+from slurm_ft.util.files import read_number
 from slurm_ft.util.io_thread import IOThread
 
 SLURM_RETRY_INTERVAL = 30.0
@@ -83,7 +84,7 @@ class TimeLimitAlarm:
         return self._due_at - min(shortfall, max_advance) - time.monotonic()
 
     async def _publish_deadline(self, text: str) -> None:
-        await self._access(partial(write_atomic, self._paths.save_deadline, text))
+        await self._access(partial(linked_files.write, self._paths.save_deadline, text))
 
     async def _access(self, operation: Callable[[], float | None]) -> float | None:
         """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""

@@ -1,7 +1,8 @@
-"""Lets other jobs wait for a chain with `--dependency=afterok:JOB`.
+"""Lets other jobs wait for a run with `--dependency=afterok:JOB`.
 
 A job of a chain that does not finish the training fails, so Slurm would never start the jobs that wait for it. Their
-dependency is therefore passed along the chain, until a job succeeds or the run ends for good.
+dependency is therefore passed along the chain, until a job succeeds or the run ends for good. After a head failover,
+the job ends as cancelled even if the run has succeeded, so they are made to wait only for its end.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from slurm_ft.slurm.client import SlurmClient, Unreachable
 
 STATE = re.compile(r"\(\w+\)|_\*")
 """What squeue adds to a dependency, as in `afterok:7_*(unfulfilled)`."""
-AFTEROK = re.compile(r"\bafterok:(\d+)(?=$|[,?])")
+AFTEROK = re.compile(r"\bafterok:(\d+(?:_\d+)?)(?=$|[,?])")
 
 
-def redirected(dependency: str, earlier: Collection[str], job_id: str) -> str:
+def redirected(dependency: str, earlier: Collection[str], job_id: str, kind: str = "afterok") -> str:
     """Returns a dependency that waits for `job_id` in place of the `earlier` jobs, or '' if it names none."""
     before = STATE.sub("", dependency)
-    after = AFTEROK.sub(lambda found: f"afterok:{job_id}" if found[1] in earlier else found[0], before)
+    after = AFTEROK.sub(lambda found: f"{kind}:{job_id}" if found[1] in earlier else found[0], before)
     return after if after != before else ""
 
 

@@ -54,7 +54,7 @@ def choose(paths: RunPaths, job: str, client: SlurmClient, size: int = 0) -> set
     excluded = chosen | users
     if excluded == request.excluded:
         return None
-    _log(job, f"will exclude {compress(sorted(excluded)) or 'no node'}")
+    _log(job, f"will exclude {compress(sorted(excluded))}" if excluded else "may use all nodes again")
     return excluded
 
 

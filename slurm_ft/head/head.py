@@ -26,9 +26,9 @@ from slurm_ft.head.alarm import TimeLimitAlarm, WarnIn
 from slurm_ft.head.children import Child, ControllerChild
 from slurm_ft.head.headless import store_held_states
 from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.files import write_atomic
 from slurm_ft.util.storage import retry
 
 LIGHTHOUSE_BACKOFF = 30.0
@@ -146,7 +146,7 @@ class Head:
         self._check_lease()
         self._last_port = urlsplit(self._lighthouse_address).port or 0
         self._lighthouse_address = ""
-        write_atomic(self._paths.lighthouse, "", 0o600)
+        linked_files.write(self._paths.lighthouse, "")
         self._lighthouse.start()
 
     async def _watch_lease(self) -> None:
@@ -179,8 +179,8 @@ class Head:
         if not address:
             return
         file = self._paths.lighthouse
-        if not file.exists() or file.read_text() not in ("", address):
-            write_atomic(file, address, 0o600)
+        if not file.exists() or linked_files.read(file) not in ("", address):
+            linked_files.write(file, address)
 
     def _controller_renews(self) -> bool:
         """Returns whether the controller has renewed the lease. Raises OSError."""

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from slurm_ft import env
 from slurm_ft.core import phases
@@ -32,13 +32,14 @@ from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAG
 from slurm_ft.head import dependents, exclusion
 from slurm_ft.run_folder.event_log import Follower, read
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
+from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unreachable
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.storage import retry
 
 if TYPE_CHECKING:
     from slurm_ft.launch.base import Session
 
+Response = TypeVar("Response")
 
 REQUEUE_TRIES = 5
 REQUEUE_PAUSE = 4.0
@@ -259,9 +260,9 @@ def _count_idle(sessions: Iterable[_SessionProgress]) -> int:
 
 
 def plan(
-    end: SessionEnding, links: tuple[str, ...], job: JobView | None, may_requeue: bool, job_id: str
+    end: SessionEnding, links: tuple[str, ...], job: JobView | None, may_requeue: bool, job_id: str, limit: int = -1
 ) -> RequeuePlan:
-    """Decides how the run continues. `links` are the later jobs of the chain.
+    """Decides how the run continues. `links` are the later jobs of the chain, and `limit` is `Policy.max_requeues`.
 
     `job` is None if Slurm is unreachable. The requeue is then attempted anyway, since Slurm rejects one that is not
     allowed.
@@ -276,6 +277,8 @@ def plan(
             return RequeuePlan(f"not requeued: Slurm has ended the job ({RESUBMIT})")
         if not may_requeue:
             return RequeuePlan(f"not requeued: the job has --no-requeue, or is the last of its chain ({RESUBMIT})")
+        if 0 <= limit <= end.restarts:
+            return RequeuePlan(f"not requeued: the job has reached its limit, --max-requeues={limit} ({RESUBMIT})")
         if end.futility:
             return RequeuePlan(f"not requeued: {end.futility}")
         if job is not None and not job.requeue:
@@ -328,6 +331,7 @@ def requeue_or_end(
     may_requeue: bool,
     client: SlurmClient | None = None,
     idle: bool = False,
+    limit: int = -1,
 ) -> RequeuePlan:
     """Requeues the job or cancels its chain, as the session's exit `code` requires. Returns what was done.
 
@@ -348,7 +352,7 @@ def requeue_or_end(
         may_requeue = False  # the length of a chain is the user's limit on the run's time
     response = client.job(name)
     job = client.with_base(response) if isinstance(response, JobView) else None
-    chosen = plan(end, left, job, may_requeue, job_id)
+    chosen = plan(end, left, job, may_requeue, job_id, limit)
     if chosen.cancel:
         cancelled = _cancel(paths, client, chosen.cancel)
         return replace(chosen, message=_describe_cancellation(chosen.cancel, cancelled), cancel=cancelled)
@@ -372,7 +376,7 @@ def _requeue(paths: RunPaths, client: SlurmClient, job: str, size: int, has_shru
     excluded = exclusion.choose(paths, job, client, size)
     if excluded is not None and client.requeue_excluding(job, excluded, has_shrunk):
         return ""
-    result = _retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
+    result = retry_unreachable(partial(client.requeue, job), iter(range(REQUEUE_TRIES - 1)))
     if isinstance(result, Done):
         exclusion.apply(excluded, job, client)
         return ""
@@ -389,7 +393,7 @@ def _cancel(paths: RunPaths, client: SlurmClient, jobs: tuple[str, ...]) -> tupl
     retries = iter(range(REQUEUE_TRIES - 1))
     for link in reversed(jobs):
         with contextlib.suppress(UsageError):
-            if not isinstance(_retry_unreachable(partial(client.cancel, link), retries), Unreachable):
+            if not isinstance(retry_unreachable(partial(client.cancel, link), retries), Unreachable):
                 cancelled.add(link)
     remove_jobs(paths, cancelled)
     return tuple(link for link in jobs if link in cancelled)
@@ -416,9 +420,7 @@ def next_job(paths: RunPaths, job_id: str, code: int) -> str:
     return next(iter(links_after(paths, job_id)), "")
 
 
-def _retry_unreachable(
-    command: Callable[[], Done | Unknown | Unreachable], retries: Iterator[int]
-) -> Done | Unknown | Unreachable:
+def retry_unreachable(command: Callable[[], Response], retries: Iterator[int]) -> Response:
     """Calls `command`, and retries while Slurm is unreachable and `retries` is not exhausted."""
     response = command()
     while isinstance(response, Unreachable) and next(retries, None) is not None:

@@ -23,6 +23,7 @@ from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_en
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.staging.mirror import staging_dir
+from slurm_ft.node.rank_command import is_mesh_worker
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
@@ -77,19 +78,11 @@ def supervise_run(
             f"{spec.spares} spares) and the allocation has {len(location.hosts)}",
             "lower --replicas or --spares, or ask Slurm for more nodes",
         )
-    try:
-        lease = retry(_acquire, paths, spec, location)
-        retry(install_spec, paths, spec)
-        retry(create_seed, paths)
-        retry(_record_submission, paths, spec, location, lease.epoch)
-    except OSError as error:
-        raise RunFolderError(
-            f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
-        ) from None
+    lease = _take_folder(paths, spec, location)
     copy = staging_dir(paths.root, spec.stage, os.environ)
     backend = backend_of(spec.cluster)
-    session = Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy)
-    paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
+    session_id = os.environ[env.MESH_ID] if is_mesh_worker(spec.replica.command) else secrets.token_hex(8)
+    session = Session(session_id, location.job_id, location.hosts, copy=copy)
     code = EXIT_FAILED
     try:
         session = backend.with_resources(session, spec)
@@ -105,7 +98,7 @@ def supervise_run(
             check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         if requeues and backend.can_requeue:
-            outcome = requeue_or_end(paths, session, code, spec.policy.requeue)
+            outcome = requeue_or_end(paths, session, code, spec.policy.requeue, limit=spec.policy.max_requeues)
             if outcome.message:
                 print_status(outcome.message)
         elif code == EXIT_TRY_AGAIN and backend.is_one_machine:
@@ -120,6 +113,22 @@ def supervise_run(
         raise
     finally:
         release_run(paths, spec, lease, code)
+
+
+def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
+    """Makes the run folder that of this job. Raises UsageError or RunFolderError."""
+    try:
+        lease = retry(_acquire, paths, spec, location)
+        retry(install_spec, paths, spec)
+        retry(create_seed, paths)
+        retry(_record_submission, paths, spec, location, lease.epoch)
+    except OSError as error:
+        raise RunFolderError(
+            f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
+        ) from None
+    paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
+    _discard_stop_of_other_jobs(paths, location.job_id)
+    return lease
 
 
 def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
@@ -150,7 +159,8 @@ def run_head(
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
     code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
-    if code == EXIT_DONE:
+    # A program may close its mesh without having continued the training that these states belong to.
+    if code == EXIT_DONE and not is_mesh_worker(spec.replica.command):
         delete_jit_checkpoints(paths, spec)
         preserved.finish(paths.root)
     if code == EXIT_TRY_AGAIN and backend_of(spec.cluster).can_requeue:
@@ -201,6 +211,15 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec) -> int:
             Lease.share(paths.lease, leases.newest_epoch(paths.lease)).release(EXIT_TRY_AGAIN)
         return EXIT_TRY_AGAIN
     return ended
+
+
+def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:
+    """A request outlives a job that is cancelled before it starts. One that names no job is meant for any."""
+    with contextlib.suppress(OSError):
+        meant_for = {job.partition("_")[0] for job in paths.stop.read_text(errors="replace").split()}
+        names_jobs = bool(meant_for) and all(job.isdecimal() for job in meant_for)
+        if names_jobs and meant_for.isdisjoint({job_id, os.environ.get("SLURM_ARRAY_JOB_ID")}):
+            paths.stop.unlink()
 
 
 def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:

@@ -12,12 +12,13 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from slurm_ft import env
 from slurm_ft.core import timeouts
-from slurm_ft.core.spec import Policy
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SpecError, UsageError
+from slurm_ft.head.requeue import is_requeued
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.local.launcher import LocalLauncher
@@ -25,21 +26,26 @@ from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
+from slurm_ft.mesh.actor_runtime import ActorRuntime
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
+from slurm_ft.mesh.ignored import warn_of_ignored
+from slurm_ft.mesh.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.run_files import RunFiles
 from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
-from slurm_ft.mesh.state import MeshState
+from slurm_ft.mesh.state import Handler, MeshState, run_name
+from slurm_ft.mesh.training_run import TrainingRun
+from slurm_ft.mesh.training_runtime import TrainingRuntime
 from slurm_ft.mesh.values import log
+from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
 
-QUERY_TIMEOUT = 5.0
 SEVERAL_CLIENTS = (
     "this program runs in several tasks of a job step, and each starts its own mesh on all nodes; "
     "to run it once, use Cluster.launch, or call it in the sbatch script without srun"
@@ -65,6 +71,7 @@ class Allocation:
         surroundings: The older name of `environ`.
         runs: The directory for the run folders of its meshes. Empty for the default of `processes`.
         is_remote: Whether this process runs outside of the job.
+        is_repeatable: Whether its program is called again after a requeue or the loss of its node.
         resources: What `release` closes after it has stopped the meshes.
     """
 
@@ -75,10 +82,12 @@ class Allocation:
     surroundings: Mapping[str, str] | None = field(default=None, repr=False)
     runs: str = ""
     is_remote: bool = False
+    is_repeatable: bool = False
     resources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, init=False, repr=False, compare=False)
     _owner: int = field(default_factory=os.getpid, init=False, repr=False, compare=False)
     _is_closed: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
     _meshes: list[Runtime] = field(default_factory=list, init=False, repr=False, compare=False)
+    _training_runs: list[TrainingRun] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @property
     def environ(self) -> Mapping[str, str] | None:
@@ -186,6 +195,9 @@ class Allocation:
         owner: object = None,
         folder: str | Path | None = None,
         fault_hook: Callable[[MeshFailure], object] = default_fault_hook,
+        restart: Literal["process", "replica"] = "process",
+        run_dir: str | Path | None = None,
+        image: str = "",
     ) -> ProcessMesh:
         """Starts worker processes on the nodes without waiting for them. Calls wait until the workers are up.
 
@@ -203,6 +215,11 @@ class Allocation:
                 that of the `Cluster`, or else `$SLURM_FT_RUNS` or `runs`. With `Allocation.local`, the default is a
                 temporary directory that is removed when the mesh stops.
             fault_hook: Called with each failure that is propagated instead of recovered. The default logs it.
+            restart: What a failure restarts. `"replica"` creates a *training mesh*, whose processes are the ranks of an
+                ordinary run, with its controller, checkpoints and hang detection. Its run folder is always kept.
+            run_dir: The run folder of a training mesh. Pass an existing one to resume. In a program that is called
+                again, the default is `<name>-<job ID>` in `folder`.
+            image: The container image for the processes of a training mesh. Default: the setting `image`.
 
         Returns:
             A mesh with the dimensions `replica` and `host`, followed by those of `per_host`.
@@ -211,45 +228,95 @@ class Allocation:
             SpecError: The shape is invalid or needs more nodes. The error lists every problem.
             UsageError: The allocation was released, or its job has ended.
             LaunchError: The mesh cannot be started.
+            TryAgain: The job has lost more nodes than a training mesh has spares.
         """
         if self._is_closed.is_set():
             raise UsageError("the allocation was released, or its job has ended", "get a new one")
         per_host = dict(per_host or {"gpu": 1})
         processes_per_host = math.prod(per_host.values())
         _validate_shape(per_host, replicas, spares)
+        _validate_options(restart, policy, has_run_options=bool(run_dir or image))
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
-        mesh_id = secrets.token_hex(4)
-        temporary = folder is None and self._is_local and not self.runs
         policy = policy or Policy()
-        paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
-        paths.create()
-        make_keys(paths)
-        write_json(
-            paths.mesh,
-            {
-                "name": name,
-                "labels": extent.labels,
-                "sizes": extent.sizes,
-                "size": extent.size,
-                "per_host": processes_per_host,
-                "preload": list(preload),
-                "environment": dict(environment or {}),
-                "sys_path": [path or os.getcwd() for path in sys.path],
-                "temporary": temporary,
-                "client": os.getpid(),
-                "rank_settings": _rank_settings(policy),
-            },
-            0o600,
-        )
-        mesh_state = MeshState(name, paths, layout, extent, policy)
-        session = Session(mesh_id, self.job_id or f"L{os.getpid()}", self.hosts, task=array_task(self.environ or {}))
-        files = RunFiles(mesh_state, self.kind, session)
-        runtime = Runtime(mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, temporary, self._why_job_ends)
         started = Call(next_id(), extent.region, "mesh startup")
-        runtime.start(self.address, started)
+        config = {
+            "name": name,
+            "labels": extent.labels,
+            "sizes": extent.sizes,
+            "per_host": processes_per_host,
+            "sys_path": [path or os.getcwd() for path in sys.path],
+        }
+        runtime: Runtime
+        if restart == "replica":
+            paths = RunPaths(run_dir or self._training_directory(name, folder))
+            mesh_state = MeshState(name, paths, layout, extent, policy)
+            command = (sys.executable, *MESH_WORKER, *preload)
+            # A restart must not be given an old copy of a file that the client has rewritten between two calls.
+            replica = ReplicaSpec(command, environment=dict(environment or {}), image=image, pin_files=False)
+            run = self._new_training_run(paths, mesh_state.run_spec(replica, self.kind))
+            runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
+            is_launched = bool(self.environ and self.runs) and not self.is_remote
+            runtime.start(self.address, started, config, writes_job_log=is_launched)
+        else:
+            mesh_id = secrets.token_hex(4)
+            paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
+            mesh_state = MeshState(name, paths, layout, extent, policy)
+            temporary = folder is None and self._is_local and not self.runs
+            config |= {"preload": list(preload), "environment": dict(environment or {}), "temporary": temporary}
+            runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
+            runtime.start(self.address, started)
+        if self.environ and not self.runs:  # the job of a Cluster has its holders already
+            runtime.tether.guard_script(self.hosts, self.environ, paths.root)
         self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]
         return ProcessMesh(runtime, extent.region, started)
+
+    def _new_actor_runtime(
+        self, mesh_state: MeshState, mesh_id: str, config: dict[str, Any], owner: object, fault_hook: Handler
+    ) -> ActorRuntime:
+        paths = mesh_state.paths
+        paths.create()
+        make_keys(paths)
+        own = {
+            "size": mesh_state.extent.size,
+            "client": os.getpid(),
+            "rank_settings": _rank_settings(mesh_state.policy),
+        }
+        write_json(paths.mesh, config | own, 0o600)
+        session = Session(mesh_id, self.job_id or f"L{os.getpid()}", self.hosts, task=array_task(self.environ or {}))
+        files = RunFiles(mesh_state, self.kind, session)
+        runtime = ActorRuntime(
+            mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, config["temporary"], self._why_job_ends
+        )
+        warn_of_ignored(f"mesh {mesh_state.name}", mesh_state.policy, self.is_repeatable and not self._training_runs)
+        runtime.supervisor.job = None if self._is_local else OwnJob(self.environ or os.environ)
+        return runtime
+
+    def _new_training_run(self, paths: RunPaths, spec: RunSpec) -> TrainingRun:
+        if any(run.paths.root == paths.root and not run.ended.is_set() for run in self._training_runs):
+            raise UsageError(f"another mesh is running in {paths.root}", "give each its own run_dir")
+        environ = dict(self.environ or os.environ)
+        if self.environ and not self.runs:  # the job of a Cluster handles its own signal
+            from slurm_ft.mesh.script_signal import signal_for_run  # slow, and other meshes skip it
+
+            environ[env.SIGNAL] = signal_for_run(environ)
+        self._training_runs.append(TrainingRun(paths, spec, self.hosts, environ))
+        return self._training_runs[-1]
+
+    def _training_directory(self, name: str, folder: str | Path | None) -> Path:
+        """Only a program that is called again gets the same folder twice. Any other may train something else."""
+        environ = self.environ or os.environ
+        runs = folder or self.runs or environ.get(env.RUNS) or "runs"
+        stem = f"{run_name(name)}-{self.job_id}" if self.job_id else run_name(name)
+        if not (self.is_repeatable and self.job_id):
+            if is_requeued(environ):
+                log.warning("mesh %s starts a new run in this requeued job; to continue one, pass run_dir", name)
+            return Path(runs, f"{stem}-{secrets.token_hex(4)}")
+        paths = RunPaths(Path(runs, stem))
+        if any(run.paths.root == paths.root for run in self._training_runs):
+            hint = "give each its own name, by which it finds its run after a requeue"
+            raise UsageError(f"this program has two training meshes named {name}", hint)
+        return paths.root
 
     def _default_directory(self, mesh_id: str) -> Path:
         if self._is_local:
@@ -258,8 +325,17 @@ class Allocation:
         return Path(self.runs or job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
 
 
+def _validate_options(restart: str, policy: object, has_run_options: bool) -> None:
+    if restart not in ("process", "replica"):
+        raise UsageError(f"restart is {restart!r}", 'use "replica" for a training, or else "process"')
+    if restart == "process" and has_run_options:
+        raise UsageError("only a training mesh has a run_dir or an image", 'add restart="replica"')
+    if policy and not isinstance(policy, Policy):
+        raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
+
+
 def _rank_settings(policy: Policy) -> dict[str, object]:
-    """Returns the fields of a `RankContext` that come from the policy (rank.py)."""
+    """Returns the fields of a `RankContext` that come from the policy (stand_in.py)."""
     return {
         "min_replicas": policy.min_replicas,
         "timeouts": timeouts.encode(timeouts.rank_timeouts(policy)),

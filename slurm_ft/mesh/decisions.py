@@ -49,12 +49,14 @@ class Loss:
         index: The index of the failed process, or None if the whole node failed.
         silent: Whether a heartbeat timeout revealed the failure, rather than an exit.
         launch: Whether the node failed before it came up.
+        removed: Whether Slurm has removed the node from the job.
     """
 
     slot: int
     index: int | None = None
     silent: bool = False
     launch: bool = False
+    removed: bool = False
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,10 @@ def decide(
     now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int, progressed: float = math.inf
 ) -> Decision:
     """Applies the restart policy to a failed process or node. Restarts since `progressed` never expire."""
+    if loss.removed and spares:
+        return Decision(Action.REPLACE, 0.0, "Slurm has removed the node from the job, and a spare node is available")
+    if loss.removed:
+        return Decision(Action.PROPAGATE, 0.0, "Slurm has removed the node from the job, and there is no spare")
     past = [restart for restart in restarts if restart.slot == loss.slot]
     relevant = [restart for restart in past if restart.action is not Action.RESTART or restart.index == loss.index]
     replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
@@ -142,6 +148,8 @@ def decide_from_handler(
         return None
     action = Action.RESTART_HOST if handler_result is Action.RESTART and loss.index is None else handler_result
     is_restart = action in (Action.RESTART, Action.RESTART_HOST)
+    if is_restart and loss.removed:
+        return None
     past = [restart for restart in restarts if restart.slot == loss.slot]
     return Decision(
         action, _backoff(now, loss, past, policy) if is_restart else 0.0, f"a failure handler chose: {handler_result}"

@@ -19,6 +19,11 @@ Header = dict[str, Any]
 _LENGTHS = struct.Struct("!IQ")
 
 
+def is_control_message(header: Header) -> bool:
+    """Returns whether the message must reach a worker whose main thread is busy."""
+    return header["k"] in ("cancel", "met", "lost", "confirmed") or bool(header.get("async"))
+
+
 def decode(data: bytes) -> Any:
     """Parses JSON. Returns None if the data is invalid."""
     try:
@@ -50,7 +55,8 @@ class FramedConnection(asyncio.Protocol):
         self._transport = transport
         peer = transport.get_extra_info("socket")
         credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        if struct.unpack("3i", credentials)[1] != os.getuid():
+        self.peer_pid, uid, _ = struct.unpack("3i", credentials)
+        if uid != os.getuid():
             transport.abort()
 
     def data_received(self, data: bytes) -> None:
@@ -70,6 +76,7 @@ class FramedConnection(asyncio.Protocol):
             del buffer[:start]
 
     def connection_lost(self, _: Exception | None) -> None:
+        self._transport = None
         self._on_close(self)
 
     def send(self, header: bytes, payload: bytes = b"") -> None:
@@ -81,6 +88,12 @@ class FramedConnection(asyncio.Protocol):
             else:
                 self._transport.write(head)
                 self._transport.write(payload)
+
+    def end_output(self) -> None:
+        """Lets the peer finish what it has been sent, and drops later messages."""
+        if self._transport is not None:
+            self._transport.write_eof()
+            self._transport = None
 
     def close(self) -> None:
         if self._transport is not None:

@@ -94,7 +94,7 @@ class History:
                 self._end_replica(replica.id, State.STOPPED, self._left_behind[replica.id])
             elif replica.state is not State.FAILED:
                 self._end_replica(replica.id, then, why)
-        self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=Reason.OTHER)
+        self.record(Kind.RUN_ENDED, mesh=True, code=code, why=why, reason_code=Reason.OTHER)
 
     def _end_replica(self, number: int, then: State, why: str) -> None:
         self.record(Kind.STEP_ENDING, number, then=str(then), why=why, reason_code=Reason.OTHER)
@@ -187,7 +187,7 @@ class History:
         number, _ = self._mesh.rank_of(process)
         self._end_replica(number, State.FAILED, failure.report())
 
-    # Processes that train (rank.py)
+    # Processes that train (stand_in.py)
 
     def seconds_since_progress(self, number: int) -> float:
         """Counts from the first progress of the last attempt that has made any."""

@@ -1,4 +1,4 @@
-"""The per-node process of a mesh: `python -m slurm_ft.mesh.host --folder DIR --slot N --incarnation N`.
+"""The per-node process of a mesh: `python -m slurm_ft.mesh.host --folder DIR --slot N --incarnation N --client JSON`.
 
 It forks the node's workers from a zygote, relays messages between them and the client without unpickling them, and
 reports worker exits. A call arrives as one message per node, and responses that are ready together are batched.
@@ -34,12 +34,14 @@ from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.preload import host_has_gpu
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.faults.inject import inject
-from slurm_ft.mesh.framing import FramedConnection, Header, serve_framed
+from slurm_ft.mesh.client_port import Client
+from slurm_ft.mesh.framing import FramedConnection, Header, is_control_message, serve_framed
 from slurm_ft.mesh.memory import MemoryHolder
 from slurm_ft.mesh.paths import worker_log
-from slurm_ft.mesh.wire import HostSocket
-from slurm_ft.node.affinity import split_cpus
-from slurm_ft.node.gpu_visibility import apply_visibility, visibility
+from slurm_ft.mesh.wire import HostSocket, ResultBatch
+from slurm_ft.node import topology
+from slurm_ft.node.affinity import rank_cpus
+from slurm_ft.node.gpu_visibility import apply_visibility, bus_ids, visibility
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
@@ -58,8 +60,6 @@ EXIT_TIMEOUT = 5.0
 """Seconds before a worker that has closed its connection is killed."""
 CONNECT_TIMEOUT = 60.0
 KILL_TIMEOUT = 2.0
-CONTROL_MESSAGES = ("cancel", "met", "lost", "confirmed")
-"""These must reach a worker whose main thread is busy."""
 
 
 @dataclass
@@ -75,6 +75,7 @@ class _Worker:
     control: FramedConnection | None = None
     drained: bool = False
     exit_reported: bool = False
+    overdue: bool = False
 
 
 class Host:
@@ -86,7 +87,6 @@ class Host:
         self._host = host
         self._per_host: int = self._config["per_host"]
         self._workers: dict[int, _Worker] = {}
-        self._results: list[tuple[Header, bytes]] = []
         self._forked: list[_Worker] = []
         self._fork_queue: deque[_Worker] = deque()
         self._pending_forks = 0
@@ -95,7 +95,7 @@ class Host:
         self._orphan = False
         self._code = EXIT_DONE
 
-    async def run(self) -> int:
+    async def run(self, client: Client) -> int:
         """Serves until shutdown and returns the exit code."""
         server, self._socket = await serve_framed(lambda: FramedConnection(self._from_worker, self._on_disconnect))
         self._memory = MemoryHolder()
@@ -108,6 +108,8 @@ class Host:
         )
         identity = f"{self._slot}.{self._incarnation}.{os.getpid()}".encode()
         self._client = HostSocket(self._paths, identity, self._from_client, self._on_client_lost)
+        client.watch(partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_client_lost))
+        self._results = ResultBatch(self._client.send)
         self._address = address_towards(self._client.endpoint)
         self._client.send({"k": "hello", "slot": self._slot, "incarnation": self._incarnation, "pid": os.getpid()})
         for local in range(self._per_host):
@@ -124,14 +126,15 @@ class Host:
         return self._code
 
     async def _prepare_environ(self) -> tuple[dict[str, str], list[frozenset[int]]]:
-        platform = ""
-        if host_has_gpu():
-            gpus = await asyncio.to_thread(all_gpus)
-            platform = gpus[0].platform if gpus else ""
+        gpus = await asyncio.to_thread(all_gpus) if host_has_gpu() else []
+        platform = gpus[0].platform if gpus else ""
         self._visibility = [visibility(os.environ, local, platform) for local in range(self._per_host)]
         defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         environment = {**defaults, **apply_visibility(os.environ, self._visibility[0]), **self._config["environment"]}
-        return environment, split_cpus(sorted(os.sched_getaffinity(0)), self._per_host)
+        devices = [each.device for each in self._visibility]
+        gpu_cpus = [topology.local_cpus(bus) for bus in bus_ids(os.environ, gpus, platform)]
+        allowed = sorted(os.sched_getaffinity(0))
+        return environment, rank_cpus(allowed, devices, gpu_cpus, range(len(gpu_cpus)), topology.core_of)
 
     async def _send_heartbeats(self) -> None:
         waited = 0.0
@@ -214,9 +217,7 @@ class Host:
         local = connection.owner
         if local is None or self._workers[local].data is not connection:
             return
-        if not self._results:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._results.append(({**header, "local": local}, payload))
+        self._results.add({**header, "local": local}, payload)
 
     def _on_connect(self, connection: FramedConnection, header: Header) -> None:
         worker = self._workers.get(header["local"])
@@ -233,12 +234,6 @@ class Host:
     def _report_up(self, worker: _Worker) -> None:
         if worker.pid and worker.data is not None and worker.control is not None and worker.code is None:
             self._client.send({"k": "up", "local": worker.local, "incarnation": worker.incarnation, "pid": worker.pid})
-
-    def _flush(self) -> None:
-        results = self._results
-        self._results = []
-        if results:
-            self._client.send({"k": "rs", "rs": [header for header, _ in results]}, [payload for _, payload in results])
 
     def _on_disconnect(self, connection: FramedConnection) -> None:
         local = connection.owner
@@ -266,8 +261,9 @@ class Host:
         if worker.exit_reported or worker.code is None or not (worker.drained or force):
             return
         worker.exit_reported = True
-        self._flush()
-        self._client.send({"k": "died", "local": worker.local, "incarnation": worker.incarnation, "code": worker.code})
+        self._results.flush()
+        identity = {"local": worker.local, "incarnation": worker.incarnation}
+        self._client.send({"k": "died", **identity, "code": worker.code, "overdue": worker.overdue})
 
     # The client.
 
@@ -286,7 +282,7 @@ class Host:
             payload = parts[0] if parts else b""
             for local in header["to"]:
                 worker = self._workers[local]
-                connection = worker.control if kind in CONTROL_MESSAGES or header.get("async") else worker.data
+                connection = worker.control if is_control_message(header) else worker.data
                 if connection is not None:
                     connection.send(raw, payload)
 
@@ -318,6 +314,7 @@ class Host:
                     connection.close()
         await self._wait_for_workers(self._grace)
         for worker in self._forked:
+            worker.overdue = worker.data is not None and worker.code is None
             self._kill(worker)
         await self._wait_for_workers(KILL_TIMEOUT)
         with contextlib.suppress(OSError):
@@ -336,11 +333,13 @@ def main() -> None:
     parser.add_argument("--folder", required=True)
     parser.add_argument("--slot", type=int, required=True)
     parser.add_argument("--incarnation", type=int, required=True)
+    parser.add_argument("--client", type=json.loads, required=True)
     parser.add_argument("--host", default=os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0])
     options = parser.parse_args()
     ignore_stdio_errors()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    sys.exit(asyncio.run(Host(options.folder, options.slot, options.incarnation, options.host).run()))
+    host = Host(options.folder, options.slot, options.incarnation, options.host)
+    sys.exit(asyncio.run(host.run(Client(*options.client))))
 
 
 if __name__ == "__main__":

@@ -20,10 +20,15 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.errors import EXIT_LAUNCH, LaunchError, RunFailed
+from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.mesh import holder
 from slurm_ft.mesh.allocation import Allocation
+from slurm_ft.mesh.own_job import OwnJob
+from slurm_ft.mesh.repeating import repeating
+from slurm_ft.mesh.runtime import Stopped
+from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.mesh.tether import Tether
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.text import plural
@@ -34,6 +39,7 @@ from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.placement import head_address
 from slurm_ft.util import private
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_log, write_json
 from slurm_ft.wire.peer_stream import address_towards
 
@@ -44,10 +50,6 @@ LOCAL_MINUTES = 365 * 24 * 60
 """The time limit of a local job, which submitit requires."""
 MAX_ROUTES = 8
 """How many nodes to try in search of a route. The names of powered-down cloud nodes do not resolve."""
-
-
-class Stopped(SystemExit):
-    """Unwinds a client whose job has received SIGTERM."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,7 @@ class Hold:
             print(f"{socket.gethostname()} cannot reach the client at {endpoint}: {error}", file=sys.stderr)
             raise SystemExit(EXIT_LAUNCH) from None
         holder.hold(self.client, os.environ["SLURM_JOB_ID"])
+        await_ends(stop_meshes_of_job(EXIT_TRY_AGAIN, CLIENT_IS_GONE))
 
 
 @dataclass(frozen=True)
@@ -80,11 +83,14 @@ class RunClient:
     placeholder: str = ""
     local_nodes: int = 0
     visible_gpus: str | None = None
+    is_repeatable: bool = False
 
     def __call__(self) -> Any:
         _replace_submitits_handlers(_raise_stopped)
         try:
-            with replace(self._allocation(), runs=self.runs) as allocation:
+            allocation = replace(self._allocation(), runs=self.runs, is_repeatable=self.is_repeatable)
+            repeats = self.is_repeatable and not self.local_nodes
+            with repeating(allocation) if repeats else contextlib.nullcontext(), allocation:
                 return self.function(allocation, *self.args)
         except Stopped:  # submitit records only an Exception as the job's result
             raise RunFailed("the job was cancelled or has reached its time limit") from None
@@ -100,6 +106,9 @@ class RunClient:
         with contextlib.suppress(OSError):
             placeholder.submitted.unlink()
             placeholder.root.rmdir()
+        if self.is_repeatable:  # lost nodes go last, among the spares
+            lost = OwnJob(os.environ).lost(allocation.hosts)
+            return replace(allocation, hosts=tuple(sorted(allocation.hosts, key=lambda host: host in lost)))
         if len(allocation.hosts) > 1:
             folder = Path(os.environ["SUBMITIT_FOLDER"])
             log = folder / f"{allocation.job_id}_holder.log"
@@ -122,7 +131,13 @@ def launch_locally(client: RunClient, nodes: int) -> Any:
 def _replace_submitits_handlers(on_sigterm: Any) -> None:
     """submitit ignores SIGTERM, and ends the job at the warning that precedes the time limit."""
     signal.signal(signal.SIGTERM, on_sigterm)
-    signal.signal(signal.SIGUSR2, lambda *_: None)
+    signal.signal(signal.SIGUSR2, _on_time_limit_warning)
+
+
+def _on_time_limit_warning(number: int, frame: object) -> None:
+    if "SLURM_JOB_ID" in os.environ:
+        why, code = SIGNALS[signal.SIGUSR2]
+        stop_meshes_of_job(code, why)
 
 
 def _raise_stopped(number: int, frame: object) -> None:
@@ -185,7 +200,8 @@ def _check_srun(host: str, environ: Mapping[str, str]) -> None:
 
 def launch(request: slurm_job.JobRequest, client: RunClient) -> Any:
     """Returns submitit's Job. Until that starts, a folder stands in for its runs, so that the commands find it."""
-    job, handle = slurm_job.submit_callable(request, replace(client, placeholder=request.run_dir))
+    client = replace(client, placeholder=request.run_dir)
+    job, handle = slurm_job.submit_callable(request, client, "slurm_ft.mesh.program_parent")
     paths = RunPaths(request.run_dir.replace("%j", job.job_id))
     with slurm_job.after_submission([job]):
         paths.root.mkdir(exist_ok=True)
@@ -207,8 +223,7 @@ def _await_contact(
 ) -> dict[str, str]:
     """Returns the environment for job steps: the job's, with what its `setup` lines have changed."""
     has_ended = JobWatch(RunPaths(request.folder), job.job_id, notify, cluster=job.cluster)
-    # NFS would remember that the file was missing, so it is not looked for before the job has connected.
-    while not (tether.was_contacted and environ_file.exists()):
+    while not (tether.was_contacted and refreshed(environ_file).exists()):
         time.sleep(POLL_INTERVAL)
         if has_ended():
             raise _why_no_contact(request.folder / f"{job.job_id}_0_log.err", job)

@@ -18,7 +18,6 @@ from slurm_ft.mesh.call import Call, to_value_mesh
 from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options, Stream, next_id
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.router import ActorRecord
 from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
 from slurm_ft.mesh.serialization import dump
@@ -163,7 +162,7 @@ class ProcessMesh(MeshBase):
 
         Handlers run newest first, followed by the owner's `__supervise__`. If none handles the failure, the restart
         policy decides. Each handler runs in its own thread and may use the mesh. A handler that raises or takes more
-        than 60 s is skipped.
+        than 60 s is skipped. In a training mesh, all handlers only observe.
 
         Args:
             handler: Receives a `MeshFailure`. It returns an `Action`, any other truthy value for `Action.LEAVE`, or a
@@ -173,11 +172,13 @@ class ProcessMesh(MeshBase):
             The same handler.
         """
         self._runtime.check()
-        self._runtime.supervisor.handlers.append(handler)
+        self._runtime.handlers.append(handler)
         return handler
 
     def restart(self) -> Future[ValueMesh[None]]:
         """Kills and restarts these processes, including failed and removed ones, without using the restart budget.
+
+        A training mesh restarts their whole replicas, except those that have finished or were given up.
 
         Returns:
             A future that completes when the new processes are up.
@@ -200,10 +201,7 @@ class ProcessMesh(MeshBase):
     def logs(self) -> ValueMesh[Path]:
         """Returns the path of each process's current log file. A restart begins a new file."""
         processes = self._runtime.mesh_state.processes
-        files = {
-            rank: worker_log(self._runtime.mesh_state.paths.root, index, processes[index].incarnation)
-            for rank, index in enumerate(self._region)
-        }
+        files = {rank: self._runtime.log_of(processes[index]) for rank, index in enumerate(self._region)}
         return ValueMesh(self.extent, files, {}, "logs")
 
     def hosts(self) -> list[str]:
@@ -230,15 +228,22 @@ class ProcessMesh(MeshBase):
         """Stops all processes of the whole mesh, even if called on a slice.
 
         Args:
-            grace: Seconds that busy processes get before they are killed. Idle processes exit immediately.
+            grace: Seconds that busy processes get before they are killed. Idle processes exit immediately. A
+                training mesh lets an unfinished training save first.
+
+        Raises:
+            UsageError: The run of a training mesh has failed or was interrupted, and no call has raised that yet.
         """
         self._runtime.stop(grace)
+        self._runtime.check_end()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
         self._runtime.stop(STOP_GRACE, *outcome_of(error))
+        if error is None:
+            self._runtime.check_end()
 
     async def __aenter__(self) -> Self:
         return self

@@ -1,36 +1,28 @@
-"""Makes a worker a rank of its replica, as if `slurm-ft run` had started it.
-
-The worker's event loop stands in for the agent: it receives the rank's reports, and passes them on to the client.
-"""
+"""Marks the block in which a worker trains as a rank of its replica."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import functools
-import os
-import sys
 import threading
-import traceback
-from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn
+from collections.abc import Iterator
 
-from slurm_ft import env
-from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.agent.environ import RankContext, rank_environment
-from slurm_ft.agent.network import free_port
-from slurm_ft.agent.outbox import Outbox
-from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.errors import EXIT_FAILED, UsageError
-from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.link import link
-from slurm_ft.mesh.worker_context import Context, context, meet
-from slurm_ft.node.interfaces import GLOO
-from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train import hooks
-from slurm_ft.train.runtime import automatic, progress
-from slurm_ft.wire.channel import HEARTBEAT
-from slurm_ft.wire.state_network import StateNetwork, select_network
+from slurm_ft.mesh.worker_context import Context, context
+from slurm_ft.train.recovery.last_save import await_listing
+from slurm_ft.train.recovery.saver import local_saver
+from slurm_ft.train.runtime import managers, progress
+
+_has_finished = False
+"""Whether this process has finished the torchft training of a training mesh."""
+
+
+class TrainingFailed(SystemExit):
+    """Carries the exception that has ended a training past the worker, which would send it as the call's result."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(EXIT_FAILED)
+        self.error = error
 
 
 @contextlib.contextmanager
@@ -42,9 +34,12 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     If its torchft peers finish without it, the replica is stopped, and the call returns `TrainingFinished`.
     Training steps, commits and heals appear in `slurm-ft status` and `slurm-ft report`.
 
+    In a training mesh, only this block is watched for hangs. If it has used torchft, its end is that of the run's
+    training: the processes still answer calls, but cannot enter it again.
+
     Args:
-        lighthouse: The URL of torchft's Lighthouse, if the replicas train one model. It must serve only that training.
-        timeout: Seconds to wait for the replica's other processes.
+        lighthouse: The URL of a Lighthouse that serves only this training. A training mesh has its own.
+        timeout: Seconds to wait for the replica's other processes. In a training mesh, entering does not wait.
 
     Raises:
         UsageError: The call does not include the whole replica.
@@ -54,63 +49,50 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         raise UsageError("as_rank() is only possible in a sync function", "use `def` instead of `async def`")
     members = _members(current)
-    rank = current.rank.index - members.start
-    reporter = _reporter()
-    reporter.send({"type": "rank_started", "lighthouse": lighthouse})
-    offer = f"{current.address} {free_port()} {current.incarnation + 1}" if rank == 0 else None
-    address, port, attempt = meet(members, offer, timeout).split()
-    config = link().config
-    identity = RankContext(
-        run=config["folder"],
-        replica=current.rank["replica"],
-        replicas=config["sizes"][0],
-        attempt=int(attempt),
-        rank=rank,
-        local_rank=link().device,
-        ranks=len(members),
-        ranks_per_host=config["per_host"],
-        first_host=address,
-        port=int(port),
-        socket=reporter.socket.name,
-        lighthouse=lighthouse,
-        error_file=str(RunPaths(config["folder"]).error(current.rank["replica"], int(attempt), rank)),
-        host=current.host,
-        tracked_as=os.path.basename(config["folder"]),
-        adapters=False,  # they need an agent and a keeper
-        **config["rank_settings"],
-    )
-    with _environment(_variables(identity)):
-        reporter.begin(identity.attempt, rank)
-        _install_hooks()
-        try:
-            yield
-        except SystemExit as error:
-            if error.code not in (None, 0):
-                _exit(error)
-        except BaseException as error:
-            _exit(error)
-    reporter.finish(rank)
+    if link().config.get("is_rank"):
+        block = _watched(lighthouse)
+    else:
+        from slurm_ft.mesh.stand_in import imitated_rank  # it needs ZeroMQ, which a container may lack
+
+        block = imitated_rank(members, lighthouse, timeout)
+    with block:
+        yield
 
 
-def _variables(identity: RankContext) -> dict[str, str]:
-    variables = rank_environment(os.environ, identity, {}, [identity.first_host])
-    if (network := _fast_network()).address:
-        variables = {GLOO: network.interface, **variables, env.STATE_ADDRESS: network.address}
-    # The client confirms each quorum that lacks a replica, which may have a newer state (train/replicas/fencing.py).
-    return variables | {env.MAJORITY: str(identity.replicas), env.MESH_RANK: "1"}
+@contextlib.contextmanager
+def _watched(lighthouse: str) -> Iterator[None]:
+    global _has_finished
+    if lighthouse:
+        raise UsageError("a training mesh has its own Lighthouse", "call as_rank() without a URL")
+    if _has_finished:
+        raise UsageError("this mesh has finished its torchft training", "create a new mesh for another one")
+    link().send({"k": "entered", "i": context().call})
+    _tell_agent("training")
+    try:
+        yield
+    except BaseException as error:
+        has_succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
+        if not has_succeeded:
+            raise TrainingFailed(error) from None
+    _has_finished = managers.were_used
+    managers.shut_down()
+    _tell_agent("finished" if _has_finished else "waiting")
+    link().send({"k": "left"})
+    _await_own_checkpoint()
 
 
-@functools.cache
-def _fast_network() -> StateNetwork:
-    config = link().config
-    nodes = config["sizes"][0] * config["sizes"][1]
-    if nodes == 1:
-        return StateNetwork()
-    role = f"worker{config['local']}"
-    network = select_network(RunPaths(config["folder"]), os.environ, config["host"], role, config["address"], nodes)
-    if network.warning:
-        print(f"slurm-ft: warning: {network.warning}", file=sys.stderr)
-    return network
+def _await_own_checkpoint() -> None:
+    """The next call may continue from it, and all ranks must find the same one."""
+    saver = local_saver()
+    if saver is not None and saver.written_step is not None:
+        await_listing(saver.written_step)
+        saver.written_step = None
+
+
+def _tell_agent(state: str) -> None:
+    if agent := progress.channel():
+        agent.send("mesh_worker", state=state)
+        agent.flush()
 
 
 def _members(current: Context) -> range:
@@ -121,100 +103,3 @@ def _members(current: Context) -> range:
     if not set(members) <= set(current.mesh.region):
         raise UsageError("as_rank() needs all processes of the replica", "call it on `mesh.slice(replica=...)`")
     return members
-
-
-@contextlib.contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    changed = {name: os.environ.get(name) for name, value in variables.items() if os.environ.get(name) != value}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in changed.items():
-            os.environ.pop(name, None)
-            if value is not None:
-                os.environ[name] = value
-
-
-@functools.cache
-def _install_hooks() -> None:
-    channel = progress.channel()
-    assert channel is not None
-    automatic.note_replica_size()
-    hooks.install(channel)
-
-
-def _exit(error: BaseException) -> NoReturn:
-    """Skips Python's cleanup, in which a broken process group may hang."""
-    code = error.code if isinstance(error, SystemExit) else None
-    with contextlib.suppress(OSError):
-        if not isinstance(code, int):
-            traceback.print_exception(error)
-        sys.stdout.flush()
-    os._exit(code if isinstance(code, int) else EXIT_FAILED)
-
-
-class _Reporter:
-    """Create it in the worker's event loop. Any thread may call its public methods."""
-
-    def __init__(self) -> None:
-        self._link = link()
-        self._link.on_loss.add(self._on_loss)
-        self._link.on_confirmation.add(self._on_confirmation)
-        self._outbox = Outbox(self._deliver)
-        self._aggregator: ReportAggregator | None = None
-        self.socket = RankSocket(self._on_packet)
-        self._flush_regularly()
-
-    def send(self, report: Any) -> None:
-        self._link.send({"k": "report", "report": report})
-
-    def _deliver(self, report: Any) -> None:
-        self._outbox.acknowledge(report["n"])  # a worker does not outlive its connection, so nothing is sent again
-        self.send(report)
-
-    def begin(self, attempt: int, rank: int) -> None:
-        def send(report: Any) -> None:
-            (self.send if report["type"] == "progress" else self._outbox.send)(report)
-
-        self._aggregator = ReportAggregator(attempt, send, self._outbox.add_commits, HEARTBEAT, rank)
-
-    def _on_packet(self, _: int, packet: Any) -> None:
-        if packet["type"] == "confirm":
-            self.send(packet)
-        elif aggregator := self._aggregator:
-            aggregator.handle_packet(aggregator.first_rank, packet)
-
-    def _flush(self, last: bool = False) -> None:
-        if aggregator := self._aggregator:
-            aggregator.flush(last)
-        self._outbox.flush()
-
-    def _flush_regularly(self) -> None:
-        self._flush()
-        self._link.loop.call_later(HEARTBEAT, self._flush_regularly)
-
-    def finish(self, rank: int) -> None:
-        async def finish() -> None:
-            for connected in self.socket.ranks():
-                self.socket.drain(connected)
-            self._flush(last=True)
-            self._aggregator = None
-            self.send({"type": "rank_done", "rank": rank})
-
-        asyncio.run_coroutine_threadsafe(finish(), self._link.loop).result()
-
-    def _on_loss(self, message: Header) -> None:
-        if member := message["member"]:  # a collective with that replica would otherwise wait for its timeout
-            self.socket.broadcast({"type": "abort", "member": member})
-
-    def _on_confirmation(self, message: Header) -> None:
-        self.socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": message["refusal"]})
-
-
-@functools.cache
-def _reporter() -> _Reporter:
-    async def create() -> _Reporter:
-        return _Reporter()
-
-    return asyncio.run_coroutine_threadsafe(create(), link().loop).result()

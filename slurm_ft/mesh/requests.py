@@ -8,6 +8,7 @@ from collections.abc import Callable
 from slurm_ft.controller.requests import InjectRequest
 from slurm_ft.core.events import Kind
 from slurm_ft.mesh.history import History
+from slurm_ft.mesh.ignored import REMEDY
 from slurm_ft.mesh.run_files import RunFiles
 from slurm_ft.mesh.state import MeshState, ProcessState
 from slurm_ft.wire.protocol import FaultRequest
@@ -24,7 +25,7 @@ async def serve(mesh_state: MeshState, files: RunFiles, history: History, stop: 
         if await files.is_stop_requested():
             stop()
         if await files.is_save_requested():
-            history.record(Kind.SAVE_ENDED, complete=False, why="only its own program can make a mesh save")
+            history.record(Kind.SAVE_ENDED, complete=False, why=f"only its own program can save this mesh; {REMEDY}")
         for request in await files.injections():
             fault = FaultRequest(id=request.id, rank=request.rank, kind=request.kind, seconds=request.seconds)
             history.record(Kind.INJECTED, request.replica, **fault, error=_inject(mesh_state, request))

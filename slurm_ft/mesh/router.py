@@ -13,15 +13,13 @@ from dataclasses import dataclass, field
 
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.call import Call, Response
-from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError, TrainingFinished
+from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshSlot, MeshState, ProcessState
+from slurm_ft.mesh.state import TERMINAL_STATES, LossError, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
 
 PICKLED_NONE = b"\x80\x05N."
-
-LossError = type[SupervisionError | TrainingFinished]
 
 
 def _actor_stopped_response(header: Header) -> Response:
@@ -38,6 +36,8 @@ class ActorRecord:
     header: Header
     payload: bytes
     spawn_call: Call
+    failed: set[int] = field(default_factory=set)
+    """The processes in which its constructor has raised at the first spawn."""
 
 
 @dataclass
@@ -141,7 +141,9 @@ class CallRouter:
             if process.index in record.spawn_call.ranks:
                 # The spawn call takes one response per process. Re-creating the actor later needs none.
                 awaited = process.index in record.spawn_call.waiting
-                header = record.header if awaited else {**record.header, "quiet": True}
+                # If that fails, so does the process, unless the actor never worked: it would take the others with it.
+                is_vital = process.index not in record.failed
+                header = record.header if awaited else {**record.header, "quiet": True, "vital": is_vital}
                 self._distribute(record.spawn_call if awaited else None, [process.index], header, record.payload, True)
         queue = process.queue
         process.queue = []
@@ -176,6 +178,11 @@ class CallRouter:
             return
         call = self._state.processes[index].sent.pop(header["i"], None)
         remote_error = header if "error" in header else None
+        if remote_error is not None and (record := self._actors.get(header["i"])):
+            if not record.failed:  # the program need not look at `initialized`
+                what = f"{record.spawn_call.description} at {self._state.extent.point(index)}"
+                log.error("mesh %s: cannot create %s: %s", self._state.name, what, remote_error["error"])
+            record.failed.add(index)
         if call is not None:
             call.add_response(index, Response(payload, remote_error, slot.host))
         elif remote_error is not None and remote_error.get("quiet"):
@@ -230,7 +237,7 @@ class CallRouter:
             return
         failure = process.failure
         assert failure is not None
-        call.fail(index, SupervisionError(call.point(index), failure))
+        call.fail(index, process.error(call.point(index), failure))
 
     def _on_timeout(self, call: Call, seconds: float) -> None:
         waiting = list(call.waiting)

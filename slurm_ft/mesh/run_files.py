@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import socket
 import sys
 from collections.abc import Callable
@@ -13,7 +12,7 @@ from typing import Any
 from slurm_ft.controller.event_writer import CLOSE_TIMEOUT, EventWriter
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import InjectRequest, consume_flag, consume_injections
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.launch.base import Session
 from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
@@ -28,10 +27,7 @@ class RunFiles:
 
     def __init__(self, mesh_state: MeshState, cluster: str, session: Session) -> None:
         self._paths = mesh_state.paths
-        hosts = len(mesh_state.slots) // mesh_state.replicas
-        replica = ReplicaSpec((sys.executable, *sys.argv[:1]), hosts, mesh_state.per_host)
-        name = re.sub(r"[^\w.=+-]", "_", mesh_state.name)[:100]
-        self.spec = RunSpec(name, replica, mesh_state.replicas, len(mesh_state.spares), cluster, mesh_state.policy)
+        self.spec = mesh_state.run_spec(ReplicaSpec((sys.executable, *sys.argv[:1])), cluster)
         write_json(self._paths.spec, self.spec.to_json(), 0o600)
         session.write(self._paths)
         self._lease = lease.acquire(self._paths.lease, socket.gethostname(), session.job_id)

@@ -11,25 +11,32 @@ Processes and nodes have the same states:
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
-from slurm_ft.core.spec import Policy
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.launch.node_assignment import Layout
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import RestartRecord
-from slurm_ft.mesh.errors import MeshFailure
+from slurm_ft.mesh.errors import MeshFailure, SupervisionError, TrainingFinished
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.run_folder.paths import RunPaths
 
 if TYPE_CHECKING:
     from slurm_ft.mesh.framing import Header
-    from slurm_ft.mesh.wire import ClientSocket
 
 
 Handler = Callable[[MeshFailure], object]
+LossError = type[SupervisionError | TrainingFinished]
+
+
+class Socket(Protocol):
+    def send(self, peer: bytes, header: Header, parts: Sequence[bytes] = ()) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class ProcessState(StrEnum):
@@ -58,6 +65,7 @@ class MeshProcess:
     sent: dict[int, Call] = field(default_factory=dict)
     queue: list[tuple[Call | None, Header, bytes]] = field(default_factory=list)
     restart_requested: bool = False
+    error: LossError = SupervisionError
 
 
 @dataclass
@@ -72,11 +80,15 @@ class MeshSlot:
     last_seen: float = 0.0
 
 
+def run_name(mesh_name: str) -> str:
+    return re.sub(r"[^\w.=+-]", "_", mesh_name)[:100]
+
+
 class MeshState:
     """The processes and nodes of one mesh, and the client's socket to them.
 
     `failed` maps process indices to propagated failures, and user threads read it. `generation` counts restarts and
-    shrinks. `coupled` has the replicas whose processes are the ranks of a training (rank.py), and so fail together.
+    shrinks. `coupled` has the replicas whose processes are the ranks of a training (stand_in.py), and so fail together.
     """
 
     def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
@@ -94,7 +106,12 @@ class MeshState:
         self.generation = 0
         self.coupled: set[int] = set()
         self.stopping = False
-        self.socket: ClientSocket
+        self.socket: Socket
+
+    def run_spec(self, replica: ReplicaSpec, cluster: str) -> RunSpec:
+        """Returns the spec of a run that has this mesh's shape."""
+        replica = replace(replica, hosts=len(self.slots) // self.replicas, ranks_per_host=self.per_host)
+        return RunSpec(run_name(self.name), replica, self.replicas, len(self.spares), cluster, self.policy)
 
     def processes_of(self, slot: MeshSlot) -> list[MeshProcess]:
         return self.processes[slot.number * self.per_host : (slot.number + 1) * self.per_host]
@@ -105,6 +122,13 @@ class MeshState:
 
     def slot_of(self, process: MeshProcess) -> MeshSlot:
         return self.slots[process.index // self.per_host]
+
+    def slot_of_peer(self, peer: bytes) -> MeshSlot:
+        return self.slots[int(peer.partition(b".")[0])]
+
+    def slots_of_replica(self, replica: int) -> list[MeshSlot]:
+        size = len(self.slots) // self.replicas
+        return self.slots[replica * size : (replica + 1) * size]
 
     def processes_of_replica(self, replica: int) -> list[MeshProcess]:
         size = len(self.processes) // self.replicas

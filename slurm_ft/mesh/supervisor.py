@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import json
 import signal
 import sys
 import threading
@@ -27,13 +28,16 @@ from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.history import History
 from slurm_ft.mesh.host_steps import HostStep, HostSteps, kill_step, monitor_heartbeats
+from slurm_ft.mesh.own_job import OwnJob
 from slurm_ft.mesh.paths import worker_log
-from slurm_ft.mesh.router import CallRouter, LossError
-from slurm_ft.mesh.state import TERMINAL_STATES, Handler, MeshProcess, MeshSlot, MeshState, ProcessState
+from slurm_ft.mesh.router import CallRouter
+from slurm_ft.mesh.state import TERMINAL_STATES, Handler, LossError, MeshProcess, MeshSlot, MeshState, ProcessState
+from slurm_ft.mesh.tether import Tether
 from slurm_ft.mesh.trainings import Trainings
 from slurm_ft.mesh.values import log
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_log
+from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.processes import signal_name
 
 CHECK_INTERVAL = 0.5
@@ -71,12 +75,15 @@ class Supervisor:
         self._trainings = Trainings(mesh_state.replicas)
         self._owner = owner
         self._fault_hook = fault_hook
+        self._killed_at_stop: list[str] = []
         self.handlers: list[Handler] = []
+        self.job: OwnJob | None = None
         self.stops_if_job_ends: Callable[[], Awaitable[bool]]
         """Asks Slurm. If the job is ending, it starts to stop the mesh and returns True."""
 
-    def start(self) -> None:
+    def start(self, address: str) -> None:
         """Launches a host process on every node and starts monitoring heartbeats."""
+        self.tether = Tether(address)
         for slot in self._state.slots:
             self._launch(slot)
         on_silent = partial(self._on_host_lost, silent=True)
@@ -97,6 +104,10 @@ class Supervisor:
         await asyncio.gather(*(self._wait_for_exit(slot, grace + 3.0) for slot in self._state.slots))
         await asyncio.gather(*self._steps.kill_tasks, return_exceptions=True)
         await self._steps.tasks.cancel_all()
+        self.tether.close()
+        if killed := "; ".join(self._killed_at_stop):
+            hint = "their files may be incomplete, and `mesh.stop(grace=...)` waits longer"
+            log.warning("mesh %s: killed busy processes after %g s (%s): %s", self._state.name, grace, hint, killed)
 
     async def _wait_for_exit(self, slot: MeshSlot, seconds: float) -> None:
         """Waits for a host process to exit. Kills its job step after `seconds`, or at once if it is not connected."""
@@ -133,7 +144,7 @@ class Supervisor:
             self._router.on_up(process)
 
     def on_report(self, slot: MeshSlot, header: Header) -> None:
-        """Handles a report of a process that is a rank (rank.py)."""
+        """Handles a report of a process that is a rank (stand_in.py)."""
         process = self._state.process_at(slot, header["local"])
         if process.state is not ProcessState.UP:  # it belongs to an attempt that has failed
             return
@@ -173,6 +184,8 @@ class Supervisor:
 
     def on_died(self, slot: MeshSlot, header: Header) -> None:
         process = self._state.process_at(slot, header["local"])
+        if self._state.stopping and header["overdue"]:
+            self._killed_at_stop.append(f"{self._state.extent.point(process.index)} on {slot.host}")
         if self._state.stopping or process.incarnation != header["incarnation"] or process.state in TERMINAL_STATES:
             return
         loss = Loss(slot.number, process.index)
@@ -284,6 +297,8 @@ class Supervisor:
         log.warning("%s", failure.report())
         if last_lines := output.strip().splitlines()[-LOGGED_LINES:]:
             log.warning("%s ends with:\n  %s", failure.log, "\n  ".join(last_lines))
+        if loss.launch and self.job:  # the first attempt to recover does not wait for Slurm
+            loss = replace(loss, removed=await _ask_slurm(partial(self.job.has_lost, slot.host)))
         decision = await self._decide(loss, failure)
         if superseded():
             return
@@ -308,7 +323,7 @@ class Supervisor:
         mesh_state = self._state
         hook = getattr(self._owner, "__supervise__", None)
         for handler in [*reversed(self.handlers), *([hook] if hook is not None else [])]:
-            result = await _run_handler(handler, failure)
+            result = await run_handler(handler, failure)
             decision = decide_from_handler(
                 result, time.monotonic(), loss, mesh_state.restarts, mesh_state.policy, len(mesh_state.spares)
             )
@@ -374,7 +389,7 @@ class Supervisor:
         if action is Action.PROPAGATE:
             failure = affected[0].failure
             assert failure is not None
-            self._steps.spawn(_run_handler(self._fault_hook, failure))
+            self._steps.spawn(run_handler(self._fault_hook, failure))
         if loss.index is None:
             self._release_host(self._state.slots[loss.slot], state)
 
@@ -443,7 +458,7 @@ class Supervisor:
         name = f"sft-m{self._id}-h{number}-i{incarnation}"
         log_file = paths.root / "hosts" / f"{number}-{incarnation}.log"
         options = [f"--folder={paths.root}", f"--slot={number}", f"--incarnation={incarnation}"]
-        argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options]
+        argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options, f"--client={json.dumps(self.tether.client)}"]
         slot.last_seen = time.monotonic()
         slot.state = ProcessState.STARTING
         self._history.launched(slot)
@@ -461,6 +476,8 @@ class Supervisor:
 
     async def _on_step_terminated(self, slot: MeshSlot, incarnation: int, cause: str) -> None:
         """Slurm terminates all job steps when the job is cancelled or reaches its time limit. That is no failure."""
+        if self.job and await _ask_slurm(self.job.is_preempted):
+            cause = "Slurm has preempted the job and ended its job step"
         if not await self.stops_if_job_ends() and slot.incarnation == incarnation:
             self._on_host_lost(slot, cause)
 
@@ -477,7 +494,12 @@ class Supervisor:
             self._on_host_lost(slot, f"its workers did not start within {timeout:g} s")
 
 
-async def _run_handler(handler: Handler, failure: MeshFailure) -> object:
+async def _ask_slurm(question: Callable[[], bool]) -> bool:
+    with contextlib.closing(IOThread("slurm-ft-mesh-job")) as thread:
+        return await thread.do(question)
+
+
+async def run_handler(handler: Handler, failure: MeshFailure) -> object:
     """Runs a user's handler in a new thread and returns its result, or None if it raises or times out."""
     future: concurrent.futures.Future[object] = concurrent.futures.Future()
 

@@ -29,10 +29,11 @@ log = logging.getLogger(__name__)
 Receive = Callable[[bytes, Header, list[bytes]], None]
 _LENGTH = struct.Struct("!I")
 PEER_IVL_MS = 1000
-PEER_TIMEOUT_MS = 10_000
+PEER_TIMEOUT_MS = 360_000
 """A peer that answers no ZeroMQ ping for this long is disconnected.
 
-ZeroMQ's I/O thread answers the pings, so a client that is busy or holds the GIL stays connected.
+ZeroMQ's I/O thread answers the pings, so a client that is busy or holds the GIL stays connected. This is
+how long it may be suspended. Its death is noticed sooner (client_port.py), and so is a silent node.
 """
 
 
@@ -121,6 +122,7 @@ class ClientSocket:
         plain: zmq.Context[zmq.Socket[bytes]] = zmq.Context.shadow(self._context)
         self._socket = plain.socket(zmq.ROUTER)
         _set_options(self._socket)
+        self._socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a relay may reconnect before its old connection has timed out
         keys.secure_server(self._socket, self._authenticator)
         try:
             endpoint = bind(self._socket, address, "the mesh")
@@ -145,6 +147,25 @@ class ClientSocket:
         self._reader.close()
         self._authenticator.stop()
         self._context.term()
+
+
+class ResultBatch:
+    """Sends the workers' responses that are ready together as one message."""
+
+    def __init__(self, send: Callable[[Header, Sequence[bytes]], None]) -> None:
+        self._send = send
+        self._results: list[tuple[Header, bytes]] = []
+
+    def add(self, header: Header, payload: bytes) -> None:
+        if not self._results:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._results.append((header, payload))
+
+    def flush(self) -> None:
+        results = self._results
+        self._results = []
+        if results:
+            self._send({"k": "rs", "rs": [header for header, _ in results]}, [payload for _, payload in results])
 
 
 class HostSocket:

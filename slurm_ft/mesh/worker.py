@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import gc
 import inspect
+import io
 import json
 import os
 import pickle
@@ -21,13 +23,14 @@ import traceback
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.errors import UsageError
+from slurm_ft.errors import EXIT_FAILED, UsageError
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
 from slurm_ft.mesh.framing import FramedConnection, Header, WorkerConnection
 from slurm_ft.mesh.link import Link, set_link
 from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
+from slurm_ft.util import call_inputs
 
 INTERRUPT = signal.SIGRTMIN + 6
 """The signal that cancels a sync call. The C library reserves the first few, and a rank the one before it."""
@@ -49,6 +52,7 @@ class Worker:
     def __init__(self, config: dict[str, Any]) -> None:
         self._config = config
         self._actors: dict[int, Any] = {}
+        self._actor_inputs: dict[int, list[str]] = {}
         self._dropped: set[int] = set()
         self._deferred: dict[int, list[tuple[Header, bytes]]] = {}
         self._cancelled: set[int] = set()
@@ -72,10 +76,21 @@ class Worker:
         self._data = WorkerConnection(self._config["socket"])
         self._data.send({"k": "hello", "role": "data", **self._identity()})
         try:
-            while (message := self._data.receive()) is not None:
-                self._handle(*message)
+            with contextlib.suppress(ConnectionError):  # a call has finished after the mesh was stopped
+                while (message := self._data.receive()) is not None:
+                    self._handle(*message)
         finally:
             self._data.close()  # notifies the host process even if a user thread keeps this process alive
+        self._release_actors()
+
+    def _release_actors(self) -> None:
+        """Lets the actors' files be flushed. At its exit, Python finalizes nothing that a daemon thread refers to."""
+        # In a reference cycle, the collector would close a file's descriptor before it flushes the buffer.
+        files = [each for each in gc.get_objects() if issubclass(type(each), io.IOBase)]
+        self._actors.clear()
+        asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self._loop).result()
+        gc.collect()
+        files.clear()
 
     def _identity(self) -> Header:
         return {"local": self._config["local"], "incarnation": self._config["incarnation"]}
@@ -141,6 +156,7 @@ class Worker:
         if header["k"] == "drop":
             self._dropped.add(header["a"])
             self._actors.pop(header["a"], None)
+            self._actor_inputs.pop(header["a"], None)
             return
         try:
             self._running = call
@@ -180,10 +196,17 @@ class Worker:
     def _spawn(self, header: Header, payload: bytes) -> Any:
         try:
             cls, args, kwargs = pickle.loads(payload)
-            self._actors[header["a"]] = cls(*args, **kwargs)
+            if self._config.get("is_rank"):
+                self._actor_inputs[header["a"]] = call_inputs.describe((args, kwargs))
+            self._actors[header["a"]] = self._invoke(header, cls, args, kwargs)
         except (SystemExit, KeyboardInterrupt, _Cancelled):
             raise
         except BaseException as error:
+            with contextlib.suppress(OSError):  # a full disk must not hide the error
+                print(f"the constructor of {header['what']} raised", file=sys.stderr)
+                print(traceback.format_exc(), end="", file=sys.stderr, flush=True)
+            if header.get("vital"):
+                os._exit(EXIT_FAILED)  # a thread of another actor could hold up a normal exit
             self._actors[header["a"]] = _ConstructorFailed(
                 *_encode_error(header, error, "the actor's constructor raised")
             )
@@ -194,14 +217,21 @@ class Worker:
     def _call(self, header: Header, payload: bytes) -> Any:
         if "a" not in header:
             function, args, kwargs = pickle.loads(payload)
-            return function(*args, **kwargs)
+            return self._invoke(header, function, args, kwargs)
         actor = self._actors.get(header["a"])
         if isinstance(actor, _ConstructorFailed):
             raise actor.with_traceback(None)
         if actor is None:
             raise UsageError(f"the actor of {header['what']} was stopped")
         args, kwargs = pickle.loads(payload)
-        return getattr(actor, header["m"])(*args, **kwargs)
+        return self._invoke(header, getattr(actor, header["m"]), args, kwargs)
+
+    def _invoke(self, header: Header, function: Any, args: Any, kwargs: Any) -> Any:
+        if threading.get_ident() != self._main_thread:  # an async call cannot train
+            return function(*args, **kwargs)
+        actor = self._actor_inputs.get(header["a"]) if "a" in header else None
+        with call_inputs.running(header.get("m"), args, kwargs, actor, function):
+            return function(*args, **kwargs)
 
     def _start_task(self, context: contextvars.Context, header: Header, coroutine: Any) -> None:
         call: int = header["i"]
@@ -275,6 +305,13 @@ class Worker:
         if "error" in response[0]:
             raise MeshError(response[0]["error"])
         return str(response[0]["v"])
+
+
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _encode_error(header: Header, error: BaseException, prefix: str) -> tuple[Header, bytes]:

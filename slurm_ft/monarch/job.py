@@ -9,14 +9,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core.spec import Policy
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.mesh import Allocation
+from slurm_ft.mesh.ignored import warn_of_ignored
+from slurm_ft.mesh.wire import PEER_TIMEOUT_MS
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.monarch.tls import copy_authority, prepare_client
 from slurm_ft.run_folder.paths import RunPaths
 
 CLIENT_FOLDER = prepare_client(os.environ)  # Monarch reads the certificate when it is first imported
 
+import monarch.actor  # noqa: E402
 from monarch.actor import attach_to_workers, enable_transport  # noqa: E402
 from monarch.config import configure  # noqa: E402
 from monarch.job import JobState, JobTrait  # noqa: E402
@@ -59,7 +63,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
             allocation = Allocation.here() if slurm else Allocation.local(self._count + spares)
         self._hosts = list(allocation.hosts)
         self._address = allocation.address
-        self._launcher = allocation.launcher
+        self._allocation = allocation
         allocation.resources.callback(self.close)
         if allocation.job_id or allocation.runs:
             folder = folder or Path(allocation.runs or "runs", f"monarch-{allocation.job_id or f'L{os.getpid()}'}")
@@ -89,24 +93,33 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
     def _create(self, client_script: str | None) -> None:
         if client_script is not None:
             raise UsageError("SlurmFTJob does not support client_script", "run the client inside the allocation")
+        warn_of_ignored("SlurmFTJob", Policy())
         self._paths.create()
         copy_authority(CLIENT_FOLDER, self._paths.secret)
         url_host = f"[{self._address}]" if ":" in self._address else self._address
         enable_transport(f"tls://{url_host}:0")
         # Shorter timeouts are a fallback for calls that do not use `Slot.race`.
         configure(get_proc_state_max_idle="5s", get_actor_state_max_idle="5s")
-        self._slots = Slots(self._paths, self._launcher, self._hosts, self._count, self._address, notify=log.info)
+        pause = f"{PEER_TIMEOUT_MS}ms"  # each of these would end the actors of a suspended client
+        configure(mesh_orphan_timeout=pause, message_delivery_timeout=pause, supervision_watchdog_timeout=pause)
+        allocation = self._allocation
+        self._slots = Slots(self._paths, allocation.launcher, self._hosts, self._count, self._address, notify=log.info)
+        if allocation.environ and not allocation.runs:  # the job of a Cluster has its holders already
+            self._slots.tether.guard_script(allocation.hosts, allocation.environ, self._paths.root)
 
     def _state(self) -> JobState:
         """Attaches new meshes to the current worker loops. Raises LaunchError if a loop does not start."""
         slots = self.slots
+        assert self._slots is not None
         meshes = {}
         first = 0
         for name, size in self._meshes.items():
-            addresses = [slot.address for slot in slots[first : first + size]]
+            members = slots[first : first + size]
+            addresses = [slot.address for slot in members]
             first += size
             generation = "-".join(str(slot.incarnation) for slot in slots)
             meshes[name] = attach_to_workers(ca="trust_all_connections", workers=addresses, name=f"{name}-{generation}")
+            self._slots.attached.append((meshes[name], members))
         return JobState(meshes)
 
     def can_run(self, spec: JobTrait) -> bool:
@@ -149,9 +162,23 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         return self._slots.replacement(slot)
 
     def close(self) -> None:
-        """Stops all worker loops and their job steps."""
-        if self._slots is not None:
-            self._slots.close()
+        """Stops all worker loops and their job steps. Lets idle actors finish their files first."""
+        if self._slots is None:
+            return
+        hook = monarch.actor.unhandled_fault_hook
+        slots = self._slots
+
+        def on_fault(failure: Any) -> None:
+            """An actor that is too busy to stop must not interrupt the program. Its fault may arrive much later."""
+            if self._slots is slots or "cleanup error" in failure.report():
+                log.warning("at the job's end: %s", failure.report())
+            else:
+                hook(failure)
+
+        monarch.actor.unhandled_fault_hook = on_fault
+        try:
+            slots.close()
+        finally:
             self._slots = None
 
     def __enter__(self) -> SlurmFTJob:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import json
 import sys
 import threading
 import time
@@ -23,6 +24,8 @@ from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh.decisions import Action, Loss, RestartRecord, decide
 from slurm_ft.mesh.host_steps import HostStep, HostSteps, monitor_heartbeats
+from slurm_ft.mesh.tether import Tether
+from slurm_ft.mesh.values import log
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import Server, make_keys
 from slurm_ft.wire.protocol import Disconnected, WorkerCommand, WorkerHello
@@ -30,6 +33,7 @@ from slurm_ft.wire.protocol import Disconnected, WorkerCommand, WorkerHello
 POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)
 START_TIMEOUT = 60.0
 KILL_TIMEOUT = 5.0
+STOP_GRACE = 10.0
 CHECK_INTERVAL = 0.1
 PAUSE_THRESHOLD = 1.0
 
@@ -117,6 +121,16 @@ class Slot:
         raise TimeoutError(f"slot {self.number} did not respond within {timeout:g} s")
 
 
+def _stop_mesh(mesh: Any, slots: list[Slot]) -> None:
+    try:
+        mesh.stop().get(STOP_GRACE)
+    except TimeoutError:
+        hosts = ", ".join(slot.host for slot in slots)
+        log.warning("Monarch job: killed the processes on %s that had not stopped after %g s", hosts, STOP_GRACE)
+    except Exception as error:  # the program may have shut it down already
+        log.debug("Monarch job: cannot stop a mesh: %s", error)
+
+
 class Slots:
     """Runs a worker loop on each of the first `count` nodes of `hosts`. The remaining nodes are spares."""
 
@@ -142,6 +156,8 @@ class Slots:
         self._slots: dict[int, Slot] = {}
         self._restarts: list[RestartRecord] = []
         self._given_up: set[int] = set()
+        self.attached: list[tuple[Any, list[Slot]]] = []
+        """The HostMeshes of `SlurmFTJob.state`, each with its slots."""
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, name="slurm-ft monarch", daemon=True).start()
         paths.create()
@@ -154,6 +170,7 @@ class Slots:
 
     async def _open(self, launcher: Callable[[], Launcher], address: str) -> None:
         self._server = Server[WorkerHello, WorkerCommand](self._paths, address)
+        self.tether = Tether(address)
         self._steps = HostSteps(launcher(), "Monarch job")
         self._steps.spawn(self._listen())
         on_silent = partial(self._on_lost, silent=True)
@@ -197,8 +214,21 @@ class Slots:
     def close(self) -> None:
         """Stops all worker loops and their job steps."""
         if self._loop.is_running():
-            self._run(self._close())
-            self._loop.call_soon_threadsafe(self._loop.stop)
+            try:
+                self._stop_actors()
+            finally:
+                self._run(self._close())
+                self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _stop_actors(self) -> None:
+        """Lets Monarch end its processes in order. The exit of a worker loop kills them, with their unflushed files."""
+        single = [(slot._mesh, [slot]) for slot in self._slots.values() if slot._mesh is not None]
+        intact = [(mesh, slots) for mesh, slots in self.attached + single if not any(s.lost.done() for s in slots)]
+        threads = [threading.Thread(target=_stop_mesh, args=each, daemon=True) for each in intact]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
 
     # --- in the background thread ----------------------------------------------------------------------------
 
@@ -208,7 +238,7 @@ class Slots:
         name = f"{slot.number}-{slot.incarnation}"
         paths = self._paths
         options = [f"--run-dir={paths.root}", f"--slot={slot.number}", f"--incarnation={slot.incarnation}"]
-        argv = [sys.executable, "-m", "slurm_ft.monarch.worker", *options]
+        argv = [sys.executable, "-m", "slurm_ft.monarch.worker", *options, f"--client={json.dumps(self.tether.client)}"]
         step = HostStep(paths, f"sft-monarch-{name}", (slot.host,), paths.root / "workers" / f"{name}.log", argv)
         on_lost = partial(self._on_lost, slot)
         self._steps.launch(slot.number, step, on_exit=lambda ended: on_lost(ended.what), on_error=on_lost)
@@ -279,3 +309,4 @@ class Slots:
             task.cancel()
         await asyncio.gather(*remaining, return_exceptions=True)
         self._server.close()
+        self.tether.close()

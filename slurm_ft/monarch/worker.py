@@ -1,26 +1,29 @@
 """Runs the Monarch worker loop of one slot. SlurmFTJob starts this program in a job step.
 
 The main thread runs the worker loop. A second thread sends heartbeats with the loop's address to the client. If the
-client sends "leave" or stops responding, this process exits immediately, along with its Monarch children.
+client sends "leave", is lost or stays suspended, this process exits immediately, along with its Monarch children.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import socket
 import threading
 import time
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.mesh import client_port
+from slurm_ft.mesh.wire import PEER_TIMEOUT_MS
 from slurm_ft.monarch.tls import use_certificate
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.wire.channel import HEARTBEAT, Client
 from slurm_ft.wire.peer_stream import address_towards
 from slurm_ft.wire.protocol import WorkerCommand, WorkerHello
 
-CLIENT_TIMEOUT = 10.0
+CLIENT_TIMEOUT = PEER_TIMEOUT_MS / 1000
 SEND_INTERVAL = HEARTBEAT / 2
 
 
@@ -57,7 +60,9 @@ def main() -> None:
     parser.add_argument("--slot", type=int, required=True)
     parser.add_argument("--incarnation", type=int, required=True)
     parser.add_argument("--host", help="Node name. Set by the local launcher.")
+    parser.add_argument("--client", type=json.loads, required=True)
     options = parser.parse_args()
+    client_port.Client(*options.client).watch(lambda: os._exit(EXIT_TRY_AGAIN))
     paths = RunPaths(options.run_dir)
     address = address_towards(paths.endpoint.read_text())
     name = f"{options.slot}.{options.incarnation}"

@@ -24,6 +24,11 @@ WRAPPED = "--wrapped"
 IMAGE_PYTHON = "python3"
 """The interpreter in a container, unless the command names another."""
 
+MESH_WORKER = ("-m", "slurm_ft.mesh.rank_worker")
+"""Python's arguments in a rank of a training mesh. The modules to preload follow."""
+RELAY_SUFFIX = "-mesh"
+"""Turns the name of an agent's socket into that of the mesh's relay."""
+
 SUPPORTED_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed"})
 PER_NODE_LAUNCHERS = SUPPORTED_LAUNCHERS | {"composer"}
 """Launchers that start only local processes, so running one on each node is valid."""
@@ -48,6 +53,10 @@ def expand_titan(command: Sequence[str], python: str) -> tuple[str, ...]:
     if command and command[0] == "titan":
         return (python, "-m", "slurm_ft.train.titan", *command[1:])
     return tuple(command)
+
+
+def is_mesh_worker(command: Sequence[str]) -> bool:
+    return tuple(command[1:3]) == MESH_WORKER
 
 
 def is_python(program: str) -> bool:

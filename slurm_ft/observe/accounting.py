@@ -96,9 +96,11 @@ def reconcile(
     by_name: dict[tuple[str, str], list[AccountRow]] = defaultdict(list)
     logged = _steps(events, incidents)
     names = {step.name for step in logged}  # standby job steps on spare nodes do not match NAME
+    sessions = {event.data.get("session") for event in events if event.kind is Kind.RUN_STARTED}
     for row in sorted(rows, key=lambda row: row.start or float("inf")):
-        if row.step and (NAME.fullmatch(row.name) or row.name in names):
-            by_name[row.job_id, row.name].append(row)
+        name, _, mesh = row.name.partition("@")
+        if row.step and (NAME.fullmatch(name) or name in names) and (not mesh or mesh in sessions):
+            by_name[row.job_id, name].append(row)
     steps = []
     for step in logged:
         records = by_name[step.job_id, step.name]
@@ -140,6 +142,8 @@ def _number(event: Event) -> int:
 
 
 def _outcome(incident: Incident) -> str:
+    if incident.recovered_in:
+        return incident.outcome_description
     return f"recovered {incident.restart_description}".strip() if incident.outcome == "healed" else incident.outcome
 
 

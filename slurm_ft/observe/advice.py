@@ -38,6 +38,8 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
 
 
 def _how_to_resume(status: RunStatus) -> str:
+    if status.queued:
+        return ""
     if status.ended == EXIT_TRY_AGAIN:
         return "the run can be resumed: unless it is in the queue again, submit it again with the same --run-dir"
     return "to resume the run, submit it again with the same --run-dir" if status.ended in STOP_CODES else ""
@@ -66,7 +68,7 @@ def _may_be_due_to_node(incident: Incident) -> bool:
 def _given_up(ledger: Ledger) -> str:
     """Returns the remedy for the cause that has ended a replica, in the last job in which one was given up."""
     incidents = ledger.incidents.all
-    lost = next((incident for incident in reversed(incidents) if incident.outcome == "given up"), None)
+    lost = next((each for each in reversed(incidents) if each.outcome == "given up" or each.lacked_nodes), None)
     if lost is None and ledger.state.ended == EXIT_PERMANENT:  # a crash loop stops all replicas
         lost = story.last([incident for incident in ledger.incidents.of_job if incident.outcome == "stopped"])
     if lost is None or lost.cause == REFUSED:  # a refusal has its own hint

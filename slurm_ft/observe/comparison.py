@@ -8,6 +8,7 @@ from statistics import mean, median
 
 from slurm_ft.observe import text
 from slurm_ft.observe.report import SHARES, Report
+from slurm_ft.observe.status import shown_state, total_elapsed
 
 
 def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[str]:
@@ -29,14 +30,14 @@ def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> 
     status = report.status
     goodput = report.goodput
     steps = report.steps
-    elapsed = status.elapsed(status.t or 0.0)
+    elapsed = total_elapsed(status, status.t or 0.0)
     recoveries = [seconds for incident in report.incidents if (seconds := incident.recovery_seconds) is not None]
     causes = Counter(incident.cause_description for incident in report.incidents)
     losses = [row.loss for row in status.replicas if row.loss is not None]
     shares = {name: getattr(goodput, name) / goodput.possible if goodput.possible else None for name in SHARES}
     committed = {} if steps is None else {steps.unit: f"{steps.committed}/{steps.tried}"}
     return {
-        "state": status.state(alive),
+        "state": shown_state(status, alive),
         "replicas": str(len(status.replicas)),
         "elapsed": text.elapsed(elapsed),
         "sessions": str(report.sessions),
@@ -46,7 +47,7 @@ def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> 
         "recovery time, longest": text.short(max(recoveries)) if recoveries else "",
         "training steps lost by survivors": str(sum(incident.lost for incident in report.incidents)),
         "goodput": "" if goodput.percent is None else f"{goodput.percent:.1f} %",
-        **{f"  {name}": "" if share is None else f"{100 * share:.1f} %" for name, share in shares.items()},
+        **{f"  {SHARES[name]}": "" if share is None else f"{100 * share:.1f} %" for name, share in shares.items()},
         "committed training steps": committed.get("training", ""),
         "committed sync steps": committed.get("torchft", ""),
         "tokens": str(report.tokens or ""),

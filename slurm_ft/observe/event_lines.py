@@ -21,7 +21,7 @@ from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import SPARE, Replica, RunState, State, with_node_names
 from slurm_ft.core.transitions import observe
 from slurm_ft.observe import story
-from slurm_ft.observe.event_text import FORMATTERS, Data, describe_progress, describe_source
+from slurm_ft.observe.event_text import FORMATTERS, Data, describe_progress, describe_save, describe_source
 from slurm_ft.observe.incidents import IncidentTracker
 from slurm_ft.observe.ledger import MALFORMED, Ledger
 from slurm_ft.observe.lost_updates import LostUpdateCounter
@@ -266,6 +266,8 @@ class EventFormatter:
             return self._quorum_change(data)
         if kind is Kind.PROGRESS:
             return self._progress(event)
+        if kind is Kind.SAVE_ENDED:
+            return describe_save(data, names_writer=self._replicas != 1)
         return FORMATTERS[kind](data) if kind in FORMATTERS else None
 
     def _commit(self, event: Event) -> str | None:

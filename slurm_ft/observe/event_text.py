@@ -16,7 +16,7 @@ from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
-from slurm_ft.errors import EXIT_LAUNCH
+from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
 from slurm_ft.observe.lost_updates import LostUpdates
@@ -159,12 +159,14 @@ def _keeper(data: Data) -> str | None:
 
 
 def _run_ended(data: Data) -> str:
-    return f"run ended with {describe_end(get_int(data, 'code'), str(data.get('why', '')))}"
+    return f"run ended with {describe_end(get_int(data, 'code'), str(data.get('why', '')), 'mesh' in data)}"
 
 
-def describe_end(code: int | None, why: str) -> str:
+def describe_end(code: int | None, why: str, is_mesh: bool = False) -> str:
     """Describes the outcome of a run."""
     meaning = "unknown" if code is None else exit_meaning(code)
+    if is_mesh and code == EXIT_TRY_AGAIN:  # nothing resumes it
+        meaning = "unfinished"
     return f"exit code {code} ({meaning})" + (f": {why}" if why else "")
 
 
@@ -178,13 +180,14 @@ def _save_extended(data: Data) -> str:
     return "still waiting for the checkpoint"
 
 
-def _save_ended(data: Data) -> str:
+def describe_save(data: Data, names_writer: bool = True) -> str:
     if data.get("why") == NOT_HANDLED:  # a just-in-time checkpoint may follow
         return "the program does not write checkpoints on request"
     if not data.get("complete"):
         return f"no complete checkpoint was saved: {data.get('why', NO_REASON)}"
     where = f" to {data['path']}" if data.get("path") else ""
-    return f"training step {data.get('step', '?')} saved{where}, {data.get('why', '')}"
+    writer = f", {data.get('why', '')}" if names_writer else ""
+    return f"training step {data.get('step', '?')} saved{where}{writer}"
 
 
 def _checkpoint_ended(data: Data) -> str | None:
@@ -270,7 +273,7 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.STOP_REQUESTED: lambda data: f"stopping the run: {data.get('why', NO_REASON)}",
     Kind.SAVE_REQUESTED: lambda data: f"checkpoint requested: {data.get('why', NO_REASON)}",
     Kind.SAVE_EXTENDED: _save_extended,
-    Kind.SAVE_ENDED: _save_ended,
+    Kind.SAVE_ENDED: describe_save,
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.JIT_STARTED: lambda _: "writing a just-in-time checkpoint",
     Kind.JIT_ENDED: describe_jit,

@@ -20,7 +20,7 @@ from slurm_ft.observe.advice import advise
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import RunStatus, explain_all, note_lines
+from slurm_ft.observe.status import RunStatus, explain_all, job_lines, note_lines
 
 
 @dataclass(frozen=True)
@@ -113,19 +113,23 @@ def lines(
     output += [f"advice: {text.clean(line)}" for line in _what_to_do(status, ledger, alive)]
 
     has_several = len(ledger.state.replicas) > 1
-    details = [_state_line(item, has_several) for item in explained if has_several or status.ended is None]
+    is_in_job = status.ended is None and not status.queued
+    details = [_state_line(item, has_several) for item in explained if has_several or is_in_job]
     details += [jit.line(item.jit_checkpoint, has_several) for item in explained if item.jit_checkpoint]
     if status.weights_equal_at is not None and has_several:
         details.append(f"all replicas had the same weights at sync step {status.weights_equal_at}")
     output += ["", *details] if output and details else details
+    output += job_lines(status)
     for title, incident in failures:
-        if incident.traceback:
+        if incident.traceback and not story.is_superseded(incident, ledger):
             output += ["", f"output of the {title}:", *story.traceback_lines(incident)]
     return output
 
 
 def _what_happened(status: RunStatus, ledger: Ledger, alive: bool | None, queue: str) -> list[str]:
-    output = story.outcome_lines(status, ledger) + note_lines(status)
+    output = story.outcome_lines(status, ledger.end_reason) + note_lines(status)
+    if status.queued:
+        return output
     if status.started is None:
         output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
     elif status.state(alive) == "DEAD":
@@ -144,7 +148,7 @@ def _recovery(incident: Incident) -> str:
 
 
 def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[str]:
-    if status.state(alive) == "DEAD" and not ledger.state.is_mesh:
+    if status.state(alive) == "DEAD" and not ledger.state.is_mesh and not status.queued:
         return ["its last known state follows; to resume, submit it again with the same --run-dir"]
     incidents = ledger.incidents.all
     advice = advise(ledger, measure(ledger), status)
@@ -156,7 +160,8 @@ def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[s
 def _state_line(item: Explained, names_replica: bool) -> str:
     subject = f"replica {item.replica}" if names_replica else "the run"
     next_action = f"; next: {item.next}" if item.next else ""
-    return text.clean(f"{subject} is {item.state}: {item.reason}{next_action}")
+    state = "WAITING" if item.state == State.PARKED and not names_replica else item.state
+    return text.clean(f"{subject} is {state}: {item.reason}{next_action}")
 
 
 def lost_host_lines(state: RunState, is_probed: bool = True) -> list[str]:

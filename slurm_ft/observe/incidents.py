@@ -19,6 +19,7 @@ from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Failure, Replica, RunState, State, with_node_names
+from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
 
 HEAD = -1
@@ -76,6 +77,8 @@ class Incident:
         lacked_nodes: Whether the replica was given up because a node was down or faulty, and no spare was left.
         consequence: The first error that the failure has caused in another rank, if one was reported.
         failure: The failure of the replica, or None if the incident concerns the whole run.
+        needs_job: Whether it was unresolved when its job ended with exit code 75, and still is.
+        recovered_in: The ID of the later job in which the replica trained again, if it took one.
     """
 
     replica: int
@@ -101,6 +104,8 @@ class Incident:
     lacked_nodes: bool = False
     consequence: str = ""
     failure: Failure | None = field(default=None, repr=False, compare=False)
+    needs_job: bool = False
+    recovered_in: str = ""
     _may_retry: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
@@ -147,6 +152,13 @@ class Incident:
     def cause_description(self) -> str:
         """The cause, for display."""
         return CAUSES.get(self.cause, self.cause)
+
+    @property
+    def outcome_description(self) -> str:
+        """The outcome, for display."""
+        if self.recovered_in:
+            return f"recovered in a later job (ID {self.recovered_in})"
+        return "left to the next job" if self.needs_job else OUTCOMES[self.outcome]
 
     def record_stage(self, stage: str, t: float) -> None:
         """Records that `stage` was reached at the Unix time `t`, unless it was reached before."""
@@ -206,6 +218,8 @@ OUTCOMES = {
     "interrupted": "interrupted by the end of the job",
     "parted": "unresolved",
 }
+NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
+"""The outcomes of an incident after which the replica has not trained again."""
 
 
 class IncidentTracker:
@@ -214,6 +228,8 @@ class IncidentTracker:
     def __init__(self) -> None:
         self.all: list[Incident] = []
         self._earlier = 0  # the incidents of earlier jobs
+        self._inherited: list[Incident] = []  # those that were unresolved when this job started
+        self._job_id = ""
         self.latest: dict[int, Incident] = {}
         """The incident of each replica's last failure in the latest job."""
         self._open: dict[int, Incident] = {}
@@ -257,6 +273,8 @@ class IncidentTracker:
                 self._open_incident(Incident(event.replica, attempt, t, what, COMM_ABORT, rank=rank, injected=True))
         previous = before.replicas[event.replica]
         current = after.replicas[event.replica]
+        if event.kind is Kind.PROGRESSED or current.state is State.DONE:
+            self._recover_inherited(event.replica)
         if current.failure is not None and current.failure is not previous.failure:
             self._track_failure(event, current, after)
         if current.state in FINAL and previous.state not in FINAL:
@@ -334,15 +352,26 @@ class IncidentTracker:
             self._open[VOTES].record_stage("committed", t)
             self._close(VOTES, "healed", "", t)
 
-    def session_ended(self, t: float) -> None:
-        """Marks the open incidents as interrupted when a new job starts."""
+    def job_started(self, job_id: str) -> None:
+        """Marks the open incidents as interrupted, until the new job recovers from them."""
         self._open.pop(WEIGHTS, None)
         for replica in list(self._open):
             self._close(replica, "interrupted", "")
         self._earlier = len(self.all)
+        self._inherited = [incident for incident in self.all if incident.outcome in NOT_RESUMED]
+        self._job_id = job_id
         self.latest.clear()
         self._recent.clear()
         self._closed.clear()
+
+    def _recover_inherited(self, replica: int) -> None:
+        """Records no stage, because the time in the queue would pass for the duration of a recovery."""
+        for incident in self._inherited:
+            if incident.replica in (replica, HEAD):
+                incident.outcome = "healed"
+                incident.why = ""
+                incident.needs_job = False
+                incident.recovered_in = self._job_id
 
     def _track_failure(self, event: Event, replica: Replica, state: RunState) -> None:
         """Opens an incident for a new failure, or updates that of a revised one."""
@@ -398,6 +427,8 @@ class IncidentTracker:
         self._open.pop(WEIGHTS, None)
         for replica in list(self._open):
             self._close(replica, "interrupted", str(event.data.get("why", "")))
+        for incident in self.latest.values():
+            incident.needs_job = incident.outcome in NOT_RESUMED and event.data.get("code") == EXIT_TRY_AGAIN
 
     def _advance(self, incident: Incident, event: Event, t: float, commit: Commits | None) -> None:
         kind = event.kind
@@ -447,7 +478,8 @@ def _set_cause(incident: Incident, event: Event, replica: Replica, state: RunSta
     incident.cause = root_cause.NODE_LOST if state.is_mesh and failure.lost_node else failure.category
     incident.rank = failure.rank
     incident.host = _failed_node(event, replica, state)
-    incident.injected = incident.injected or event.data.get("injected") is True
+    is_injected = event.data.get("injected") is True and not event.data.get("requested")
+    incident.injected = incident.injected or is_injected
     incident.log = failure.log
     incident.traceback = failure.traceback
 

@@ -5,33 +5,134 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
 
+from slurm_ft.errors import RunFolderError
 from slurm_ft.head import requeue
 from slurm_ft.head.requeue import links_after
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.liveness import holder
-from slurm_ft.observe.status import STALE_SECONDS, RunStatus
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus, with_jobs
+from slurm_ft.run_folder.lease import renewed_at
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
+from slurm_ft.slurm.views import QueuedJob, Unreachable
+from slurm_ft.util.files import read_json
+
+QUERY_TIMEOUT = 5.0
+"""A view is of use without Slurm's answer, so it does not wait as long as other commands."""
 
 
 def job_of(paths: RunPaths, status: RunStatus) -> str:
     """Returns the run's Slurm job ID, or "" if it has none or it is unknown."""
     holder = liveness.holder(paths)
-    job = status.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
-    job = job or next(iter(requeue.links(paths)), "")
+    job = status.job_id or (holder.job_id if holder else "") or str(_submission(paths).get("job_id", ""))
+    job = job or runs.job_in_name(paths.root) or next(iter(requeue.links(paths)), "")
     return job if backend_of(status.cluster).uses_slurm and not job.startswith("L") else ""
 
 
+def _submission(paths: RunPaths) -> dict[str, Any]:
+    with contextlib.suppress(RunFolderError):
+        return read_json(paths.submitted)
+    return {}
+
+
+def submitted_jobs(paths: RunPaths) -> list[str]:
+    """Returns the jobs of the last submission, after those that were still in the queue at that time."""
+    record = _submission(paths)
+    jobs = [*record.get("earlier", ()), record.get("job_id"), *requeue.links(paths)]
+    return [str(job) for job in dict.fromkeys(jobs) if job]
+
+
+def array_id_of(paths: RunPaths, job: str) -> str:
+    """Returns the ID to show or to cancel. Array tasks need the form `100_1`: the plain job ID may mean the whole
+    array."""
+    with contextlib.suppress(RunFolderError):
+        session = read_json(paths.session)
+        if session.get("job_id") == job and session.get("task"):
+            return str(session["task"])
+    return job
+
+
+def possible_jobs(paths: RunPaths, status: RunStatus) -> list[str]:
+    """Returns the jobs that may continue the run: its latest and the submitted ones, in their likely order."""
+    latest = job_of(paths, status)
+    jobs = [latest, *submitted_jobs(paths)] if status.started else [*submitted_jobs(paths), latest]
+    array = array_id_of(paths, latest).partition("_")[0]  # its other tasks may have runs of their own
+    over = {array, *(job.job_id for job in status.jobs)} - {latest}
+    if status.ended in requeue.FINISHED:  # only a new submission starts it again
+        over |= {latest, *links_after(paths, latest)}
+    return [job for job in dict.fromkeys(jobs) if job and job not in over]
+
+
+def other_jobs(paths: RunPaths, status: RunStatus, job: str, cluster: str = "") -> tuple[str, ...]:
+    """Returns the run's queued jobs besides `job` and its chain, last first, because one may wait for another."""
+    jobs = [each for each in possible_jobs(paths, status) if each not in (job, *links_after(paths, job))]
+    queue = SlurmClient(cluster=cluster or cluster_of(os.environ)).queue(jobs)
+    listed = [] if isinstance(queue, Unreachable) else [queue[each] for each in reversed(jobs) if each in queue]
+    return tuple(array_id_of(paths, each.job_id) for each in listed if _is_yet_to_run(each, status))
+
+
+def with_queues(statuses: Sequence[tuple[RunPaths, RunStatus]], now: float, cluster: str = "") -> list[RunStatus]:
+    """Adds the job that each run waits for. Queries Slurm at most once, and only about runs that are not running."""
+    candidates = [possible_jobs(paths, status) if _is_idle(paths, status, now) else [] for paths, status in statuses]
+    cluster = cluster or cluster_of(os.environ)
+    queue = SlurmClient(cluster=cluster, timeout=QUERY_TIMEOUT).queue([job for jobs in candidates for job in jobs])
+    results = []
+    for (paths, status), jobs in zip(statuses, candidates, strict=True):
+        if isinstance(queue, Unreachable):
+            results.append(replace(status, queue_error=queue.reason) if jobs else status)
+        else:
+            listed = [queue[job] for job in jobs if job in queue]
+            record = _submission(paths) if jobs and status.started is None else {}
+            is_due_here = bool(record) and record.get("cluster", "") in ("", cluster)
+            never_ran = is_due_here and all(job.state.state.final for job in listed)
+            results.append(replace(status, queued=_next_job(listed, status), never_ran=never_ran))
+    return results
+
+
+def with_queue(paths: RunPaths, status: RunStatus, now: float, cluster: str = "") -> RunStatus:
+    """Like `with_queues`, for one run. `status` must have its jobs."""
+    return with_queues([(paths, status)], now, cluster)[0]
+
+
+def whole_run(paths: RunPaths, status: RunStatus, ledger: Ledger, cluster: str = "") -> RunStatus:
+    """Adds the run's earlier jobs, and the one that it waits for."""
+    return with_queue(paths, with_jobs(status, ledger), time.time(), cluster)
+
+
+def _is_idle(paths: RunPaths, status: RunStatus, now: float) -> bool:
+    return status.ended is not None or liveness.is_alive(paths, status, now) is False
+
+
+def _next_job(jobs: list[QueuedJob], status: RunStatus) -> QueuedJob | None:
+    for job in jobs:
+        if _is_yet_to_run(job, status):
+            return job
+        if status.ended is None and job.state.state.running:  # the run is only silent, as in a suspended job
+            break
+    return None
+
+
+def _is_yet_to_run(job: QueuedJob, status: RunStatus) -> bool:
+    if status.started is None or job.job_id != status.job_id:
+        return not job.state.is_ending
+    # A requeued job is COMPLETING at first, and an unrelated job may have got its ID, so the state is not enough.
+    requeues = status.jobs[-1].requeues if status.jobs else 0
+    return job.requeues > requeues and not job.state.state.final
+
+
 def describe_job(paths: RunPaths, status: RunStatus) -> str:
-    """Returns the Slurm state and pending reason of the run's job as text, or "" if the run has no job."""
+    """Returns what has become of the job of a run that has neither started nor is queued, or ""."""
     job = job_of(paths, status)
-    if not job:
+    if not job or status.started is not None or status.queued or status.queue_error:
         return ""
-    response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
+    response = SlurmClient(cluster=cluster_of(os.environ), timeout=QUERY_TIMEOUT).job(job)
     if isinstance(response, JobView):
         why = f" ({explain_pending(response.reason, job)})" if response.reason not in ("", "None") else ""
         return f"job {job}: {response.state.description}{why}"
@@ -102,7 +203,7 @@ class JobWatch:
             return False
         same_chain = claim.job_id == self._job_id or claim.job_id in links_after(self._paths, self._job_id)
         with contextlib.suppress(OSError):
-            return same_chain and time.time() - (self._paths.lease / str(claim.epoch)).stat().st_mtime <= STALE_SECONDS
+            return same_chain and time.time() - renewed_at(self._paths.lease, claim.epoch) <= STALE_SECONDS
         return False
 
     def _report_requeue(self, view: JobView) -> None:

@@ -77,6 +77,10 @@ class SessionLedger:
     ended: float | None = None
     code: int | None = None
     job_id: str = ""
+    requeues: int = 0
+    restarts: int | None = None
+    """None in the latest job, whose count is in the run's state."""
+    end_reason: str = ""
     resume_notes: list[str] = field(default_factory=list)
     exact_data: bool | None = None
     """Whether failures skip no data. None unless the program has reported that it commits every training step."""
@@ -147,7 +151,7 @@ class Ledger:
             return
         self.last = event.t if self.last is None else max(self.last, event.t)
         if event.kind is Kind.RUN_STARTED:
-            self._new_session(event)
+            self._new_session(before, event)
         elif event.kind is Kind.HEAD_STARTED and self.sessions:
             self.run_info["head_host"] = event.data.get("host", "")
         elif event.kind is Kind.RUN_ENDED:
@@ -163,14 +167,17 @@ class Ledger:
         if self.sessions:
             self._record(before, event)
 
-    def _new_session(self, event: Event) -> None:
-        self.incidents.session_ended(event.t)
+    def _new_session(self, before: RunState, event: Event) -> None:
+        if self.sessions:
+            self.sessions[-1].restarts = sum(len(replica.restarts) for replica in before.replicas)
         self.began = event.t if self.began is None else self.began
         self.run_info = dict(event.data)
         self.end_reason = ""
         self.last_save = None
         job_id = str(event.data.get("job_id", ""))
+        self.incidents.job_started(job_id)
         session = SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id)
+        session.requeues = get_int(event.data, "restart") or 0
         if self.sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
             abandoned = self.sessions.pop()
             session.started = abandoned.started
@@ -180,8 +187,11 @@ class Ledger:
 
     def _record(self, before: RunState, event: Event) -> None:
         session = self.sessions[-1]
-        session.last = max(session.last, event.t)
-        if event.kind is Kind.RUN_ENDED:
+        # HEAD_STARTED precedes its job's RUN_STARTED. It must not extend the previous job by the time in the queue.
+        if session.ended is None and event.kind is not Kind.HEAD_STARTED:
+            session.last = max(session.last, event.t)
+        if event.kind is Kind.RUN_ENDED and session.ended is None:
+            session.end_reason = self.end_reason
             session.ended = event.t
             session.code = self.state.ended
         elif notes.topic(event) is notes.Topic.RESUME:

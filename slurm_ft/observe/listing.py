@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.observe import text
-from slurm_ft.observe.liveness import is_alive
+from slurm_ft.observe.jobs import array_id_of, with_queues
+from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.liveness import holder, is_alive
 from slurm_ft.observe.runs import all_runs, job_in_name, read
-from slurm_ft.observe.status import RunStatus
+from slurm_ft.observe.status import RunStatus, shown_state, total_elapsed, total_restarts, whole_run_json, with_jobs
 from slurm_ft.run_folder.paths import RunPaths
 
-COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED")
+COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED", "FOLDER", "QUEUE")
 RIGHT = ("REPLICAS", "RESTARTS", "TRAIN_STEP", "ELAPSED")
 
 
@@ -36,13 +38,20 @@ class ListedRun:
 
 def entries(folder: Path, now: float) -> list[ListedRun]:
     """Returns the runs in a directory, newest first. Runs with damaged files are included, with warnings."""
-    listed = []
-    for root in all_runs(folder):
-        paths = RunPaths(root)
-        reading = read(paths, now)
-        alive = is_alive(paths, reading.status, now)
-        listed.append(ListedRun(root, reading.status, reading.status.state(alive), reading.warnings))
-    return listed
+    folders = [RunPaths(root) for root in all_runs(folder)]
+    readings = [read(paths, now) for paths in folders]
+    statuses = [(paths, _with_jobs(paths, reading.status)) for paths, reading in zip(folders, readings, strict=True)]
+    return [
+        ListedRun(paths.root, status, status.state(is_alive(paths, status, now)), reading.warnings)
+        for paths, reading, status in zip(folders, readings, with_queues(statuses, now), strict=True)
+    ]
+
+
+def _with_jobs(paths: RunPaths, status: RunStatus) -> RunStatus:
+    """Spares a run in its first job the reading of its event log, which is slow for a long list."""
+    claim = holder(paths)
+    is_first_job = claim is not None and claim.epoch == 1
+    return status if is_first_job else with_jobs(status, ledger_of(paths))
 
 
 def lines(listed: list[ListedRun], now: float, header: bool = True) -> list[str]:
@@ -51,17 +60,25 @@ def lines(listed: list[ListedRun], now: float, header: bool = True) -> list[str]
 
 def _cells(entry: ListedRun, now: float) -> list[str]:
     status = entry.status
-    started = text.iso(status.started)
+    alive = entry.state != "DEAD"
+    queued = status.queued
     return [
         entry.name,
-        entry.job_id or text.NOTHING,
-        entry.state,
+        array_id_of(RunPaths(entry.folder), (queued or entry).job_id) or text.NOTHING,
+        shown_state(status, alive),
         str(len(status.replicas)),
-        str(status.restarts),
+        str(total_restarts(status)),
         text.number(status.step, 0),
-        text.NOTHING if started is None else started.partition(".")[0] + "Z",
-        text.elapsed(status.elapsed(now, entry.state != "DEAD")),
+        _time(status.jobs[0].started if status.jobs else status.started),
+        text.elapsed(total_elapsed(status, now, alive)),
+        str(entry.folder),
+        f"{queued.reason}, expected start {_time(queued.expected_start, 'unknown')}" if queued else text.NOTHING,
     ]
+
+
+def _time(t: float | None, unknown: str = text.NOTHING) -> str:
+    timestamp = text.iso(t)
+    return unknown if timestamp is None else timestamp.partition(".")[0] + "Z"
 
 
 def to_json(listed: list[ListedRun], now: float) -> dict[str, Any]:
@@ -82,4 +99,5 @@ def _json(entry: ListedRun, now: float) -> dict[str, Any]:
         "step": status.step,
         "started": text.iso(status.started),
         "elapsed": text.rounded(status.elapsed(now, entry.state != "DEAD")),
+        **whole_run_json(status, now, entry.state != "DEAD"),
     }

@@ -26,6 +26,7 @@ from slurm_ft.observe.status import (
     columns_for,
     from_ledger,
     headline,
+    shown_rows,
     table,
     with_newest,
 )
@@ -173,5 +174,5 @@ class View:
 
 def choose(status: RunStatus, room: int) -> list[ReplicaRow]:
     """Returns at most `room` replicas in numerical order, preferring those that are not healthy."""
-    ranked = sorted(status.replicas, key=lambda row: (row.state in HEALTHY_STATES, row.id))
+    ranked = sorted(shown_rows(status), key=lambda row: (row.state in HEALTHY_STATES, row.id))
     return sorted(ranked[:room], key=lambda row: row.id)

@@ -12,6 +12,7 @@ from slurm_ft.observe.status import STALE_SECONDS, RunStatus
 from slurm_ft.run_folder import event_log, lease
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.coherence import refreshed
 
 FAILOVER_SECONDS = 40.0
 """How long after the last lease renewal a new head may still take over. Covers the default `head_timeout` of 10 s,
@@ -55,7 +56,7 @@ def is_held(paths: RunPaths, now: float) -> bool:
             return False
         if claim.machine == lease.machine() and lease.held_by_process(paths.lease, claim):
             return True
-        return now - (paths.lease / str(claim.epoch)).stat().st_mtime <= FAILOVER_SECONDS
+        return now - lease.renewed_at(paths.lease, claim.epoch) <= FAILOVER_SECONDS
     except OSError:
         return True
 
@@ -90,15 +91,17 @@ class AbandonedCheck:
         return idle > STALE_SECONDS and not is_held(self._paths, self._now())
 
 
-def session_start(paths: RunPaths, since: int) -> int | None:
+def session_start(paths: RunPaths, since: int, job_id: str = "") -> int | None:
     """Returns the offset of the first `run_started` event at or after byte `since`, or None.
 
     Earlier events belong to the previous job, which may still have been stopping when the new one was submitted.
+    With `job_id`, only an event of that job counts, or of a local run inside it.
     """
-    with contextlib.suppress(OSError), open(paths.events, "rb") as file:
+    marks = [f'"{field}":"{job_id}"'.encode() for field in ("job_id", "outer_job_id")]
+    with contextlib.suppress(OSError), open(refreshed(paths.events), "rb") as file:
         file.seek(since)
         for line in file:
-            if b'"event":"run_started"' in line:
+            if b'"event":"run_started"' in line and (not job_id or any(mark in line for mark in marks)):
                 return since
             since += len(line)
     return None

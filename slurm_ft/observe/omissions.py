@@ -9,7 +9,8 @@ from slurm_ft.core.known_errors import LOST_CONTACT, RANK_PREFIX
 from slurm_ft.observe.stacks import STACK_HEADER
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 
-TRACEBACK = "Traceback (most recent call last):"
+TRACEBACK = re.compile(rb"(\[rank\d+\]: ?)?Traceback \(most recent call last\):$")
+"""It may follow a progress bar, which leaves its line open."""
 MAX_TRACEBACK_LINES = 1000
 RESUME = re.compile(r"slurm-ft: resuming from the ")
 
@@ -28,11 +29,13 @@ class Omissions:
             if self._is_part_of_dump(text) or RESUME.match(text):
                 continue
             is_frame = bool(traceback) and text.startswith(" ") and len(traceback) < MAX_TRACEBACK_LINES
-            if text == TRACEBACK or is_frame:
+            if TRACEBACK.search(line) or is_frame:
                 traceback.append(line)
                 continue
             if not (traceback and LOST_CONTACT.search(text)):
                 yield from (*traceback, line)
+            elif (before := TRACEBACK.sub(b"", traceback[0])).strip():
+                yield before
             traceback = []
         yield from traceback
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from slurm_ft.observe import logs
 from slurm_ft.observe.omissions import Omissions
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.coherence import current_stat
 
 MAX_LINE_BYTES = 1 << 14
 BAR_INTERVAL = 30.0
@@ -159,7 +160,7 @@ def end_of_output(paths: RunPaths, target: logs.LogTarget) -> Position:
     for name, log in found.items():
         if log.attempt == position.attempts[str(log.replica)]:
             with contextlib.suppress(OSError):
-                position.offsets[name] = log.path.stat().st_size
+                position.offsets[name] = current_stat(log.path).st_size
     return position
 
 

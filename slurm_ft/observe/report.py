@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
@@ -18,10 +19,10 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
 from slurm_ft.observe import jit, ledger, moves, results, runs, story, text, training, transfers
 from slurm_ft.observe.advice import advise
-from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.explain import failure_json, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
-from slurm_ft.observe.incidents import COMM_ABORT, OUTCOMES, STAGES, VOTES, Incident
+from slurm_ft.observe.incidents import COMM_ABORT, STAGES, VOTES, Incident
+from slurm_ft.observe.jobs import with_queue
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
 from slurm_ft.observe.status import (
@@ -30,9 +31,14 @@ from slurm_ft.observe.status import (
     columns_for,
     from_ledger,
     headline,
+    job_lines,
+    jobs_json,
     note_lines,
     row_json,
+    shown_rows,
+    total_waited,
     values,
+    whole_run_json,
     with_newest,
 )
 from slurm_ft.observe.training import Training
@@ -53,7 +59,8 @@ REPLICA_KEYS = (
     "tokens",
     "reason",
 )
-SHARES = ("useful", "waiting", "lost", "finished", "away")
+SHARES = {"useful": "useful", "waiting": "waiting", "lost": "lost", "finished": "finished", "away": "down"}
+"""The parts of the goodput, with their display names."""
 TIMES = ("possible", *SHARES, "startup", "shutdown")
 
 
@@ -150,16 +157,19 @@ class Report:
         return next((checkpoint.model for checkpoint in self.checkpoints.values() if checkpoint.model), None)
 
 
-def of_run(paths: RunPaths) -> Report:
+def of_run(paths: RunPaths, queries_slurm: bool = False) -> Report:
     """Computes the report of an active or finished run from its run folder."""
     history, log = ledger.read(paths)
-    return of_ledger(history, paths, log.damaged)
+    return of_ledger(history, paths, log.damaged, queries_slurm)
 
 
-def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
+def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int, queries_slurm: bool = False) -> Report:
     """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
     status = runs.with_name(computed.status, paths)
+    if queries_slurm:
+        status = with_queue(paths, status, time.time())
+        computed = replace(computed, advice=tuple(advise(ledger, computed.goodput, status)))
     newest = with_newest(status, paths)
     # Only the summary uses state.json. The replicas' figures are those of the event log, as in earlier releases.
     current = newest if status.ended is None else replace(status, replicas=newest.replicas)
@@ -228,20 +238,21 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     status = report.status
     now = status.t or 0.0
     output = [headline(status, now, alive), *training.lines(_training(report, alive))]
-    if status.ended is not None:
-        output.append(text.clean(describe_end(status.ended, report.end_reason)))
+    output += story.outcome_lines(status, report.end_reason)
     output += results.lines(report.checkpoints)
     output += note_lines(status)
     output += [f"straggler: {text.clean(message)}" for message in report.past_stragglers]
     output += [text.clean(node.description) for node in report.nonfinite if node.description not in status.notes]
     columns = columns_for(status, COLUMNS)
-    rows = [text.cells(columns, values(row, now)) for row in status.replicas]
-    output += ["", *text.table(columns, rows, RIGHT), ""]
+    rows = [text.cells(columns, values(row, now)) for row in shown_rows(status)]
+    output += ["", *text.table(columns, rows, RIGHT), *job_lines(status, len(status.jobs)), ""]
     for job_id, notes in report.resumes:
         output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
     output.append(f"incidents: {len(report.incidents)}")
     has_several = len(status.replicas) > 1
     synchronized = has_several and report.goodput.basis == "commits"
+    if status.is_mesh and not report.training.lost.exact:  # there may have been no survivor
+        synchronized = False
     for incident in report.incidents:
         output += incident_lines(incident, synchronized and incident.replica >= 0, has_several)
     output += moves.lines(report.moves)
@@ -274,8 +285,8 @@ def incident_lines(incident: Incident, survivors: bool, has_several: bool = True
     label = incident.label if has_several else incident.short_label
     line = "  ".join([f"{label} {incident.cause_description}".lstrip(), *stages])
     line += f"  ({incident.restart_description})" if incident.restart_level else ""
-    if incident.outcome != "healed":
-        line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why not in incident.what else "")
+    if incident.outcome != "healed" or incident.recovered_in:
+        line += f"  {incident.outcome_description}" + (f": {incident.why}" if incident.why not in incident.what else "")
     line = f"  {text.clean(line)}"
     source = incident.source and f"state from: {incident.source_description}"
     details = filter(None, (story.cause(incident), story.consequence(incident), source))
@@ -307,7 +318,7 @@ def _time_lines(report: Report) -> list[str]:
     goodput = report.goodput
     if goodput.percent is None:
         return []
-    shares = ((getattr(goodput, name), name) for name in SHARES)
+    shares = ((getattr(goodput, name), label) for name, label in SHARES.items())
     spent = "  ".join(f"{name} {seconds:.1f}" for seconds, name in shares)
     overheads = [
         f"{name} {text.short(seconds)}"
@@ -315,7 +326,7 @@ def _time_lines(report: Report) -> list[str]:
         if seconds is not None
     ]
     if report.sessions > 1:
-        overheads.append(f"sessions {report.sessions}")
+        overheads.append(f"waited between jobs {text.span(total_waited(report.status))} (not part of the goodput)")
     unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
     return [f"{unit}: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
 
@@ -339,6 +350,8 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "notes": list(status.problems),
             "final_model": report.final_model,
             "checkpoints": results.to_json(report.checkpoints),
+            **whole_run_json(status, status.t or 0.0, alive),
+            "jobs": jobs_json(status),
         },
         "training": training.to_json(_training(report, alive)),
         "replicas": [

@@ -11,7 +11,6 @@ import contextlib
 import difflib
 import os
 import re
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,7 +22,7 @@ from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
-from slurm_ft.run_folder import naming
+from slurm_ft.run_folder import job_record
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
@@ -57,28 +56,27 @@ def all_runs(runs: Path) -> list[Path]:
         folders = [item for item in runs.iterdir() if item.is_dir() and is_run(item)]
     except OSError:
         return []
-    return sorted(folders, key=lambda folder: (_created_at(folder), folder.name), reverse=True)
+    # `submit` leaves a link for each job whose script has chosen another folder.
+    links_first = sorted(folders, key=lambda folder: (not folder.is_symlink(), folder.name))
+    distinct = {folder.resolve(): folder for folder in links_first}
+    return sorted(distinct.values(), key=lambda folder: (_created_at(folder), folder.name), reverse=True)
 
 
 def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = None) -> RunPaths:
     """Resolves a RUN argument. Raises RunFolderError, with similar or recent names as the hint, if no run matches."""
     environ = os.environ if environ is None else environ
     folder = Path(runs)
-    if run and run == environ.get("SLURM_JOB_ID"):  # `slurm-ft submit SCRIPT` may have put this job's run anywhere
-        name, _, value = ["", *shlex.split(environ.get(env.OPTIONS, ""))][-1].partition("=")
-        if name == "--run-dir" and is_run(submitted := Path(naming.expand(value, run, environ))):
-            return RunPaths(submitted)
     if run:
-        return RunPaths(_resolve(run, folder))
+        return RunPaths(_resolve(run, folder, environ))
     if environ.get(env.RUN):
-        return RunPaths(_resolve(environ[env.RUN], folder))
+        return RunPaths(_resolve(environ[env.RUN], folder, environ))
     job = environ.get("SLURM_JOB_ID")
-    if job and (match := _search(job, all_runs(folder))) is not None:
+    if job and (match := _search_with_records(job, all_runs(folder), environ)) is not None:
         return RunPaths(match)
-    return RunPaths(_resolve(LAST, folder))
+    return RunPaths(_resolve(LAST, folder, environ))
 
 
-def _resolve(run: str, runs: Path) -> Path:
+def _resolve(run: str, runs: Path, environ: Mapping[str, str]) -> Path:
     direct = Path(run)
     if run != LAST and is_run(direct):
         return direct
@@ -86,13 +84,28 @@ def _resolve(run: str, runs: Path) -> Path:
     if run == LAST:
         if known:
             return known[0]
-        raise RunFolderError(f"there is no run in `{runs}`", _hint_for_none(runs))
-    match = _search(run, known)
+        raise RunFolderError(f"there is no run in `{runs}`", hint_for_elsewhere() or _hint_for_none(runs))
+    match = _search_with_records(run, known, environ)
     if match is not None:
         return match
     if direct.is_dir() and ("/" in run or not known):
         raise RunFolderError(f"`{run}` is not a run folder: it has no run.json", _hint(run, known, runs))
     raise RunFolderError(f"there is no run `{run}` in `{runs}`", _hint(run, known, runs))
+
+
+def _search_with_records(run: str, known: list[Path], environ: Mapping[str, str]) -> Path | None:
+    """Also finds the run of a job in any other directory. Of a script's runs, it returns the latest."""
+    match = _search(run, known)
+    record = job_record.find(run, environ) if _looks_like_job(run) else None
+    if record is None:
+        return match
+    latest = next(filter(is_run, (Path(stage.folder) for stage in reversed(record.stages))), None)
+    if match is not None and latest is not None:
+        is_recorded = any(Path(stage.root).resolve() == match.resolve() for stage in record.stages)
+        is_of_older_job = record.submit_dir == os.getcwd() and _created_at(match) < record.t
+        if latest.resolve() == match.resolve() or not (is_recorded or is_of_older_job):
+            return match
+    return latest or match
 
 
 def _search(run: str, known: list[Path]) -> Path | None:
@@ -134,6 +147,14 @@ def _hint(run: str, known: list[Path], runs: Path) -> str:
         if similar
         else f"the newest runs are: {', '.join(names[:MAX_SUGGESTIONS])}"
     )
+
+
+def hint_for_elsewhere() -> str:
+    """Names the run of the user's latest job, or returns "". It is no default, because `stop` would use that too."""
+    record = job_record.find("*", os.environ)
+    if record is None or not record.stages or not is_run(folder := Path(record.stages[-1].folder)):
+        return ""
+    return f"your latest job has its run in `{folder}`: pass `--runs {folder.parent}`"
 
 
 def _hint_for_none(runs: Path) -> str:
@@ -217,11 +238,19 @@ def split_arguments(
 ) -> tuple[str | None, str | None]:
     """Returns the optional RUN and REPLICA arguments of a command.
 
-    If only one is given, it is REPLICA when it matches `form` and no run has that name.
+    If only one is given, it is REPLICA when it matches `form` and no run has that name. A job whose run is elsewhere
+    counts only if the default run has no such replica.
     """
     if run is not None and selector is None and form.fullmatch(run):
         try:
-            find(run, folder, {})
+            found = find(run, folder)
         except RunFolderError:
-            return None, run
+            with contextlib.suppress(RunFolderError):  # without a default run, the error has to name the argument
+                find(None, folder)
+                return None, run
+            return run, selector
+        with contextlib.suppress(RunFolderError):
+            is_elsewhere = not is_run(Path(run)) and found.root.parent != RunPaths(folder).root
+            if is_elsewhere and (find(None, folder).root / "replicas" / run).exists():
+                return None, run
     return run, selector

@@ -17,10 +17,12 @@ from slurm_ft.core.decide import decide, explain, explain_mesh
 from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
-from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, RunFolderError, UsageError
+from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN, RunFolderError, UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.reasons import explain_pending
+from slurm_ft.slurm.views import QueuedJob
 from slurm_ft.util.files import read_json
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
@@ -37,6 +39,8 @@ RIGHT = (
     "QUORUM",
     "TIME",
 )
+JOB_COLUMNS = ("JOB", "STARTED", "WAITED", "ELAPSED", "RESTARTS", "END")
+RECENT_JOBS = 5
 STALE_SECONDS = 10.0
 """An older status indicates a problem, because a live controller writes `state.json` every second."""
 
@@ -79,6 +83,31 @@ class ReplicaRow:
 
 
 @dataclass(frozen=True)
+class JobRow:
+    """The part of a run that took place in one job. Each start of a requeued job has its own row.
+
+    Attributes:
+        job_id: The job's ID.
+        requeues: How often the job had been requeued before.
+        started: When the run started in it, as a Unix time.
+        elapsed: Seconds from then to its last update.
+        waited: Seconds since the end of the previous job, or None in the first.
+        restarts: The restarts of all replicas within the job.
+        exit_code: The run's exit code, or None if the job runs or was killed.
+        end_reason: Why the run ended there.
+    """
+
+    job_id: str
+    requeues: int
+    started: float
+    elapsed: float
+    waited: float | None
+    restarts: int
+    exit_code: int | None
+    end_reason: str
+
+
+@dataclass(frozen=True)
 class RunStatus:
     """The status of a run at one point in time.
 
@@ -97,6 +126,11 @@ class RunStatus:
         replicas: The status of each replica.
         stalls: Warnings that the run or a replica has stopped making progress.
         warnings: Untested versions and failed patches in the ranks. They do not make a run unhealthy.
+        jobs: All jobs of the run. Empty in the result of `Run.status`, which does not read the history.
+        queued: The job that the run waits for. Only set by the views that query Slurm.
+        queue_error: Why that query has failed, if it has.
+        never_ran: Whether that query shows that all submitted jobs have ended without starting the run.
+        is_mesh: Whether the run is a mesh that its own program supervises. Only set together with `jobs`.
     """
 
     t: float | None
@@ -113,6 +147,11 @@ class RunStatus:
     replicas: tuple[ReplicaRow, ...] = ()
     stalls: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    jobs: tuple[JobRow, ...] = ()
+    queued: QueuedJob | None = None
+    queue_error: str = ""
+    never_ran: bool = False
+    is_mesh: bool = False
 
     @property
     def bad_loss(self) -> tuple[str, ...]:
@@ -131,7 +170,7 @@ class RunStatus:
 
     @property
     def restarts(self) -> int:
-        """The total number of restarts of all replicas."""
+        """The total number of restarts of all replicas in the latest job."""
         return sum(row.restarts or 0 for row in self.replicas)
 
     @property
@@ -236,7 +275,7 @@ def _row(position: int, value: Any) -> ReplicaRow:
 def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> RunStatus:
     """Builds a status from the run's events."""
     reasons = explain_all(ledger, now, policy or Policy())
-    return RunStatus(
+    status = RunStatus(
         t=ledger.last,
         name=_text(ledger.run_info, "name"),
         job_id=_text(ledger.run_info, "job_id"),
@@ -250,6 +289,29 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Run
         stalls=ledger.training.stall_notes(ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),
     )
+    return with_jobs(status, ledger)
+
+
+def with_jobs(status: RunStatus, ledger: Ledger) -> RunStatus:
+    """Adds the run's jobs. The latest one has its figures from `status`, because the events lag."""
+    jobs = []
+    previous_end = None
+    for session in ledger.sessions:
+        is_open = session is ledger.sessions[-1] and session.ended is None
+        end = max(session.last, status.t or 0.0) if is_open else session.last
+        row = JobRow(
+            job_id=session.job_id,
+            requeues=session.requeues,
+            started=session.started,
+            elapsed=end - session.started,
+            waited=None if previous_end is None else max(0.0, session.started - previous_end),
+            restarts=status.restarts if session.restarts is None else session.restarts,
+            exit_code=session.code,
+            end_reason=session.end_reason,
+        )
+        jobs.append(row)
+        previous_end = end
+    return replace(status, jobs=tuple(jobs), is_mesh=ledger.state.is_mesh)
 
 
 def _row_of(replica: Replica, ledger: Ledger, reason: str) -> ReplicaRow:
@@ -298,16 +360,85 @@ def select(status: RunStatus, selector: str | None) -> RunStatus:
     missing = sorted(wanted - {row.id for row in status.replicas})
     if missing:
         valid = f"the replicas are 0 to {len(status.replicas) - 1}" if status.replicas else "it has not started"
-        raise UsageError(f"the run has no replica {missing[0]}", f"{valid}, and no run has this name or job ID")
+        if selector.isdecimal():
+            valid += f". If you mean job {selector}, no run is known for it: a job records its run when it starts"
+        raise UsageError(f"the run has no replica {missing[0]}", valid)
     return replace(status, replicas=tuple(row for row in status.replicas if row.id in wanted))
+
+
+def shown_state(status: RunStatus, alive: bool | None) -> str:
+    """Returns the state for display. Scripts rely on `RunStatus.state`, which describes the latest job that ran."""
+    if status.queued is None:
+        return "NEVER_RAN" if status.never_ran else status.state(alive)
+    return "WAITING" if status.queued.state.state.running else "QUEUED"
+
+
+def shown_rows(status: RunStatus, alive: bool | None = None) -> tuple[ReplicaRow, ...]:
+    """Returns the rows for display. PARKED means being set aside while others train, which takes several replicas."""
+    if status.is_mesh and status.state(alive) == "DEAD":
+        return tuple(replace(row, reason="the mesh's program is gone") for row in status.replicas)
+    is_parked_alone = [row.state for row in status.replicas] == [State.PARKED]
+    return (replace(status.replicas[0], state="WAITING"),) if is_parked_alone else status.replicas
+
+
+def total_elapsed(status: RunStatus, now: float, alive: bool | None = None) -> float | None:
+    """Returns the seconds in all jobs, without the time between them."""
+    if len(status.jobs) < 2:
+        return status.elapsed(now, alive)
+    *earlier, latest = status.jobs
+    is_running = status.ended is None and alive is not False
+    return sum(job.elapsed for job in earlier) + (now - latest.started if is_running else latest.elapsed)
+
+
+def total_waited(status: RunStatus) -> float:
+    return sum(job.waited or 0.0 for job in status.jobs)
+
+
+def total_restarts(status: RunStatus) -> int:
+    """Counts the restarts within all jobs, and one for each job after the first."""
+    return status.restarts + sum(job.restarts + 1 for job in status.jobs[:-1])
+
+
+def describe_queue(status: RunStatus) -> str:
+    """Returns why the run's next job waits, or "" if it has none."""
+    job = status.queued
+    if job is None:
+        expects_job = status.ended in (None, EXIT_TRY_AGAIN)
+        return (
+            f"cannot tell whether a job is queued: {status.queue_error}" if status.queue_error and expects_job else ""
+        )
+    if job.state.state.running:
+        return f"job {job.job_id} has its nodes, and has not started the run yet"
+    why = "Slurm is cleaning up its last nodes" if job.state.is_ending else explain_pending(job.reason, job.job_id)
+    start = text.utc_time(job.expected_start) if job.expected_start else "unknown"
+    return f"job {job.job_id} is queued: {why}; expected start: {start}"
+
+
+def job_cells(status: RunStatus) -> list[list[str]]:
+    """Returns the JOB_COLUMNS of each job, if there are several or another is queued."""
+    rows = []
+    for job in status.jobs:
+        no_end = text.NOTHING if job is status.jobs[-1] else "not recorded"
+        end = no_end if job.exit_code is None else f"exit code {job.exit_code}: {job.end_reason}"
+        times = [text.utc_time(job.started), text.elapsed(job.waited), text.elapsed(job.elapsed)]
+        rows.append([job.job_id, *times, str(job.restarts), end])
+    return rows if len(rows) > 1 or status.queued else []
+
+
+def job_lines(status: RunStatus, limit: int = RECENT_JOBS) -> list[str]:
+    """Returns a blank line and the table of the last `limit` of `job_cells`, if any."""
+    rows = job_cells(status)[-limit:]
+    return ["", *text.table(JOB_COLUMNS, rows, ("WAITED", "ELAPSED", "RESTARTS"))] if rows else []
 
 
 def headline(status: RunStatus, now: float, alive: bool | None = None) -> str:
     """Returns the summary line above the table."""
-    parts = [status.name or "run", *([f"job {status.job_id}"] if status.job_id else []), status.state(alive)]
+    job_id = (status.queued or status).job_id
+    parts = [status.name or "run", job_id and f"job {job_id}", shown_state(status, alive)]
     if status.started is not None:
-        parts.append(f"elapsed {text.elapsed(status.elapsed(now, alive))}")
-    parts.append(text.plural(status.restarts, "restart"))
+        jobs = f" in {len(status.jobs)} jobs" if len(status.jobs) > 1 else ""
+        parts.append(f"elapsed {text.elapsed(total_elapsed(status, now, alive))}{jobs}")
+    parts.append(text.plural(total_restarts(status), "restart"))
     age = status.age(now)
     if status.ended is None and age is not None and age > STALE_SECONDS:
         parts.append(f"no update for {age:.0f} s" if age < 600 else f"no update for {text.elapsed(age)}")
@@ -393,9 +524,30 @@ def to_json(status: RunStatus, now: float, alive: bool | None = None, folder: st
             "notes": list(status.problems),
             **({"warnings": list(status.warnings)} if status.warnings else {}),
             "weights_equal_at": status.weights_equal_at,
+            **whole_run_json(status, now, alive),
+            "jobs": jobs_json(status),
         },
         "replicas": [row_json(row) for row in status.replicas],
     }
+
+
+def whole_run_json(status: RunStatus, now: float, alive: bool | None) -> dict[str, Any]:
+    job = status.queued
+    return {
+        "queued": job and {"job_id": job.job_id, "reason": job.reason, "expected_start": text.iso(job.expected_start)},
+        **({"queue_error": status.queue_error} if status.queue_error else {}),
+        "total_elapsed": text.rounded(total_elapsed(status, now, alive)),
+        "total_restarts": total_restarts(status),
+        "total_waited": text.rounded(total_waited(status)),
+    }
+
+
+def jobs_json(status: RunStatus) -> list[dict[str, Any]]:
+    return [
+        vars(job)
+        | {"started": text.iso(job.started), "elapsed": text.rounded(job.elapsed), "waited": text.rounded(job.waited)}
+        for job in status.jobs
+    ]
 
 
 def row_json(row: ReplicaRow) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from slurm_ft.core.preset import REHEARSAL
 from slurm_ft.core.root_cause import REFUSED
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_end
-from slurm_ft.observe.incidents import OUTCOMES, STAGES, Incident
+from slurm_ft.observe.incidents import STAGES, Incident
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.status import RunStatus
+from slurm_ft.observe.status import RunStatus, describe_queue
 
 TRACEBACK_LINES = 40
 
@@ -32,18 +32,22 @@ def consequence(incident: Incident) -> str:
 
 def outcome(incident: Incident) -> str:
     seconds = incident.recovery_seconds
-    if incident.outcome == "healed" and seconds is not None:
+    if incident.outcome == "healed" and seconds is not None and not incident.recovered_in:
         return f"recovered in {text.span(seconds)}"
-    return OUTCOMES[incident.outcome]
+    return incident.outcome_description
 
 
 def last(incidents: Sequence[Incident]) -> Incident | None:
-    return max(reversed(incidents), key=lambda incident: incident.failed, default=None)
+    # A lost node is dated from its last heartbeat, which may precede the replica's previous failure.
+    newest = {incident.replica: incident for incident in incidents}
+    return max(reversed(newest.values()), key=lambda incident: incident.failed, default=None)
 
 
-def outcome_lines(status: RunStatus, ledger: Ledger) -> list[str]:
-    """Returns one line for the end of the run, or none."""
-    return [] if status.ended is None else [text.clean(describe_end(status.ended, ledger.end_reason))]
+def outcome_lines(status: RunStatus, end_reason: str) -> list[str]:
+    """Returns how the latest job has ended and why the next one waits, as far as that applies."""
+    subject = "the last job ended with " if status.queued else ""
+    end = "" if status.ended is None else subject + describe_end(status.ended, end_reason, status.is_mesh)
+    return [text.clean(line) for line in (describe_queue(status), end) if line]
 
 
 def last_failure_json(ledger: Ledger) -> dict[str, Any] | None:
@@ -98,12 +102,19 @@ def traceback_lines(incident: Incident) -> list[str]:
     return omitted + ["  " + text.clean(line.replace("\t", "    ")) for line in lines[-TRACEBACK_LINES:]]
 
 
+def is_superseded(incident: Incident, ledger: Ledger) -> bool:
+    """Returns whether the replica has recovered and then failed differently, so that this output would mislead."""
+    failures = failures_of(incident.replica, ledger)
+    return incident.outcome == "healed" and bool(failures) and cause(failures[-1]) != cause(incident)
+
+
 def given_up_lines(replica: int, ledger: Ledger) -> list[str]:
     """Returns the failures of a replica that has not recovered, with their tracebacks."""
     lines = []
     for title, incident in notable_failures(replica, ledger):
         if incident.cause != REFUSED or incident.what not in ledger.end_reason:
-            lines += ["", *failure_lines(title, incident), *traceback_lines(incident)]
+            lines += ["", *failure_lines(title, incident)]
+            lines += [f"  {outcome(incident)}"] if is_superseded(incident, ledger) else traceback_lines(incident)
     return lines
 
 
@@ -123,6 +134,7 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
         "outcome": incident.outcome,
         "why": incident.why,
+        **({"recovered_in": incident.recovered_in} if incident.recovered_in else {}),
         "survivor_commits": incident.survivor_commits,
         "survivor_lost_steps": incident.lost,
         "log": incident.log,

@@ -46,5 +46,8 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     if any(ADDED_ARGUMENTS in what for what in last_failures):
         lines += ["", f"hint: {ARGUMENTS_HINT}"]
     if failed or code not in {EXIT_TRY_AGAIN, *STOP_CODES}:  # tracebacks must not push the outcome out of sight
-        lines += [*([""] if failed else []), f"run ended with {describe_end(code, ledger.end_reason)}"]
+        lines += [
+            *([""] if failed else []),
+            f"run ended with {describe_end(code, ledger.end_reason, ledger.state.is_mesh)}",
+        ]
     return lines

@@ -9,12 +9,10 @@ from slurm_ft.core.protection import lines_of
 from slurm_ft.core.state import State
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_progress
+from slurm_ft.observe.incidents import NOT_RESUMED
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.lost_updates import LostUpdates
 from slurm_ft.observe.status import ReplicaRow, RunStatus
-
-NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
-"""The outcomes of an incident after which the replica has not trained again."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +55,8 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
     has_failed = bool(ledger.incidents.all or lost.at_least or has_lost_job)
     if _awaits_resume(ledger):
         lost = lost._replace(exact=False)
+    if ledger.state.is_mesh and lost.at_least:  # it does not learn which checkpoint a restart has loaded
+        lost = LostUpdates(exact=False)
     training = Training(
         step=step,
         total_steps=total_steps,

@@ -21,6 +21,7 @@ from slurm_ft import core
 from slurm_ft.core.commits import expand
 from slurm_ft.core.events import Event, Fence, parse
 from slurm_ft.util import private
+from slurm_ft.util.coherence import current_stat, refreshed
 from slurm_ft.util.storage import LineFile
 
 
@@ -76,7 +77,7 @@ class EventLog:
 def read(path: Path) -> Iterator[Event]:
     """Yields the events of a log in order. A missing file counts as empty."""
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
+        with open(refreshed(path), encoding="utf-8", errors="replace") as file:
             yield from parse(file)
     except FileNotFoundError:
         return
@@ -90,7 +91,7 @@ def read_expanded(path: Path) -> Iterator[Event]:
 def log_size(path: Path) -> int:
     """Returns the size of a log in bytes, or 0 if it is missing."""
     try:
-        return path.stat().st_size
+        return current_stat(path).st_size
     except OSError:
         return 0
 
@@ -156,7 +157,7 @@ class Follower:
 
     def _lines(self) -> list[bytes]:
         try:
-            with open(self._path, "rb") as file:
+            with open(refreshed(self._path), "rb") as file:
                 file.seek(self.position)
                 lines = file.readlines(CHUNK_BYTES)
         except FileNotFoundError:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft.util import durable, private
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
@@ -145,7 +146,7 @@ def write_manifest(place: Path, manifest: Manifest) -> None:
 def read_manifests(places: Iterable[Path]) -> dict[str, Manifest]:
     """Returns the checkpoints that have been begun in any of the places, by name."""
     manifests = {}
-    for place in places:
+    for place in map(refreshed, places):
         for file in (*place.glob(f"step-*/{COMPLETE}"), *place.glob(f"step-*/{MANIFEST}")):
             # Other errors propagate, because training would start over.
             with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
@@ -160,7 +161,7 @@ def stored_pieces(places: Iterable[Path], manifest: Manifest) -> dict[str, Path]
     for place in places:
         for folder in manifest.folders:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                found = {f"{folder}/{name}": place for name in retry(os.listdir, place / folder)} | found
+                found = {f"{folder}/{name}": place for name in retry(os.listdir, refreshed(place / folder))} | found
     return found
 
 

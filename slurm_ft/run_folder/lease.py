@@ -24,6 +24,7 @@ from pathlib import Path
 
 from slurm_ft.errors import UsageError
 from slurm_ft.util import procfs
+from slurm_ft.util.coherence import clock_offset, current_stat, refreshed
 
 RENEW = 1.0
 """Seconds between renewals."""
@@ -61,8 +62,12 @@ class Claim:
 
     @property
     def last_head(self) -> str:
-        """The node of the latest head that actually ran."""
-        return self.before if self.is_pending else self.host
+        """The node of the latest head that has supervised the run.
+
+        A successor that did not get that far was probably waiting for storage, so its node is not under suspicion.
+        """
+        was_only_starting = self.silence > 0 and self.beat < CONTROLLER_BEAT_OFFSET
+        return self.before if was_only_starting else self.host
 
     def to_bytes(self) -> bytes:
         return json.dumps(dataclasses.asdict(self)).encode().ljust(SIZE - 1) + b"\n"
@@ -93,7 +98,7 @@ def newest_if_readable(folder: Path) -> Claim | None:
 def newest_epoch(folder: Path) -> int:
     """Returns the highest claimed epoch, or 0. Raises OSError."""
     try:
-        return max((int(name) for name in os.listdir(folder) if name.isdigit()), default=0)
+        return max((int(name) for name in os.listdir(refreshed(folder)) if name.isdigit()), default=0)
     except FileNotFoundError:
         return 0
 
@@ -106,6 +111,14 @@ def read(folder: Path, epoch: int) -> Claim:
         return Claim(**{name: item for name, item in value.items() if name in field_names})
     except (ValueError, TypeError, AttributeError):
         return Claim(epoch)
+
+
+def renewed_at(folder: Path, epoch: int) -> float:
+    """Returns the Unix time of the last renewal, for an observer that cannot wait for the next. Raises OSError."""
+    offset = 0.0
+    with contextlib.suppress(OSError):  # a reader that may not write has to trust the server's clock
+        offset = clock_offset(folder)
+    return current_stat(folder / str(epoch)).st_mtime - offset
 
 
 def take(folder: Path, claim: Claim) -> bool:

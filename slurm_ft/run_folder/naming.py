@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from slurm_ft import env
+
 PLACEHOLDER = re.compile(r"%[jAa]")
 NO_TASK = "4294967294"
 """What Slurm substitutes for `%a` outside a job array."""
@@ -13,6 +15,8 @@ OWN_FOLDER_HINT = "to give each task its own run, put `%a` into --run-dir, as in
 
 def expand(pattern: str, job_id: str, environ: Mapping[str, str] | None = None) -> str:
     """Replaces `%j` by the job's ID, `%A` by that of its array, and `%a` by its index. `environ` is the job's."""
+    if first_job := (environ or {}).get(env.FIRST_JOB):
+        pattern = for_chain(pattern, first_job)
     array = (environ or {}).get("SLURM_ARRAY_JOB_ID", job_id)
     task = (environ or {}).get("SLURM_ARRAY_TASK_ID", NO_TASK)
     values = {"%j": job_id, "%A": array, "%a": task}

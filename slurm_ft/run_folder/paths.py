@@ -18,7 +18,8 @@ copies/<name>.json          which node's keeper holds the copy of a named state
 stop                        create this file to make the run save a checkpoint and stop
 save                        create this file to request a checkpoint
 chain.json                  the run's chained jobs, written by `submit --chain`
-submitted.json              the job that will start this run, written by `submit SCRIPT`
+submitted.json              the job that was last submitted for this run, and those that were queued then
+adopted.json                the --run-dir for which this folder stands in (submit/misplaced_runs.py)
 again.json                  how the run continues after this job, written by the head
 skipped.json                the last job that found the run ended, written by `slurm-ft run`
 excluded.json               the nodes that the run has excluded from each job, written by the head
@@ -40,8 +41,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
+from slurm_ft import env
 from slurm_ft.errors import RunFolderError
 
 
@@ -66,6 +69,7 @@ class RunPaths:
         self.skipped = self.root / "skipped.json"
         self.excluded = self.root / "excluded.json"
         self.submitted = self.root / "submitted.json"
+        self.adopted = self.root / "adopted.json"
         self.saved = self.root / "saved.json"
         self.snapshots_off = self.root / "snapshots_off"
         self.jit = self.root / "jit"
@@ -92,6 +96,10 @@ class RunPaths:
         self.copies = self.root / "copies"
         self.errors = self.root / "errors"
         self.containers = self.root / "containers"
+
+    def mesh_files(self, environ: Mapping[str, str]) -> RunPaths:
+        """Returns the folder that a training mesh shares with its client. A later client of the run has another."""
+        return RunPaths(self.secret / f"mesh-{environ.get(env.MESH_ID, '')}")
 
     def rank_log(self, replica: int, attempt: int, rank: int) -> Path:
         return self.root / "replicas" / str(replica) / f"attempt_{attempt}" / f"{rank}.log"

@@ -46,7 +46,9 @@ def valid_unicode(text: str) -> str:
 
 def tail(path: Path) -> str:
     """Returns up to 20 lines from the end of a log, or '' if it is unreadable."""
-    return "\n".join(read_log(path, -TAIL_BYTES).splitlines()[-20:])
+    lines = read_log(path, -TAIL_BYTES).rstrip("\r").splitlines(keepends=True)[-20:]
+    # A progress bar overwrites what precedes a carriage return.
+    return "\n".join(line.rstrip("\r\n") for line in lines if not line.endswith("\r"))
 
 
 def read_rank_failure(paths: RunPaths, replica: int, attempt: int, rank: int) -> tuple[str, str]:

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.core.preset import Preset
-from slurm_ft.core.spec import BAD_NODES, HostSpec
+from slurm_ft.core.spec import BAD_NODES, HostSpec, Policy
 from slurm_ft.core.timeout_settings import parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.presets import parse_presets
@@ -59,6 +59,7 @@ KEYS = (
     Key("cpus_per_node", "count", "CPUs to request per node", (env.CPUS_PER_NODE,)),
     Key("mem", "text", "memory per node, such as `64G`", (env.MEM,)),
     Key("spares", "count", "spare nodes that `slurm-ft submit` allocates", (env.SPARES,), 0),
+    Key("max_requeues", "count", "how often a run may requeue its job", (env.MAX_REQUEUES,)),
     Key("gpu_cpus", "text", "one CPU list per GPU for pinning ranks, such as `49-55 57-63`", (env.GPU_CPUS,)),
     Key("srun_args", "texts", "extra options for every srun that slurm-ft starts, such as GPU binding"),
     Key("scratch", "text", "node-local directory for caches; $NAME and ~ are expanded", (env.SCRATCH_ROOT,)),
@@ -162,6 +163,11 @@ class Settings:
             bad_nodes=self.single["bad_nodes"].value,
             bad_nodes_for=self.single["bad_nodes_for"].value,
         )
+
+    def with_max_requeues(self, policy: Policy) -> Policy:
+        """Adds the setting `max_requeues`, unless `policy` has a limit of its own."""
+        item = self.single.get("max_requeues")
+        return replace(policy, max_requeues=item.value) if item and policy.max_requeues < 0 else policy
 
     def defaults(self) -> dict[str, Any]:
         """Returns the scalar settings for click's default_map."""

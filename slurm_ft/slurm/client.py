@@ -39,6 +39,7 @@ from slurm_ft.slurm.views import (
     NoAccounting,
     NodeRequest,
     Preemption,
+    QueuedJob,
     StepView,
     Unknown,
     Unreachable,
@@ -153,6 +154,18 @@ class SlurmClient:
 
     def my_jobs(self) -> list[JobView] | Unreachable:
         return self.reader.my_jobs()
+
+    def queue(self, job_ids: Collection[str]) -> dict[str, QueuedJob] | Unreachable:
+        """Returns those of the jobs that Slurm still lists, with at most one query."""
+        names = ",".join(filter(_JOB_ID.fullmatch, job_ids))
+        if not names:
+            return {}
+        selection = (f"--jobs={names}", "--states=all", f"--Format={rows.QUEUE_FORMAT}")
+        result = self._commands.execute("squeue", "--noheader", *selection, extra=rows.TIME_FORMAT)
+        if isinstance(result, Unreachable):
+            return result
+        has_failed = result.code and not result.invalid_job_id
+        return Unreachable(result.error_line) if has_failed else rows.queue(result.out)
 
     def steps(self, job_id: int | str) -> list[StepView] | Unknown | Unreachable:
         """Returns the job steps that Slurm lists. Those of a dead node stay listed for a long time."""

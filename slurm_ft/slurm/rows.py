@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from slurm_ft.slurm import hostlist, units
 from slurm_ft.slurm.states import parse_exit_code, parse_state
-from slurm_ft.slurm.views import AccountRow, JobView, StepView
+from slurm_ft.slurm.views import AccountRow, JobView, QueuedJob, StepView
 
 SEPARATOR = "\x1f"
 
@@ -36,6 +36,8 @@ JOB_FIELDS = (
 # A colon without a width disables truncation. `|` ends every field, including the last.
 JOB_FORMAT = ",".join(f"{field}:|" for field in JOB_FIELDS)
 NAMED_FORMAT = f"{JOB_FORMAT},name:{SEPARATOR}"
+
+QUEUE_FORMAT = "jobid:|,jobarrayid:|,state:|,restartcnt:|,starttime:|,reason:|"
 
 PREEMPTION_FORMAT = "state:|,preempttime:|,endtime:|"
 
@@ -69,6 +71,17 @@ def jobs(out: str, named: bool = False) -> list[JobView] | None:
     count = len(JOB_FIELDS)
     parsed = [_job(dict(zip((*JOB_FIELDS, "name"), row, strict=False))) for row in _rows(out, count, "|", named)]
     return _none_if_unparsable(out, [view for view in parsed if view is not None])
+
+
+def queue(out: str) -> dict[str, QueuedJob]:
+    """Parses `squeue --Format=QUEUE_FORMAT`. An array task is listed under both of its IDs."""
+    found: dict[str, QueuedJob] = {}
+    for *names, word, requeues, start, reason in _rows(out, 6, "|", False):
+        state = parse_state(word)
+        expected_start = float(start) if start.isdecimal() and state.state.pending else None
+        if requeues.isdecimal():
+            found |= {name: QueuedJob(name, state, reason, int(requeues), expected_start) for name in names}
+    return found
 
 
 def steps(out: str) -> list[StepView] | None:

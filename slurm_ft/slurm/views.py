@@ -45,6 +45,25 @@ class JobView:
 
 
 @dataclasses.dataclass(frozen=True)
+class QueuedJob:
+    """A job in Slurm's queue.
+
+    Attributes:
+        job_id: The ID that was queried.
+        state: Slurm's state of the job.
+        reason: Slurm's reason for the wait, such as `Priority`.
+        requeues: How often it has been requeued.
+        expected_start: A Unix time, or None if Slurm has no estimate.
+    """
+
+    job_id: str
+    state: StateField
+    reason: str
+    requeues: int
+    expected_start: float | None
+
+
+@dataclasses.dataclass(frozen=True)
 class Preemption:
     """A job's preemption. `grace_ends` is a Unix time, if it is known.
 

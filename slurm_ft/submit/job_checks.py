@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from collections.abc import Mapping
 from dataclasses import replace
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.slurm.job_signals import parse_signal
 from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.script_checks import script_warnings
-from slurm_ft.submit.time_limit import warning_seconds
+from slurm_ft.submit.time_limit import is_fatal, warning_seconds
+
+UNLIMITED_SECONDS = 365 * 24 * 3600
+"""Slurm may show this limit for a job that has none."""
 
 
 def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, environ: Mapping[str, str]) -> list[str]:
@@ -20,8 +25,11 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
     options = {**(script.options if script else {}), **sbatch_lines.options_from_environ(environ)}
     if "SLURM_OPEN_MODE" in environ:
         options["open-mode"] = environ["SLURM_OPEN_MODE"]
+    has_timer = script is not None and "signal" in script.options
+    needs_signal = not has_timer and _has_time_limit(options, environ)
     # Slurm shows some options only in its accounting. That query is saved for the jobs that need it.
-    typed = _typed_options(environ) if nodes > 1 and _lacking(options, script, nodes, policy) else {}
+    needs_query = needs_signal or (nodes > 1 and _lacking(options, script, nodes, policy))
+    typed = typed_options(environ) if needs_query else {}
     options |= typed or {}
     warnings = []
     if script is not None:
@@ -33,7 +41,35 @@ def plain_job_warnings(script: Script | None, nodes: int, policy: Policy, enviro
         subject = "the script has" if typed is None else "the job has"
         remedy = "add that as an #SBATCH line, or use `slurm-ft submit`" if script else "pass that to salloc"
         warnings.append(f"{subject} {', and '.join(lacking)}: {remedy}")
+    if needs_signal and not _stops_run_in_time(options.get("signal", ""), environ):
+        warnings.append(_missing_signal_warning(script, policy))
     return warnings
+
+
+def _has_time_limit(options: Mapping[str, str], environ: Mapping[str, str]) -> bool:
+    """Asks Slurm, because the limit may come from the command line, the partition or the QOS."""
+    with contextlib.suppress(SlurmFTError):
+        job = SlurmClient(environ=environ).job(environ["SLURM_JOB_ID"])
+        if isinstance(job, JobView):
+            return isinstance(job.time_limit, int) and job.time_limit < UNLIMITED_SECONDS
+    return "time" in options
+
+
+def _stops_run_in_time(value: str, environ: Mapping[str, str]) -> bool:
+    """Returns whether a --signal from the command line works, although the head does not know of it."""
+    job_signal = parse_signal(value)
+    if job_signal is None or not job_signal.batch:
+        return False
+    return job_signal.number in (signal.SIGUSR1, signal.SIGUSR2) and not is_fatal(job_signal, environ)
+
+
+def _missing_signal_warning(script: Script | None, policy: Policy) -> str:
+    if script is None:
+        return "the run will not save at this allocation's time limit: use `slurm-ft stop` first, or `slurm-ft submit`"
+    return (
+        "the script has no --signal, so the time limit would end the run without a save or a requeue: add "
+        f"`#SBATCH --signal=B:USR2@{warning_seconds(policy)} --requeue --open-mode=append`, or use `slurm-ft submit`"
+    )
 
 
 def _lacking(options: Mapping[str, str], script: Script | None, nodes: int, policy: Policy) -> list[str]:
@@ -43,15 +79,13 @@ def _lacking(options: Mapping[str, str], script: Script | None, nodes: int, poli
         lacking.append("no --no-kill, so Slurm ends it when a node fails")
     if script is None:
         return lacking
-    if nodes > 1 and "signal" not in options and "time" in options:
-        lacking.append(f"no --signal=B:USR2@{warning_seconds(policy)}, so it cannot save before its time limit")
     may_be_requeued = policy.requeue and (nodes > 1 or "signal" in options)
     if may_be_requeued and "open-mode" not in options:
         lacking.append("no --open-mode=append, so a requeue may overwrite this log")
     return lacking
 
 
-def _typed_options(environ: Mapping[str, str]) -> dict[str, str] | None:
+def typed_options(environ: Mapping[str, str]) -> dict[str, str] | None:
     """Returns the options on the command line that has submitted the job, or None if Slurm does not know it."""
     line = ""
     with contextlib.suppress(SlurmFTError):

@@ -22,10 +22,12 @@ from slurm_ft.observe import live, status
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.session import session_id
-from slurm_ft.util.files import read_json, write_atomic, write_json
+from slurm_ft.util.coherence import publish
+from slurm_ft.util.files import read_json, write_json
 
 POLL_INTERVAL = 1.0
 FLUSH_TIMEOUT = 5.0
@@ -98,7 +100,7 @@ def _take_over(paths: RunPaths) -> _JobLog | None:
         for file in (settings.output_file, settings.events_file):
             descriptors.append(os.open(file, os.O_WRONLY | os.O_APPEND))
             files.callback(os.close, descriptors[-1])
-        write_atomic(paths.job_log_writer, secrets.token_hex(8))
+        linked_files.write(paths.job_log_writer, secrets.token_hex(8))
         files.pop_all()
     return _JobLog(paths, settings, position, descriptors[0], descriptors[1], is_failover=True)
 
@@ -157,6 +159,8 @@ class _JobLog:
 
     def _pause(self, seconds: float = 0.0) -> None:
         """Waits for the next poll. Raises _Replaced."""
+        with contextlib.suppress(OSError):  # the next head does not repeat events
+            publish(self._events.fileno())
         self._stopped.wait(max(seconds, POLL_INTERVAL))
         if _read_writer(self._paths) not in (self._writer, None):
             raise _Replaced
@@ -210,6 +214,8 @@ class _JobLog:
             "position": asdict(self._ranks.position),
         }
         if record != self._recorded:
+            with contextlib.suppress(OSError):  # the position must not be ahead of what the next head finds
+                publish(self._output.fileno())
             write_json(self._paths.job_log, record, indent=None)
             self._recorded = record
 
@@ -243,6 +249,6 @@ def _file_of(descriptor: int) -> str:
 def _read_writer(paths: RunPaths) -> str | None:
     """Returns the token of the last head that has taken the job log over, or None."""
     try:
-        return paths.job_log_writer.read_text()
+        return linked_files.read(paths.job_log_writer)
     except OSError:
         return None

@@ -13,7 +13,7 @@ from slurm_ft.errors import SlurmFTError
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.head.skipping import skip_reason
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.run_folder import naming
+from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import cancel_job_if_stopped, job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
@@ -48,6 +48,7 @@ class SuperviseRun:
             placement = allocation_placement(os.environ)
             check_gpus(placement, os.environ)
             paths = RunPaths(naming.expand(self.run_dir, placement.job_id, os.environ))
+            job_record.write_only_run(paths.root, os.environ)
             if skip := skip_reason(paths, os.environ):
                 print(skip.message, file=sys.stderr)
                 if skip.code:

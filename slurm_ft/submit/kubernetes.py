@@ -135,7 +135,7 @@ def _stand_by(paths: RunPaths, location: HeadLocation, spec: RunSpec) -> int:
 def _claim_after(last: leases.Claim, paths: RunPaths, location: HeadLocation) -> bool:
     """Claims the next epoch, and records for how long the run has had no head. Returns False if another was first."""
     now = time.time()
-    lost_at = last.at - last.silence if last.is_pending else (paths.lease / str(last.epoch)).stat().st_mtime
+    lost_at = last.at - last.silence if last.is_pending else leases.renewed_at(paths.lease, last.epoch)
     silence = max(now - lost_at, leases.STALE)
     claim = leases.Claim(
         last.epoch + 1, location.host, leases.machine(), os.getpid(), location.job_id, now, silence, last.last_head, now

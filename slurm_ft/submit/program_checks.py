@@ -12,7 +12,7 @@ import re
 import shutil
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index
 from slurm_ft.submit.scripts import wrappers
 from slurm_ft.submit.scripts.prologue import Surroundings
+from slurm_ft.submit.scripts.script import DASHES
 from slurm_ft.util.installation import install_hint
 
 MAX_SOURCE_BYTES = 4 << 20
@@ -66,6 +67,14 @@ def check_before_queue(command: Sequence[str], surroundings: Surroundings, may_r
                 command, is_known and surroundings.has_same_environment and _is_this_python(command)
             )
     return _verdict(problems, may_refuse)
+
+
+def check_dashes(arguments: Iterable[str], origin: str) -> None:
+    """Raises UsageError for an option that was pasted from formatted text, and would pass for the program."""
+    dash = re.compile(rf"^-?[{DASHES}]+-?(?=\w|$)")  # on its own, it stands for the `--` before the program
+    for argument in filter(dash.match, arguments):
+        corrected = dash.sub("--", argument)
+        raise UsageError(f"{origin}: `{argument}` has a typographic dash", f"write `{corrected}`, with two hyphens")
 
 
 def check_image(image: str) -> None:

@@ -64,6 +64,8 @@ class Submission:
         run_args: Extra arguments for the script's `slurm-ft run`.
         chain: The job's position in its chain, or 0 without a chain.
         warning: Seconds before the time limit at which the run's own timer warns it, if the job has no --signal.
+        queue_folder: The pattern of the folder that represents the run until its job starts (queue_folder.py).
+        first_job: The first job of the chain, in a later one.
     """
 
     script: Script
@@ -72,22 +74,19 @@ class Submission:
     run_args: tuple[str, ...]
     chain: int = 0
     warning: int = 0
+    queue_folder: str = ""
+    first_job: str = ""
 
     def argv(self, *extra: str, path: Path | None = None) -> list[str]:
         return ["sbatch", "--parsable", *extra, *self.options, str(path or self.script.path), *self.arguments]
 
     @property
     def variables(self) -> dict[str, str]:
-        chain = {env.CHAIN: str(self.chain)} if self.chain else {}
+        optional = {env.CHAIN: self.chain, env.FIRST_JOB: self.first_job, env.QUEUE_FOLDER: self.queue_folder}
+        given = {name: str(value) for name, value in optional.items() if value}
         timer_only = f"{job_signals.NO_SIGNAL}@{self.warning}" if self.warning else ""
         signal = {env.SIGNAL: options_with(self.script, self.options).get("signal", timer_only)}
-        return {env.LINES: shlex.join(self.script.run_args), env.OPTIONS: shlex.join(self.run_args), **signal, **chain}
-
-
-def as_chain_link(request: Submission, number: int, run_dir: str, options: tuple[str, ...]) -> Submission:
-    """Adapts `request` to be link `number` of a chain. Later links use the first link's run folder."""
-    run_args = (f"--run-dir={run_dir}",) if number > 1 else ()
-    return replace(request, run_args=request.run_args + run_args, options=request.options + options, chain=number)
+        return {env.LINES: shlex.join(self.script.run_args), env.OPTIONS: shlex.join(self.run_args), **signal, **given}
 
 
 def avoiding_bad_nodes(request: Submission, host: HostSpec) -> Submission:

@@ -25,10 +25,11 @@ from slurm_ft.control.commands import clear_stop
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head.session import open_run
-from slurm_ft.run_folder import naming
+from slurm_ft.observe.jobs import submitted_jobs
+from slurm_ft.run_folder import job_record, naming
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.config import Settings
-from slurm_ft.slurm.client import SubmittedJob
+from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit import arrays
 from slurm_ft.submit.avoidance import exclude_options
@@ -48,6 +49,9 @@ from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.util import private
+from slurm_ft.util.files import write_json
+
+JOB_ENTRY = "slurm_ft.submit.job_entry"
 
 LookAfter = SuperviseRun
 """Compatibility alias: jobs queued by earlier releases unpickle this name."""
@@ -118,9 +122,9 @@ def render(request: JobRequest, command: str) -> str:
     )
 
 
-def batch_command(folder: Path) -> str:
-    """Returns the script's last command, in which submitit unpickles and calls SuperviseRun."""
-    return shlex.join([sys.executable, "-u", "-m", "slurm_ft.submit.job_entry", str(folder)])
+def batch_argv(folder: Path, module: str = JOB_ENTRY) -> list[str]:
+    """Returns the script's last command, in which submitit unpickles and calls the job's function."""
+    return [sys.executable, "-u", "-m", module, str(folder)]
 
 
 def submit(request: JobRequest) -> SubmittedJob:
@@ -130,7 +134,9 @@ def submit(request: JobRequest) -> SubmittedJob:
     return submit_callable(request, head)[0]
 
 
-def submit_callable(request: JobRequest, main: Callable[[], object]) -> tuple[SubmittedJob, Any]:
+def submit_callable(
+    request: JobRequest, main: Callable[[], object], module: str = JOB_ENTRY
+) -> tuple[SubmittedJob, Any]:
     """Like `submit`, for a job that calls `main` once, in its batch step. Also returns submitit's Job."""
     import submitit
     from submitit.slurm.slurm import SlurmExecutor
@@ -144,7 +150,7 @@ def submit_callable(request: JobRequest, main: Callable[[], object]) -> tuple[Su
             # submitit has just written its pickle with the user's umask, and named it after a UUID.
             for pickled in request.folder.glob("[0-9a-f]" * 32 + ".pkl"):
                 private.forbid_foreign_writes(pickled)
-            return render(request, batch_command(request.folder))
+            return render(request, shlex.join(batch_argv(request.folder, module)))
 
         @staticmethod
         def _get_job_id_from_submission_command(string: bytes | str) -> str:
@@ -298,8 +304,21 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
         return Submitted(links[0].job_id, paths, links[0].cluster)
     with after_submission(links):
         open_run(paths, request.spec)
-        record_chain(paths, links)
+        record_submission(paths, request.spec.name, links)
     return Submitted(links[0].job_id, paths, links[0].cluster)
+
+
+def record_submission(paths: RunPaths, name: str, links: list[SubmittedJob]) -> None:
+    """Connects a run and its queued jobs, in both directions."""
+    first = links[0]
+    earlier = submitted_jobs(paths)
+    queue = SlurmClient(cluster=first.cluster).queue(earlier)
+    if isinstance(queue, dict):
+        earlier = [job for job in earlier if job in queue and not queue[job].state.state.final]
+    write_json(paths.submitted, {"job_id": first.job_id, "name": name, "cluster": first.cluster, "earlier": earlier})
+    record_chain(paths, links)
+    for link in links:
+        job_record.write_submitted(link.job_id, paths.root, os.environ)
 
 
 def options_of(request: JobRequest) -> dict[str, str]:

@@ -34,7 +34,8 @@ def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
 def warn_if_name_reused(runs_folder: Path, name: str) -> None:
     """Warns that a new run does not resume an earlier one of the same name that has made progress."""
     pattern = re.compile(rf"{re.escape(name)}-L?\d+")
-    earlier_runs = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
+    named = (folder for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name))
+    earlier_runs = [RunPaths(folder) for folder in named if not folder.is_symlink()]
     for paths in earlier_runs[:MAX_EARLIER_RUNS]:
         checkpoints = recorded_checkpoints(paths)
         if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).status.step:

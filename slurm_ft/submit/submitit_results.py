@@ -33,13 +33,13 @@ def finish_submitit_job(paths: RunPaths, spec: RunSpec, folder: str, job_id: str
     if summary:
         print(summary, file=sys.stderr, flush=True)
     if code == EXIT_TRY_AGAIN and not paths.again.exists():  # a replacement head may have requeued the job
-        code = _requeue_or_end(paths, attempt_result(JobPaths(folder, job_id=job_id, task_id=0).result_pickle))
+        code = _requeue_or_end(paths, spec, attempt_result(JobPaths(folder, job_id=job_id, task_id=0).result_pickle))
     if code != EXIT_TRY_AGAIN and not (code > 128 and _is_job_ending(job_id)):
         write_missing_results(folder, job_id, spec, summary)
     return code
 
 
-def _requeue_or_end(paths: RunPaths, outcome: Path) -> int:
+def _requeue_or_end(paths: RunPaths, spec: RunSpec, outcome: Path) -> int:
     """Requeues the job, unless task 0 was signaled and did not request that. Returns the job's exit code."""
     requested = requeue_marker(outcome).exists()
     if requested:
@@ -47,7 +47,8 @@ def _requeue_or_end(paths: RunPaths, outcome: Path) -> int:
     elif _was_warned(read(paths.events)):
         return EXIT_FAILED
     # submitit limits requested requeues itself. Do not require progress: its functions report no training steps.
-    plan = requeue_or_end(paths, Session.read(paths), EXIT_TRY_AGAIN, True, idle=requested)
+    session = Session.read(paths)
+    plan = requeue_or_end(paths, session, EXIT_TRY_AGAIN, True, idle=requested, limit=spec.policy.max_requeues)
     print(f"slurm-ft: {plan.message}", flush=True)
     return EXIT_TRY_AGAIN if plan.next else EXIT_FAILED
 
@@ -75,13 +76,16 @@ def _was_warned(events: Iterator[Event]) -> bool:
 def write_missing_results(folder: str | Path, job_id: str, spec: RunSpec, summary: str) -> None:
     """Gives each task without a result the outcome of its last attempt, or else an error with `summary`."""
     for task in range(spec.replicas * spec.replica.ranks):
-        final = JobPaths(folder, job_id=job_id, task_id=task).result_pickle
-        if final.exists():
-            continue
-        last = attempt_result(final)
-        if last.exists():
-            os.replace(last, final)
-            continue
-        text = f"Job {job_id} (task: {task}) {NO_OUTCOME}\n{summary or 'its peers finished the training without it'}"
-        with temporary_save_path(final) as path:
-            cloudpickle_dump(("error", text), path)
+        write_missing_result(folder, job_id, task, summary or "its peers finished the training without it")
+
+
+def write_missing_result(folder: str | Path, job_id: str, task: int, why: str) -> None:
+    final = JobPaths(folder, job_id=job_id, task_id=task).result_pickle
+    if final.exists():
+        return
+    last = attempt_result(final)
+    if last.exists():
+        os.replace(last, final)
+        return
+    with temporary_save_path(final) as path:
+        cloudpickle_dump(("error", f"Job {job_id} (task: {task}) {NO_OUTCOME}\n{why}"), path)

@@ -22,6 +22,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import TryAgain
 from slurm_ft.head.alarm import WarnIn
+from slurm_ft.head.head import print_status
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
 from slurm_ft.slurm.job_signals import EARLY_SECONDS, STOP_SIGNALS, JobSignal
@@ -32,6 +33,7 @@ WARNING_SECONDS = 120
 """The minimum warning time before the time limit. It exceeds Slurm's usual KillWait and leaves time to save."""
 SLACK_SECONDS = 30
 """Extra warning time, because Slurm checks time limits only every 30 s and the head needs time to exit."""
+NO_ALARM: tuple[WarnIn, int, float] = (lambda: None, 0, 0.0)
 
 
 def warning_seconds(policy: Policy) -> int:
@@ -75,17 +77,18 @@ def signal_warning(environ: Mapping[str, str] = os.environ) -> str:
             f"the time limit warning ({name}) goes to the batch script, not to this job step: write "
             "`exec slurm-ft run ...` as its last line, without srun in front"
         )
+    remedy = "write `exec slurm-ft run ...` as its last line"
+    if job_signal.number not in STOP_SIGNALS:
+        remedy += f", or, if it has more to do, begin it with `trap '' {name.removeprefix('SIG')}`"
     if warning_would_kill(environ, number=job_signal.number):
-        return (
-            f"the time limit warning ({name}) would kill the batch script: "
-            "write `exec slurm-ft run ...` as its last line"
-        )
+        return f"the time limit warning ({name}) would kill the batch script, so the run has to stop earlier: {remedy}"
     # A shell makes commands started with `&` ignore SIGINT.
     in_background = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-    if "SLURM_JOB_ID" in environ and _is_batch_shell(os.getppid()) and not in_background:
+    is_ignored = signal.getsignal(job_signal.number) is signal.SIG_IGN  # inherited from `trap ''`
+    if "SLURM_JOB_ID" in environ and _is_batch_shell(os.getppid()) and not in_background and not is_ignored:
         return (
             f"the batch script does not handle the time limit warning ({name}) until slurm-ft exits: "
-            "write `exec slurm-ft run ...` as its last line; this run uses its own timer instead"
+            f"{remedy}; this run uses its own timer instead"
         )
     return ""
 
@@ -103,15 +106,20 @@ def warning_would_kill(
     parent: int | None = None,
     number: int = signal.SIGUSR2,
 ) -> bool:
-    """Returns whether the parent process is the batch script and neither traps nor ignores signal `number`."""
+    """Returns whether an ancestor is the batch script and neither traps nor ignores signal `number`."""
     if "SLURM_JOB_ID" not in environ or "SLURM_STEP_ID" in environ:
         return False
     pid = os.getppid() if parent is None else parent
-    try:
-        survives = procfs.catches_signal(pid, number, proc) or procfs.ignores_signal(pid, number, proc)
-    except OSError:
-        return False
-    return _is_batch_shell(pid, proc) and not survives
+    with contextlib.suppress(OSError):  # the search ends above the first process
+        while not _is_batch_shell(pid, proc):  # a wrapper, such as `uv run` or another script
+            outer = procfs.stat(pid, proc).parent
+            if procfs.name(outer, proc) == "slurmstepd":  # the script has started the wrapper with `exec`
+                break
+            pid = outer
+        while _is_batch_shell(outer := procfs.stat(pid, proc).parent, proc):  # a subshell lacks the script's traps
+            pid = outer
+        return not procfs.catches_signal(pid, number, proc) and not procfs.ignores_signal(pid, number, proc)
+    return False
 
 
 def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:
@@ -122,11 +130,20 @@ def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = o
     """
     job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
     if job_signal is None:
-        return lambda: None, 0, 0.0
+        return NO_ALARM
     fatal = is_fatal(job_signal, environ)
     lead = lead_seconds(policy, job_signal, fatal)
     slack = 0.0 if fatal else lead - warning_seconds(policy)
     return partial(seconds_until_warning, job_id, lead), job_signal.number if job_signal.batch else 0, slack
+
+
+def failover_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:
+    """Like `time_limit_alarm`, for a replacement head. A signal to the batch script neither reaches nor harms it."""
+    job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
+    if job_signal is None or job_signal.batch:
+        seconds = job_signal.seconds if job_signal else 0
+        environ = {env.SIGNAL: f"{job_signals.NO_SIGNAL}@{seconds}"}
+    return time_limit_alarm(policy, job_id, environ)
 
 
 def lead_seconds(policy: Policy, job_signal: JobSignal, fatal: bool) -> float:
@@ -147,5 +164,9 @@ def seconds_until_warning(job_id: str, lead: float) -> float | None:
     if not isinstance(view, JobView) or not isinstance(view.time_left, int):
         return None
     if isinstance(view.time_limit, int) and max(view.time_limit, view.time_left) <= lead:
+        print_status(
+            f"the run may not get to save before the time limit of {view.time_limit} s, because it would have to stop "
+            f"{lead:.0f} s before it: raise --time"
+        )
         return None
     return max(1.0, float(view.time_left - lead))

@@ -14,6 +14,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, SlurmFTError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import open_run, supervise_run
+from slurm_ft.run_folder import job_record
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import allocation_placement
 from slurm_ft.submit.submitit_files import run_folder, torchft_marker
@@ -27,6 +28,7 @@ def main() -> None:
     job_id = SlurmFTJobEnvironment().job_id
     paths = RunPaths(run_folder(folder, job_id))
     os.environ.setdefault(THREADS, "")
+    job_record.write_only_run(paths.root, os.environ)
     try:
         code = _supervise(paths, allocation_placement(os.environ), spec, *per_node)
         sys.exit(finish_submitit_job(paths, spec, folder, job_id, code))

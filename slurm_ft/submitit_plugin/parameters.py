@@ -105,13 +105,14 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
     # If one replica spans all nodes, its job step must survive the first node, so that an agent can start a new head.
     no_kill = ("--no-kill",) if replica_nodes > 1 else ()
     host = HostSpec(srun_args=(*no_kill, *_join_srun_options(values.get("srun_args") or ())))
+    settings = config.settings(os.environ, Path.cwd())
     return RunSpec(
         re.sub(r"[^\w.=+-]", "_", str(values.get("job_name", "submitit")))[:100],
         replica,
         replicas=max(1, (nodes - values["spares"]) // max(1, replica_nodes)),
         spares=values["spares"],
-        policy=policy,
-        host=config.settings(os.environ, Path.cwd()).with_node_records(host, os.environ),
+        policy=settings.with_max_requeues(policy),
+        host=settings.with_node_records(host, os.environ),
     )
 
 

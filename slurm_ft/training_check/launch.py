@@ -107,7 +107,8 @@ class Launcher:
 
 def _environment() -> dict[str, str]:
     """The options in the job's script are those of the user's own run. And these kills say nothing about the nodes."""
-    environ = {name: value for name, value in os.environ.items() if name not in (env.OPTIONS, env.SIGNAL, env.CHAIN)}
+    of_submit = env.OPTIONS, env.SIGNAL, env.CHAIN, env.FIRST_JOB, env.QUEUE_FOLDER
+    environ = {name: value for name, value in os.environ.items() if name not in of_submit}
     return environ | {env.LINES: "", env.SHARE_RECORDS: "no"}
 
 

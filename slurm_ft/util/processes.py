@@ -79,6 +79,13 @@ def open_log(path: Path) -> BinaryIO:
         return open(os.devnull, "ab")
 
 
+def redirect_output(stdout: Path, stderr: Path) -> None:
+    """Appends this process's output to these files. In a job step, the pipes close when the srun client is gone."""
+    for descriptor, path in ((1, stdout), (2, stderr)):
+        with open_log(path) as log:
+            os.dup2(log.fileno(), descriptor)
+
+
 def has_signal_handler(pid: int, number: int) -> bool:
     """Returns whether a process has installed a handler for the signal."""
     with contextlib.suppress(OSError):

@@ -17,6 +17,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from slurm_ft.util.coherence import publish
+
 T = TypeVar("T")
 
 PERMANENT = frozenset({
@@ -104,13 +106,15 @@ class LineFile:
             assert self._offset is not None
             if os.fstat(descriptor).st_size < self._offset + len(self._tail):  # lost without an error
                 descriptor = self._open()
-            while self.pending:
-                count = os.write(descriptor, self.pending)
-                self._tail += self.pending[:count]
-                self.pending = self.pending[count:]
+            written = 0
+            while written < len(self.pending):
+                written += os.write(descriptor, self.pending[written:])
+            publish(descriptor)  # NFS may report a full disk only now
         except OSError:
             self.close()
             raise
+        self._tail += self.pending
+        self.pending = b""
         old = self._tail.rfind(b"\n", 0, max(0, len(self._tail) - TAIL_BYTES)) + 1
         self._offset += old
         del self._tail[:old]

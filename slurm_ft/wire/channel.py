@@ -14,6 +14,7 @@ import contextlib
 import json
 import os
 from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
@@ -24,8 +25,9 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 from slurm_ft.errors import LaunchError, RunFolderError
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.files import write_atomic
+from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
 from slurm_ft.util.truncation import fit_json
 from slurm_ft.wire.protocol import VERSION, AgentMessage, Command, Disconnected
@@ -81,7 +83,10 @@ def _decode(data: bytes) -> Any:
 
 def _endpoint(paths: RunPaths) -> str:
     """Returns the controller's endpoint, or '' if no controller has started yet."""
-    return paths.endpoint.read_text() if paths.endpoint.exists() else ""
+    try:
+        return linked_files.read(paths.endpoint)
+    except FileNotFoundError:
+        return ""
 
 
 class _AgentCredentials:
@@ -196,7 +201,7 @@ class Server(Generic[Incoming, Outgoing]):
             self.close()
             raise
         if last != self.endpoint:
-            retry(write_atomic, paths.endpoint, self.endpoint, 0o600)
+            retry(linked_files.write, paths.endpoint, self.endpoint)
 
     def send(self, peer: bytes, message: Outgoing) -> None:
         """Sends a message. One for a disconnected peer is dropped silently, because heartbeats detect that loss."""
@@ -269,21 +274,33 @@ class Client(Generic[Incoming, Outgoing]):
         self._identity = identity
         self._keys = Keys.load(paths)
         self._context = zmq.asyncio.Context()
-        self._endpoint = ""
+        self.endpoint = ""
+        self._files = IOThread("endpoint")
+        self._lookup: asyncio.Task[None] | None = None
         self._socket: zmq.asyncio.Socket | None = None
         self._handshakes: zmq.asyncio.Socket | None = None
         self._waiting: list[bytes] = []
-        retry(self.dial)
+        self._connect(retry(_endpoint, paths))
 
     def dial(self) -> None:
-        """Reconnects if the endpoint file has changed. Messages still queued for the old endpoint are lost."""
-        endpoint = _endpoint(self._paths)
-        if not endpoint or (endpoint == self._endpoint and self._socket is not None):
+        """Reconnects if the endpoint file has changed. Messages still queued for the old endpoint are lost.
+
+        It works in the background. An agent that waited for the file would miss heartbeats, and its node be blamed.
+        """
+        if self._lookup is None or self._lookup.done():
+            self._lookup = asyncio.create_task(self._follow_endpoint())
+
+    async def _follow_endpoint(self) -> None:
+        with contextlib.suppress(OSError):  # the run folder may be unavailable too
+            self._connect(await self._files.do(partial(_endpoint, self._paths)))
+
+    def _connect(self, endpoint: str) -> None:
+        if endpoint in ("", self.endpoint):
             return
         self._disconnect(linger=0)
         self._socket = agent_socket(self._context, self._keys, self._identity, endpoint)
         self._handshakes = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
-        self._endpoint = endpoint
+        self.endpoint = endpoint
 
     def send(self, message: Outgoing) -> None:
         """Queues a message, which is sent as soon as the controller is reachable. Drops one that it would refuse."""
@@ -332,6 +349,9 @@ class Client(Generic[Incoming, Outgoing]):
             self._socket.close(linger)
 
     def close(self) -> None:
+        if self._lookup is not None:
+            self._lookup.cancel()
+        self._files.close()
         self._disconnect()
         self._context.term()
 

@@ -216,6 +216,7 @@ class RankDone(_RankReport):
     """A rank has exited with code 0."""
 
     type: Literal["rank_done"]
+    serves: NotRequired[bool]  # it has only finished its training, and answers the calls of its mesh until it exits
 
 
 class RankFailed(_RankReport):
@@ -232,6 +233,7 @@ class RankFailed(_RankReport):
     oom: NotRequired[bool]
     job_oom: NotRequired[bool]  # as in `Cleared`; the kill behind `oom` may have hit another job
     injected: NotRequired[bool]
+    requested: NotRequired[bool]  # by `ProcessMesh.restart`
     refused: NotRequired[bool]  # see train/runtime/refusal.py; the rank waits to be killed
     behind_wrapper: NotRequired[bool]  # its wrapper still runs, so there is no code
 
@@ -407,12 +409,14 @@ class RankActivity(_Message):
     keeper: NotRequired[bool]  # a rank has asked for keepers
     handed_over: NotRequired[bool]  # since the last heartbeat, a rank has given the keeper a checkpoint to write
     sigterm: NotRequired[bool]  # they are kept running after SIGTERM, until a `SigtermAnswer`
+    mesh_stop: NotRequired[tuple[str, int]]  # the reason and the exit code of a `rank_packets.MeshStop`
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
+    between_trainings: NotRequired[bool]  # they are workers of a mesh, and outside of `as_rank`
 
 
 class Heartbeat(RankActivity):

@@ -62,6 +62,38 @@ class Unfinished(_Packet):
     why: str
 
 
+class MeshWorker(_Packet):
+    """A worker of a training mesh has started, or has entered or left `as_rank`. It is `finished` after torchft."""
+
+    type: Literal["mesh_worker"]
+    state: Literal["waiting", "training", "finished"]
+
+
+class CallError(TypedDict):
+    """The exception of a call, for which a training mesh restarts the replica of `rank`."""
+
+    rank: int
+    what: str
+    traceback: str
+
+
+class MeshRequest(_Packet):
+    """Comes from the node's relay, on behalf of the mesh's client."""
+
+    type: Literal["mesh_request"]
+    request: Literal["restart", "close"]
+    attempt: int
+    error: CallError | None
+
+
+class MeshStop(_Packet):
+    """Comes from the node's relay: the run is to save, and to exit with `code`."""
+
+    type: Literal["mesh_stop"]
+    why: str
+    code: int
+
+
 class Rehearsal(_Packet):
     """The rank has its first checkpoint, and waits to be restarted."""
 

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import Cluster, LaunchError, Run
+from slurm_ft import Cluster, LaunchError, Policy, Run
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import jobs
+from tests.processes import parent
 from tests.waiting import wait_until
 
 CLIENT = """
@@ -165,3 +166,83 @@ def test_launched_client_runs_once_and_can_be_cancelled(slurm, monkeypatch):
     wait_until(lambda: "started on" in (job.stdout() or ""))
     job.cancel()
     assert Run.attach(job.job_id).wait(60) in (75, 143)  # Slurm signals the job steps and the client
+
+
+IN_A_SCRIPT = """
+import os, sys, time
+from slurm_ft import Allocation
+with Allocation.here().processes() as mesh:
+    mesh.initialized.get(60)
+    while len(mesh._runtime.supervisor.tether._sockets) < 5:  # two of its own, two nodes and the holder
+        time.sleep(0.05)
+    open(sys.argv[1], "w").close()
+    if sys.argv[1] == "dies":
+        os.kill(os.getpid(), 9)
+    if sys.argv[1] == "stays":
+        time.sleep(600)
+"""
+
+
+def test_batch_script_keeps_its_job_until_its_node_is_lost(slurm, devcluster):
+    Path("program.py").write_text(IN_A_SCRIPT)
+    script = f"for end in exits dies stays; do {sys.executable} program.py $end; done"
+    argv = ["sbatch", "--job-name=client", "--nodes=2", "--no-kill", "--no-requeue", "--time=5", f"--wrap={script}"]
+    subprocess.run(argv, timeout=60, check=True)
+    wait_until(Path("stays").exists, 90)
+    wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()) == 1)
+    (host,) = slurm("BatchHost")
+    devcluster.kill_host(host)
+    try:
+        wait_until(lambda: not slurm(), 90, "the job ends")
+    finally:
+        devcluster.revive_host(host)
+
+
+def test_node_that_slurm_has_removed_is_given_up(slurm, devcluster):
+    failures = []
+    with cluster().allocate(2, "client") as allocation:
+        allocation.processes(fault_hook=failures.append).initialized.get(60)
+        devcluster.kill_host(allocation.hosts[1])
+        try:
+            wait_until(lambda: failures, 90)
+        finally:
+            devcluster.revive_host(allocation.hosts[1])
+    assert "Slurm has removed the node" in failures[0].report()
+
+
+def test_training_meshes_share_an_allocation_and_leave_it_running(slurm):
+    Path("slurm-ft.toml").write_text('[network]\nNCCL_DEBUG = "WARN"\n')
+    with cluster(setup=("export FROM_SETUP=yes",), gpus_per_node=2).allocate(1, "client") as allocation:
+        first, second = (allocation.processes(restart="replica", policy=Policy(agent_timeout=3)) for _ in range(2))
+        assert first.call_one(where).get(60) == (allocation.hosts[0], "yes", "0,1")
+        assert first.call_one(os.getenv, "NCCL_DEBUG").get(60) == "WARN"
+        survivor = second.call_one(os.getpid).get(60)
+
+        # The job step of a frozen agent is cancelled by its name.
+        os.kill(parent(first.call_one(os.getppid).get(60)), signal.SIGSTOP)
+        wait_until(lambda: first.generation, 60)
+        first.call_one(os.getpid).get(60)
+        first.stop()
+        assert second.call_one(os.getpid).get(60) == survivor
+        second.stop()
+        assert slurm() == ["RUNNING"]
+
+
+TIMER_OF_A_MESH = """
+import os, pathlib
+from slurm_ft import Allocation, Policy
+from slurm_ft.submit.time_limit import failover_alarm
+with Allocation.here().processes(restart="replica") as mesh:
+    warn_in, _, _ = failover_alarm(Policy(), "job", mesh.call_one(lambda: dict(os.environ)).get(60))
+pathlib.Path("lead").write_text(str(warn_in.args[-1]))
+"""
+
+
+@pytest.mark.parametrize(("prefix", "lead"), [("", 380), ("exec", 380), ("trap '' USR2;", 200)])
+def test_training_mesh_stops_before_a_signal_that_would_kill_its_script(slurm, prefix, lead):
+    Path("program.py").write_text(TIMER_OF_A_MESH)
+    Path("job.sh").write_text(f"#!/bin/bash\n#SBATCH --signal=B:USR2@200\n{prefix} {sys.executable} program.py\ntrue\n")
+    subprocess.run(["sbatch", "--job-name=client", "--time=30", "--output=log", "job.sh"], timeout=60, check=True)
+    wait_until(lambda: not slurm(), 120)
+    assert float(Path("lead").read_text()) == lead
+    assert ("remove --signal" in Path("log").read_text()) is (lead > 200)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft import Cluster
 from slurm_ft.core.events import Kind
 from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
@@ -79,3 +80,14 @@ def test_rank_agent_and_node_failures_recover_in_containers(
         job.finish(0)
     finally:
         devcluster.revive_host(dead)
+
+
+@pytest.mark.parametrize("image", ["podman"], indirect=True)
+def test_training_mesh_runs_in_the_sites_image(devcluster, image, tmp_path, monkeypatch):
+    for name, value in (devcluster.environ | image.environ).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    settings = {"image": image.name, "container_runtime": image.runtime, "binds": images.binds()}
+    Path("slurm-ft.toml").write_text("".join(f"{name} = {value!r}\n" for name, value in settings.items()))
+    with Cluster(shared=True, time="5").allocate(1) as allocation, allocation.processes(restart="replica") as mesh:
+        assert mesh.call_one(Path("/.singularity.d").exists).get(120)

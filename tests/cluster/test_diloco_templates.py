@@ -29,19 +29,21 @@ class Training:
         self.environ = {**cluster.environ, "PYTHONPATH": programs, "GATE_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
 
     @contextlib.contextmanager
-    def started(self, template):
+    def started(self, template, *more):
         (self.folder / template).write_text(text(template))
         shape = f"--replicas={self.replicas}", f"--processes={self.processes}", "--time=10", "--shared"
         titan = "--config=gated_titan:config", f"--sync-steps={SYNC_STEPS}", "--steps=100000"
         with open(self.folder / "output", "w") as output:
             options = {"env": self.environ, "cwd": self.folder, "stdout": output, "stderr": output}
-            self.client = subprocess.Popen([sys.executable, template, *shape, *titan], **options)
+            self.client = subprocess.Popen([sys.executable, template, *shape, *titan, *more], **options)
         self.dead = ""
+        self.is_detached = "--detach" in more
         try:
             yield
         finally:
             self.client.kill()
             self.client.wait()
+            self.call("scancel", "--name=diloco")
             if self.dead:
                 self.cluster.revive_host(self.dead)
             print(self.read("output"))
@@ -56,7 +58,7 @@ class Training:
         return (self.folder / name).read_text() if (self.folder / name).exists() else ""
 
     def step(self, replica):
-        assert self.client.poll() is None
+        assert self.client.poll() is None or (self.is_detached and self.client.returncode == 0)
         return int(self.read(f"step-{replica}") or 0)
 
     def await_sync_of_all(self):
@@ -75,6 +77,8 @@ class Training:
         (self.folder / "next").write_text(str(last))
         (self.folder / "next").rename(self.folder / "last-step")
         assert self.client.wait(180) == 0
+        if self.is_detached:
+            wait_until(lambda: not self.call("squeue", "--noheader", "--name=diloco", "--states=running"), 180)
         for rank in range(self.processes):
             (weights,) = {self.read(f"weights-{replica}-{rank}") for replica in range(self.replicas)}
             assert weights.startswith(f"{last} ")
@@ -93,16 +97,50 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, proc
         training.finish()
 
     report = Run.attach("diloco", tmp_path / "runs").report()
-    incidents = [(each.replica, each.cause, each.restart_level, each.source, each.outcome) for each in report.incidents]
-    assert incidents == [(1, "SIGKILL", "in place", "peer", "healed"), (0, "host lost", "spare", "peer", "healed")]
-    assert report.incidents[1].host == training.dead
-    assert report.incidents[1].survivor_commits > 0
+    killed, head, node = report.incidents
+    assert (head.cause, head.outcome) == ("head lost", "healed")
+    incidents = [(each.replica, each.cause, each.restart_level, each.source, each.outcome) for each in (killed, node)]
+    assert incidents == [(1, "SIGKILL", "in place", "peer", "healed"), (0, "agent lost", "spare", "peer", "healed")]
+    assert node.host == training.dead
+    assert node.survivor_commits > 0
     assert [row.attempt for row in report.status.replicas] == [2, 2, 1][:replicas]
     printed = training.call(SLURM_FT, "report")
     print(printed)
-    assert f"1-{processes - 1} SIGKILL" in printed and "0 node lost" in printed
+    assert f"1-{processes - 1} SIGKILL" in printed and "0 agent lost" in printed
     assert "healed from a peer" in training.call(SLURM_FT, "logs", "1/0")
     assert json.loads(training.call(SLURM_FT, "status", "--json"))["run"]["weights_equal_at"] > 0
+
+
+def test_detached_mesh_survives_a_process_its_head_node_and_a_time_limit(devcluster, tmp_path):
+    training = Training(devcluster, tmp_path, replicas=2, processes=1)
+
+    def await_job(count):
+        wait_until(lambda: len(run.report().status.jobs) == count, 240)
+        training.await_sync_of_all()
+
+    with training.started("mesh_diloco.py", "--detach"):
+        training.await_sync_of_all()
+        run = Run.attach("diloco", tmp_path / "runs")
+        training.call(SLURM_FT, "inject", "--replica=1", "--kind=kill")
+        training.await_sync_of_all()
+        training.call("scancel", "--batch", "--signal=USR2", run.job_id)
+        await_job(2)
+        training.kill_first_node()
+        await_job(3)
+        training.finish()
+
+    report = run.report()
+    assert [(job.requeues, job.exit_code) for job in report.status.jobs] == [(0, 75), (1, 75), (1, 0)]
+    assert [notes[0].startswith("resuming from the checkpoint") for _, notes in report.resumes] == [True, True]
+    assert not any("warning" in note for _, notes in report.resumes for note in notes)
+    assert "finished; see" in training.read(f"runs/.submitit/{run.job_id}_0_log.out")
+
+
+def test_mesh_template_refuses_a_wrong_path_before_the_queue(devcluster, tmp_path):
+    training = Training(devcluster, tmp_path, replicas=2, processes=1)
+    with training.started("mesh_diloco.py", "--dataset-path=missing"):
+        assert training.client.wait(60) == 2
+    assert "missing" in training.read("output") and not (tmp_path / "runs").exists()
 
 
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.tier("long"))])

@@ -95,7 +95,7 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
     assert len(experiment.events(Kind.RANKS_STARTED)) <= 2 + len(experiment.events(Kind.INJECTED))
     experiment.assert_equal_weights()
     report = experiment.report()
-    assert "training replicas over time" in report and "loss over time" in report
+    assert "training replicas over time" in report and "loss over training steps" in report
 
 
 @pytest.mark.tier("long")

@@ -131,7 +131,7 @@ def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, i
         return not call("squeue", "--noheader", f"--jobs={job}")
 
     job = call("sbatch", "--parsable", "job.sbatch")
-    run = tmp_path / "runs" / f"job-{job}"
+    run = tmp_path / "runs" / "train"
     dead = ""
     try:
         wait_until((tmp_path / "killed").exists, STARTUP, "step 5", is_gone)

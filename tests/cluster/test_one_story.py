@@ -1,18 +1,22 @@
 """All views name the same, true cause of a failure. Another job can wait for the success of a chain."""
 
 import html
+import json
 import re
+import time
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
+from slurm_ft.observe.text import utc_time
 from tests.cluster.test_templates import Folder
 from tests.cluster.test_training import SLURM_FT
 from tests.waiting import wait_until
 
 PAIR = Path(__file__).parent / "programs" / "pair.py"
+LOOP = PAIR.with_name("saving_loop.py")
 WRAPPER = f"sh -c 'python {PAIR} kill || (sleep $((RANK * 600)); exit 1)'"
 """That of the killed rank outlasts the survivor's."""
 HEADER = "#!/bin/bash\n#SBATCH --no-kill --open-mode=append --output=job.log\n"
@@ -74,6 +78,86 @@ def test_all_views_name_the_true_cause(devcluster, tmp_path, fault):
         own_lines = re.findall(r"(?m)^(?: *[\d.]+s  (?!training step \d)|slurm-ft|run |warning).*", log)
         assert "training again" in log and len(own_lines) <= 10, log
         assert "incidents: 1" in others[2] and not re.search("replica |commit|keeper", log + others[0] + others[1])
+
+
+def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_CONF", devcluster.environ["SLURM_CONF"])
+    monkeypatch.setenv("PATH", devcluster.environ["PATH"])
+    folder = Folder(devcluster, tmp_path)
+    command = f"{SLURM_FT} run --run-dir run --timeout agent=3 -- python {LOOP}"
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}#SBATCH --requeue --signal=B:USR2@120\nexec {command}\n")
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "stop").write_text("999999")  # of a job that was cancelled before it could start
+    job = folder.call("sbatch", "--parsable", "--nodes=2", "job.sbatch").strip()
+    starts = []
+    ends = []
+
+    def slurm(field):
+        return folder.call("env", "SLURM_TIME_FORMAT=%s", "squeue", "-h", "-tall", f"-j{job}", f"-O{field}:").strip()
+
+    def data(view):
+        return json.loads(CliRunner().invoke(cli, [view, str(tmp_path / "run"), "--json"]).stdout or "{}")
+
+    def await_training(attempt, step=0):
+        def trains(row):
+            return row["state"] == "TRAINING" and row["attempt"] == attempt and (row["step"] or 0) > step
+
+        wait_until(lambda: any(map(trains, data("status").get("replicas", ()))), 120)
+
+    def settled_views():
+        """Slurm defers the update that excludes a lost node, and an update clears the job's reason for a moment."""
+        shown = views(tmp_path)[1:]
+        return [] if any("has not considered the job yet" in view for view in shown) else shown
+
+    def check(*texts):
+        for view in wait_until(settled_views, 120):
+            assert all(text in view for text in texts) and "given up" not in view, view
+        is_pending = slurm("state") == "PENDING"
+        jobs = int(slurm("restartcnt")) + (not is_pending)
+        for view in ("status", "explain", "report"):
+            run = data(view)["run"]
+            assert bool(run["queued"]) is is_pending
+            assert [(row["job_id"], row["requeues"]) for row in run["jobs"]] == [(job, n) for n in range(jobs)]
+
+    def pass_through_queue(attempt, why):
+        wait_until(lambda: slurm("state") == "PENDING", 120)
+        ends.append(time.time())
+        folder.call("scontrol", "update", f"JobId={job}", "StartTime=now+1hour")
+        wait_until(lambda: slurm("reason") == "BeginTime", 120)
+        check("QUEUED", "begin time", utc_time(int(slurm("starttime"))), why)
+        step = data("status")["training"]["step"]
+        folder.call("scontrol", "update", f"JobId={job}", "StartTime=now")
+        await_training(attempt, step + 10)
+        starts.append(int(slurm("starttime")))
+        check("RUNNING", "recovered in a later job")
+
+    try:
+        await_training(1, 10)
+        starts.append(int(slurm("starttime")))
+        folder.call(SLURM_FT, "inject", "run", "--kind", "kill")
+        await_training(2, data("status")["training"]["step"] + 10)
+        check("RUNNING", "SIGKILL")
+
+        node = data("status")["replicas"][0]["hosts"][1]
+        devcluster.kill_host(node)
+        try:
+            pass_through_queue(3, f"{node} failed")
+        finally:
+            devcluster.revive_host(node)
+        folder.call("scancel", "--batch", "--signal=USR2", job)  # Slurm's warning before the time limit
+        pass_through_queue(4, "time limit")
+
+        (tmp_path / "enough").touch()
+        wait_until(lambda: slurm("state") == "COMPLETED", 120)
+        ends.append(time.time())
+    finally:
+        folder.call("scancel", "--quiet", job)
+    check("DONE:0")
+    status = data("status")["run"]
+    report = data("report")
+    assert status["total_restarts"] == report["run"]["total_restarts"] >= 3  # a launch on the lost node counts
+    assert status["total_elapsed"] == report["run"]["total_elapsed"]
+    assert report["goodput"]["possible"] <= status["total_elapsed"] <= sum(ends) - sum(starts)
 
 
 def test_job_that_waits_for_a_chain_starts_after_its_success(devcluster, tmp_path):

@@ -230,3 +230,32 @@ def test_a_run_that_was_stopped_shows_as_cancelled_and_keeps_its_exit_code(
     job.finish(143)
     shown = ["scontrol", "show", "job", sessions(job)[0]]
     wait_until(lambda: b"JobState=CANCELLED" in subprocess.run(shown, env=job.environ, capture_output=True).stdout, 20)
+
+
+FOLDER_FORMS = """#!/bin/bash
+#SBATCH -N 1 --no-kill
+ARGS=(--run-dir "$1/array")
+slurm-ft run "${ARGS[@]}" -- true
+slurm-ft run --run-dir ~/home -- true
+mkdir inner && cd inner
+slurm-ft run --run-dir runs/relative -- true
+slurm-ft run -- true
+touch ../done
+"""
+
+
+def test_submit_and_sbatch_use_the_same_run_folders(devcluster: DevCluster, tmp_path: Path) -> None:
+    written = []
+    for name, *command in (("plain", "sbatch"), ("ours", SLURM_FT, "submit", "--local-run-dir", "--")):
+        place = tmp_path / name
+        place.mkdir()
+        folder = Folder(devcluster, place)
+        folder.environ["HOME"] = str(place)
+        (place / "job.sbatch").write_text(FOLDER_FORMS)
+        out = folder.call(*command, "job.sbatch", "argument")
+        wait_until((place / "done").exists, 120)
+        number = re.search(r"job (\d+)", out)[1]
+        written.append({str(file.parent.relative_to(place)).replace(number, "ID") for file in place.rglob("run.json")})
+        assert "DONE" in folder.call(SLURM_FT, "status", number)
+    assert written == [{"argument/array", "home", "inner/runs/relative", "inner/runs/job-ID"}] * 2
+    assert f"the job's run folder is {place}/argument/array" in out

@@ -13,7 +13,9 @@ import pytest
 
 from slurm_ft.cli.templates import names, text
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.observe.liveness import session_start
 from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import STARTUP, wait_until
 
@@ -75,6 +77,9 @@ def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     arguments = steps if "titan" in name else ("3",)
     out = folder.call(SLURM_FT, "submit", *SMALL, *OPTIONS[name], "--", f"{name}.sbatch", *arguments)
     assert "2 of 2 replicas finished" in out
+    if name == "debug_one_node":  # its run is local, and has an ID of its own
+        (link,) = folder.place.glob(f"runs/{name}-*")
+        assert session_start(RunPaths(link), 0, link.name.rpartition("-")[2]) is not None
     if name == "chain":
         logs = [folder.place / f"slurm-{job}_2.out" for job in _array_jobs(folder)]
         wait_until(lambda: any("does not start the program" in path.read_text() for path in logs if path.exists()), 30)

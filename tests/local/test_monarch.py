@@ -53,3 +53,37 @@ def test_monarch_that_was_imported_first_is_refused_with_a_hint(tmp_path: Path) 
     script = "import monarch.actor\nfrom slurm_ft.monarch import SlurmFTJob"
     out = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
     assert "monarch was imported before slurm_ft.monarch" in out.stderr
+
+
+WRITERS = """
+import logging, os, signal, threading, time
+from slurm_ft.monarch import SlurmFTJob
+from monarch.actor import Actor, endpoint
+
+class Writer(Actor):
+    @endpoint
+    def write(self, client):
+        self.file = open("rows", "w")
+        os.kill(client, signal.SIGSTOP)
+        time.sleep(12)  # longer than a node may be silent
+        os.kill(client, signal.SIGCONT)
+        self.file.write("a row")
+
+    @endpoint
+    def hang(self):
+        time.sleep(600)
+
+warned = threading.Event()
+logging.getLogger("slurm_ft.monarch.job").addFilter(lambda record: "Writer" in record.getMessage() and warned.set())
+with SlurmFTJob({"writers": 1}, cluster="local", folder="job") as job:
+    writers = job.state().writers.spawn_procs(per_host={"gpus": 2}).spawn("writer", Writer)
+    writers.slice(gpus=1).hang.broadcast()
+    writers.slice(gpus=0).write.call_one(os.getpid()).get()
+assert warned.wait(60), "the busy actor is named"
+"""
+
+
+def test_actors_outlast_a_pause_of_the_client_and_finish_their_files(tmp_path: Path) -> None:
+    out = subprocess.run([sys.executable, "-c", WRITERS], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert out.returncode == 0, out.stderr[-3000:]
+    assert (tmp_path / "rows").read_text() == "a row"

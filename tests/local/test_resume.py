@@ -55,7 +55,7 @@ def test_ignored_and_deleted_checkpoints_cause_warnings(run, checkpoint):
         path.unlink()
     deleted = submit(run)
     assert "is missing" in deleted.stderr and "starts from step 0" in deleted.stderr
-    assert "is back at step 1, and the run had reached step 2" in deleted.stdout
+    assert "this job is back at step 1, and the run had reached step 2" in deleted.stdout
 
 
 def test_another_program_needs_force_resume(run, checkpoint):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
 from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
+from slurm_ft.util.files import write_json
 from tests.local.running import SECONDS, Run
 
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
@@ -112,3 +115,16 @@ def test_on_divergence_stop_ends_the_run(run: Run) -> None:
     corrupt_weights(run)
     assert exit_code(run) == 93
     assert "have different weights" in run.call("report", str(run.paths.root)).stdout
+
+
+def test_next_controller_remembers_the_last_comparison(run: Run) -> None:
+    run.start("--replicas=2")  # this program has no weights, so no new comparison can hide a loss
+    run.trains(0)
+    state = run.wait_until(run.state)
+    controller = run.controller()
+    os.kill(controller, signal.SIGSTOP)
+    write_json(run.paths.state, state | {"weights_equal_at": 7})
+    os.kill(controller, signal.SIGKILL)
+    run.until(Kind.CONTROLLER_STARTED, count=2)
+    assert run.finished() == 0
+    assert (run.state()["ended"], run.state()["weights_equal_at"]) == (0, 7)

@@ -1,4 +1,4 @@
-"""Runs the mesh examples in docs/python.md."""
+"""Runs the mesh examples in docs/python.md and docs/meshes.md."""
 
 from __future__ import annotations
 
@@ -26,6 +26,11 @@ def output_of(example: str, folder: Path, **variables: str) -> list[str]:
 def test_example_runs_as_a_script(tmp_path: Path) -> None:
     first, second = output_of(FIRST, tmp_path)
     assert first == "(3, 4.0)" and second.count("8.0") == 4
+
+
+def test_training_example_returns_its_result(tmp_path: Path) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", PAGE.with_name("meshes.md").read_text(), re.DOTALL)
+    assert output_of(example.replace("Cluster(", 'Cluster("local", '), tmp_path) == ["500500"]
 
 
 def test_actor_keeps_its_tensor_across_a_restart(tmp_path: Path) -> None:

@@ -332,6 +332,7 @@ def test_unreferenced_mesh_is_stopped_at_exit(tmp_path: Path) -> None:
 
 def test_suspended_client_recovers_its_mesh(tmp_path: Path) -> None:
     """The host processes time out and exit. Calls in flight fail, and later calls wait for the restart."""
+    (tmp_path / "sitecustomize.py").write_text("from slurm_ft.mesh import wire\nwire.PEER_TIMEOUT_MS = 5000")
     then = """
 sys.stdin.readline()
 while (values := mesh.call(os.getpid).get(60)).failed():
@@ -340,6 +341,7 @@ print(values.size, flush=True)
 """
     with subprocess.Popen(
         [sys.executable, "-c", CLIENT + then],
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -13,7 +13,7 @@ from slurm_ft import Budget, Cluster, Policy, Run, env
 from slurm_ft.cli import cli
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, TrainingFinished, as_rank, context
-from slurm_ft.train import report
+from slurm_ft.train import last_save, report
 from slurm_ft.train.replicas import fencing
 from slurm_ft.train.runtime import progress
 from tests.waiting import wait_until
@@ -54,7 +54,9 @@ def test_commands_show_the_processes_failures_and_recoveries(allocation):
     assert "0 node lost" in command("report")
     assert "does not support the fault `hang`" in command("inject", "--replica=0", "--kind=hang", code=1)
     assert "rank 2 of replica 0 is not running" in command("inject", "--replica=0", "--rank=2", "--kind=kill", code=1)
-    assert "only its own program" in command("save", code=1)
+    refusal = command("save", code=1)
+    assert "only its own program" in refusal and 'restart="replica"' in refusal
+    assert "goodput: not measured" in command("report")
 
     busy = mesh.call(time.sleep, 600)
     command("cancel")
@@ -212,6 +214,56 @@ def test_a_process_that_cannot_start_is_in_the_report_and_the_logs(allocation, t
     with allocation.processes(replicas=3, preload=["dies"], environment=environment, policy=policy) as mesh:
         assert len(mesh.initialized.get(60).failed()) == 3
     assert sorted(incidents(mesh)) == [(f"{replica}-0", "exit 4", "", "given up") for replica in range(3)]
+
+
+def look_for_checkpoints():
+    with as_rank():
+        return last_save() or last_save()
+
+
+def test_what_needs_a_controller_gets_one_warning(allocation, monkeypatch, caplog):
+    allocation.processes(spares=2, policy=Policy(agent_timeout=20.0, requeue=False)).stop()
+    assert "ignores" not in caplog.text
+    monkeypatch.setenv(env.IMAGE, "/nowhere.sif")
+    mesh = allocation.processes(spares=2, policy=Policy(hang_after=8.0))
+    (warning,) = [message for message in caplog.messages if 'restart="replica"' in message]
+    assert "ignores Policy.hang_after, the setting `image`;" in warning
+    mesh.call(look_for_checkpoints).get(60).check()
+    assert mesh.logs().item().read_text().count('restart="replica"') == 1
+    wait_until(lambda: "last_save() finds nothing" in command("status", str(mesh.folder)))
+
+
+def commit_and_hang(steps):
+    with as_rank("http://lighthouse:1"):
+        for step in range(steps):
+            progress.send("commit", step=step, committed=True, quorum_id=1)
+        report(step=steps)
+        time.sleep(600)
+
+
+def test_reports_claim_only_what_a_mesh_knows(allocation):
+    mesh = allocation.processes(replicas=2)
+    pids = list(mesh.call(os.getpid).get(60).values())
+    training = mesh.call(commit_and_hang, 5)
+    wait_until(lambda: [row.committed for row in Run(mesh.folder).report().status.replicas] == [5, 5])
+    wait_until(lambda: command("status").count("not watched for hangs") == 2)
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    assert errors_of(training) == [SupervisionError] * 2
+    training = mesh.call(commit_and_hang, 2)
+    wait_until(lambda: [each[-1] for each in incidents(mesh)] == ["healed"] * 2)
+    mesh.__exit__(SystemExit, SystemExit(75))
+    assert errors_of(training) == [SupervisionError] * 2
+    printed = command("report")
+    assert "updates lost: unknown" in printed and "survivor" not in printed
+    assert "exit code 75 (unfinished)" in printed
+
+
+def test_a_dead_mesh_has_no_processes_that_are_up(allocation, monkeypatch):
+    allocation.processes(spares=2)
+    wait_until(lambda: "are up" in command("status"))
+    monkeypatch.setattr("slurm_ft.observe.liveness.is_alive", lambda *_: False)
+    assert "are up" not in command("status")
 
 
 def hosts_of(allocation, greeting):

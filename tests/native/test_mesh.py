@@ -15,11 +15,13 @@ from tests.processes import parent
 from tests.waiting import wait_until
 
 
-def start(platform, hosts=2):
+def start(platform, hosts=2, **options):
     environment = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent)}
     if platform != "host":
         environment = toolchain.fake_environ(platform)
-    return Allocation.local(hosts).processes({"gpu": 2}, environment=environment | {"GPU_PLATFORM": platform})
+    return Allocation.local(hosts).processes(
+        {"gpu": 2}, environment=environment | {"GPU_PLATFORM": platform}, **options
+    )
 
 
 class Member(Actor):
@@ -108,3 +110,14 @@ def test_memory_outlasts_the_restart_of_its_process(platform):
         assert list(counters.add.call(1).get(60).values()) == [(6, False), (12, True)]
         with pytest.raises(ActorError, match="has 8 bytes, not 16"):
             mesh.call(lasting_memory, "count", 16).get(60).check()
+
+
+def test_training_mesh_has_communicators_and_lasting_memory(tmp_path):
+    with start("rocm", hosts=1, restart="replica", folder=tmp_path) as mesh:
+        counters = mesh.spawn("counters", Counter)
+        members = mesh.spawn("members", Member)
+        for expected in ([(5, False), (10, False)], [(10, True), (20, True)]):
+            assert list(counters.add.call(5).get(60).values()) == expected
+            members.join.call("gpu").get(60).check()
+            assert list(members.add.call().get(60).values()) == [11, 11]
+            mesh.slice(gpu=1).restart().get(60)

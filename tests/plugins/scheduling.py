@@ -11,7 +11,13 @@ from tests.plugins.tiers import file_of
 
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.
-    "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py", "cluster/test_rehearsal.py"),
+    "network": (
+        "kubernetes/",
+        "cluster/test_network.py",
+        "cluster/test_keeper_copies.py",
+        "cluster/test_rehearsal.py",
+        "cluster/test_front_ends.py",
+    ),
     "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
     "centre": ("centre/",),
 }

@@ -75,7 +75,8 @@ def test_a_replica_that_is_late_for_the_last_step_does_not_repeat_it():
 
 @pytest.mark.parametrize("kind", ["kill rank", "kill node", "freeze rank"])
 def test_the_next_replica_replaces_a_lost_writer(kind):
-    cluster = finishes(Strike(kind, "writes the final model", seconds=100.0))
+    # The request for its stacks wakes a frozen rank, which must not complete its write before it is killed.
+    cluster = finishes(Strike(kind, "writes the final model", seconds=100.0), write_seconds=2.0)
     assert writers(cluster) in ([1], [2])
 
 

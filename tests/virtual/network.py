@@ -153,15 +153,15 @@ class Client(Endpoint):
         self.identity = identity
         self.connection: Connection | None = None
         self._paths = paths
-        self._endpoint = ""
+        self.endpoint = ""
         self._queued = []
         self._handshakes = asyncio.Queue()
         self.dial()
 
     def dial(self) -> None:
         endpoint = self._paths.endpoint.read_text()
-        if endpoint != self._endpoint:
-            self._endpoint = endpoint
+        if endpoint != self.endpoint:
+            self.endpoint = endpoint
             self.connection = None
             self._queued.clear()
             self.connect()
@@ -170,7 +170,7 @@ class Client(Endpoint):
         if self.connection is not None or not self.is_open:
             return
         kernel = self.network.kernel
-        server = self.network.servers[self._endpoint]
+        server = self.network.servers[self.endpoint]
         both_run = server.is_open and not server.process.stopped and not self.process.stopped
         if not both_run or not self.network.connects(self.process.host, server.process.host):
             kernel.after(kernel.rng.uniform(*RECONNECT_INTERVAL), self.connect)

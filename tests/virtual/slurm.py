@@ -245,6 +245,8 @@ class Slurm:
         elif "--steps" in arguments:
             for step in filter(self._is_listed, self.steps):
                 client.write(f"{step.id}|{compress([task.host for task in step.tasks])}|{step.name}{rows.SEPARATOR}")
+        elif "--states=PENDING" in arguments:
+            pass  # no job depends on this one
         elif "--format=%L|%k" in arguments:
             client.write("UNLIMITED|(null)")
         elif f"--Format={rows.PREEMPTION_FORMAT}" in arguments:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft.agent.zygote.import_scan import ImportScan
-from slurm_ft.node.rank_command import needs_launcher_hook, program_index, split_program_flag
+from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook, program_index, split_program_flag
 from slurm_ft.train.preload.packages import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST
 
 log = logging.getLogger(__name__)
@@ -40,6 +40,8 @@ def modules_to_preload(command: Sequence[str], environ: Mapping[str, str] = os.e
         from slurm_ft.train import titan
 
         return titan.PRELOAD
+    if is_mesh_worker(command):
+        return ("slurm_ft.mesh.worker", *command[3:])
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:

@@ -23,6 +23,7 @@ from slurm_ft.core.checkpoints import SHARED, Checkpoint, Index, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import RunState, State
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.coherence import clock_offset, refreshed
 from slurm_ft.util.files import write_json
 from slurm_ft.util.io_thread import IOThread
 
@@ -177,7 +178,11 @@ class CheckpointIndex:
 
 def _without_metadata(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
     """Drops directories with DCP metadata: a failed write may have targeted an existing, complete checkpoint."""
-    return [c for c in checkpoints if not any(os.path.lexists(f"{directory}/.metadata") for directory in c.files)]
+    return [c for c in checkpoints if not any(map(_has_metadata, c.files))]
+
+
+def _has_metadata(directory: str) -> bool:
+    return os.path.lexists(refreshed(f"{directory}/.metadata"))
 
 
 def _at_least(keep: int, checkpoint: Checkpoint) -> int:
@@ -208,7 +213,7 @@ def expired(
             if checkpoint.final or not checkpoint.files or checkpoint.step in steps:
                 continue
             if len(steps) < _at_least(keep, checkpoint):
-                if all(map(os.path.exists, checkpoint.files)):
+                if all(os.path.exists(refreshed(file)) for file in checkpoint.files):
                     steps.add(checkpoint.step)
             elif superseded and not in_use:
                 result[checkpoint] = owner
@@ -225,7 +230,7 @@ def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path
     refused = {}
     for checkpoint in checkpoints:
         try:
-            paths = [Path(path) for path in checkpoint.files if os.path.lexists(path)]
+            paths = [Path(path) for path in checkpoint.files if os.path.lexists(refreshed(path))]
             objections = (_objection(path, checkpoint, retained, protected) for path in paths)
             if why := next(filter(None, objections), ""):
                 refused[checkpoint] = why
@@ -254,13 +259,17 @@ def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protecte
         earliest = checkpoint.since - CLOCK_SLACK
         latest = checkpoint.t + CLOCK_SLACK
 
-    def is_own(file: Path) -> bool:
+    def is_own(file: Path, offset: float = 0.0) -> bool:
         # The ctime shows a file that was moved here. But a hard link changes it too (run_folder/preserved.py).
         status = file.lstat()
-        was_written_then = checkpoint.since - CLOCK_SLACK <= status.st_mtime <= latest
-        return was_written_then or earliest <= status.st_ctime <= latest
+        was_written_then = checkpoint.since - CLOCK_SLACK <= status.st_mtime - offset <= latest
+        return was_written_then or earliest <= status.st_ctime - offset <= latest
 
     foreign = next((file for file in files if not is_own(file)), None)
+    if foreign:  # measured only now, because some file systems refuse or ignore the measurement
+        with contextlib.suppress(OSError):
+            offset = clock_offset(path.parent)
+            foreign = next((file for file in files if not is_own(file, offset)), None)
     return f"{foreign} was not written with this checkpoint" if foreign else ""
 
 

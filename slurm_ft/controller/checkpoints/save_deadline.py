@@ -26,8 +26,9 @@ from slurm_ft.core.saves import NO_SNAPSHOT_IN_TIME
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.files import read_number, write_atomic
+from slurm_ft.util.files import read_number
 from slurm_ft.util.io_thread import IOThread
 
 EXCHANGE_INTERVAL = 5.0
@@ -160,7 +161,7 @@ class SaveDeadline:
                 self.state_bytes = state_bytes or self.state_bytes
                 seconds = self.needed_seconds() if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):
-                    await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))
+                    await files.do(partial(linked_files.write, paths.save_seconds, str(seconds)))
                     published = seconds
             is_large = self.state_bytes / WRITE_RATE > MIN_STORE_SECONDS
             if is_large or self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:

@@ -61,7 +61,7 @@ class Alerts:
         if state.stop or state.ended is not None:
             return
         self._check_loss(training, now)
-        self._skip_finished(state, now)
+        self._skip_finished(state, training, now)
         counts = {number: _count(progress) for number, progress in training.replicas.items()}
         finishing = state.uses_torchft and state.first_done is not None
         has_trained = any(progress.reports or progress.optimizer_steps for progress in training.replicas.values())
@@ -77,9 +77,10 @@ class Alerts:
             else:
                 self._timers.pop(replica.id, None)
 
-    def _skip_finished(self, state: RunState, now: float) -> None:
+    def _skip_finished(self, state: RunState, training: RunProgress, now: float) -> None:
         """Restarts the timers of scripts that continue after their training."""
         finished: set[int | None] = {r.id for r in state.replicas if AFTER_TRAINING in r.phases.values()}
+        finished.update(r.id for r in state.replicas if training.is_between_trainings(r))
         if finished and all(r.id in finished or r.state in FINAL for r in state.replicas):
             finished.add(None)
         for replica in finished & self._timers.keys():

@@ -74,6 +74,10 @@ class FailureDetector:
         self._hangs.waits(peer.replica, peer.index, message.get("waits", 0))
         self._stragglers.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
         replica = self._supervisor.state.replicas[peer.replica]
+        idle_nodes = self._training.progress.of(replica.id).idle_nodes
+        idle_nodes.discard(peer.index)
+        if message.get("attempt") == replica.attempt and message.get("between_trainings"):
+            idle_nodes.add(peer.index)
         if message.get("attempt") == replica.attempt and replica.state is State.RUNNING:
             self._on_startup(replica, peer.index, message.get("startup"))
         if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:

@@ -26,8 +26,8 @@ from slurm_ft import env
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
 from slurm_ft.controller.lighthouse.quorum_ids import MARGIN, advance, highest_seen
 from slurm_ft.node.rank_command import is_python
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Follower, log_size
-from slurm_ft.util.files import write_atomic
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.processes import raise_open_file_limit
 from slurm_ft.util.stdio import ignore_stdio_errors
@@ -86,7 +86,7 @@ def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: floa
             estimate.read(log)
             too_long = provisional and estimate.is_too_long(join_timeout)
             if too_long or estimate.is_too_short(join_timeout) or estimate.lowered != lowered:
-                write_atomic(address_file, "", 0o600)
+                linked_files.write(address_file, "")
                 break
     if estimate.lowered == lowered:
         why = f"its join timeout of {join_timeout:.0f} s is too {'long' if too_long else 'short'}"
@@ -152,7 +152,7 @@ def main() -> None:
         reached = advance(torchft, address, seen + MARGIN, options.min_replicas, options.heartbeat_timeout_ms / 1000)
         print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
     # Only now may agents connect: an earlier request could get a quorum ID that was used before.
-    write_atomic(options.address_file, f"{address}\n", 0o600)
+    linked_files.write(options.address_file, f"{address}\n")
     args = log, estimate, join_timeout, options.address_file
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
     signal.sigwait({signal.SIGTERM, signal.SIGINT})

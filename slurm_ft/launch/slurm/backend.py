@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from slurm_ft import env
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.backend import Backend, HeadRequest
@@ -93,6 +94,8 @@ class SlurmBackend(Backend):
         log(f"{reason}; releasing job {job_id}")
         with contextlib.suppress(OSError):  # whatever has kept the heads from starting may also break this program
             subprocess.run([sys.executable, "-m", "slurm_ft.submit.takeover", f"--run-dir={paths.root}"], check=False)
+        if env.MESH_ID in os.environ:  # the job belongs to the mesh's program
+            return
         if SlurmClient().is_ending(job_id):  # scancel would undo a requeue
             return
         while isinstance(result := SlurmClient().cancel(job_id), Unreachable):

@@ -29,7 +29,14 @@ from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.keeper import start_service
 from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
-from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, keeper_argv, step_argv, step_environment
+from slurm_ft.launch.slurm.srun_command import (
+    PROBE_OPTIONS,
+    helper_argv,
+    keeper_argv,
+    step_argv,
+    step_environment,
+    step_name,
+)
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.rate_limit import SCANCEL_RPCS, SQUEUE_RPCS, SRUN_RPCS, RpcBudget
@@ -120,7 +127,9 @@ class SrunLauncher(Launcher):
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
     def adopt(self, request: Request, pid: int) -> SrunStep:
-        return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"), coupled=True)
+        return SrunStep(
+            request, self._listing, watch_if_same(pid, f"--job-name={step_name(request.name)}"), coupled=True
+        )
 
 
 def launch_service_step(request: Request, allocation: Allocation) -> SrunStep:
@@ -155,7 +164,7 @@ class StepListing:
                 self.budget.spend(SQUEUE_RPCS)
                 self._ids = await asyncio.to_thread(self._query)
                 self._queried_at = time.monotonic()
-        return None if self._ids is None else self._ids.get(name, [])
+        return None if self._ids is None else self._ids.get(step_name(name), [])
 
     def _query(self) -> dict[str, list[str]] | None:
         steps = self._slurm.steps(self._job_id)

@@ -6,6 +6,7 @@ srun's own failures an exit code that differs from the program's.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -93,6 +94,11 @@ def helper_argv(
     return srun_argv(replace(allocation, options=kept), name, hosts, argv, *options, cpus=cpus)
 
 
+def step_name(name: str) -> str:
+    """Job steps are found and cancelled by name, and several meshes may have theirs in one job."""
+    return f"{name}@{os.environ[env.MESH_ID]}" if env.MESH_ID in os.environ else name
+
+
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
     options: tuple[str, ...]
@@ -103,7 +109,7 @@ def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -
     if allocation.rate_limit:  # only then does srun log that it is being throttled
         options += ("--verbose",)
     argv = start_argv(staging_dir, request.agent_argv())
-    return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
+    return srun_argv(allocation, step_name(request.name), request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
 def keeper_argv(request: Request, allocation: Allocation) -> list[str]:
@@ -114,7 +120,7 @@ def keeper_argv(request: Request, allocation: Allocation) -> list[str]:
     """
     options = ("--gres=none", NO_FABRIC, "--exact", "--no-kill", *INDEPENDENT_TASKS)
     cpus = allocation.cpus_per_host
-    return helper_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
+    return helper_argv(allocation, step_name(request.name), request.hosts, request.agent_argv(), *options, cpus=cpus)
 
 
 def holder_argv(allocation: Allocation, hosts: Sequence[str]) -> list[str]:

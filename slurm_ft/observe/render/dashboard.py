@@ -85,8 +85,8 @@ class PageCache:
             state = self._paths.state.stat().st_mtime_ns
         except OSError:
             state = 0
-        ended = self._ledger.state.ended is not None
-        return log_size(self._paths.events), state, ended or time.time() // (2 * KEEPALIVE_SECONDS)
+        is_done = self._ledger.state.ended == 0  # otherwise a job may enter or leave the queue
+        return log_size(self._paths.events), state, is_done or time.time() // (2 * KEEPALIVE_SECONDS)
 
 
 class Dashboard(ThreadingHTTPServer):

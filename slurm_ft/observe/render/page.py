@@ -16,13 +16,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.observe import liveness, report, results, text, training
-from slurm_ft.observe.incidents import FAILOVER_STAGES, OUTCOMES, STAGES, Incident
+from slurm_ft.observe.incidents import FAILOVER_STAGES, STAGES, Incident
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants, participants_chart
 from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import ReplicaRow, RunStatus, color, with_newest
+from slurm_ft.observe.status import (
+    JOB_COLUMNS,
+    ReplicaRow,
+    RunStatus,
+    color,
+    job_cells,
+    shown_rows,
+    shown_state,
+    total_elapsed,
+    total_waited,
+    with_jobs,
+    with_newest,
+)
 from slurm_ft.observe.text import span, utc_time
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -63,7 +75,7 @@ def bars(data: Report, axis: Axis) -> list[Bar]:
     """Returns rows for the most recent incidents, newest first."""
     ranked = sorted(enumerate(data.incidents, 1), key=lambda item: item[1].failed, reverse=True)[:MAX_INCIDENTS]
     ends = sorted(max(incident.stages.values(), default=0.0) for _, incident in ranked)
-    p90 = ends[int(0.9 * (len(ends) - 1))] if ends else 0.0
+    p90 = ends[int(0.9 * len(ends))] if ends else 0.0
     scale = min(ends[-1], 3 * p90) if p90 else 1.0  # one long hang must not shrink all other bars
     rows = [_bar(incident, number, axis, scale or 1.0) for number, incident in ranked]
     return [
@@ -88,8 +100,10 @@ def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
         parts.append((PHASES[name], round(begin, 2), round(end - begin, 2), f"{name} after {span(seconds)}"))
         at = max(at, seconds)
     duration = incident.recovery_seconds
-    outcome = OUTCOMES[incident.outcome] + (
-        f", {incident.restart_description}" if incident.restart_level and incident.outcome == "healed" else ""
+    has_recovered_in_job = incident.outcome == "healed" and not incident.recovered_in
+    level = {"healed": "good", "finished": "good", "open": "warn", "interrupted": ""}.get(incident.outcome, "bad")
+    outcome = incident.outcome_description + (
+        f", {incident.restart_description}" if incident.restart_level and has_recovered_in_job else ""
     )
     outcome += f": {incident.why}" if incident.why and incident.why != incident.what else ""
     return Bar(
@@ -102,7 +116,7 @@ def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
         duration=text.NOTHING if duration is None else span(duration),
         timeline=" · ".join(f"{name} {text.short(stages[name])}" for name in STAGES if name in stages),
         outcome=outcome,
-        level={"healed": "good", "finished": "good", "open": "warn", "interrupted": ""}.get(incident.outcome, "bad"),
+        level="warn" if incident.needs_job else level,
     )
 
 
@@ -143,25 +157,27 @@ def of_run(paths: RunPaths) -> str:
 
 def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[str, Any]:
     """Returns the template variables."""
-    data = report.of_ledger(ledger, paths, damaged)
+    data = report.of_ledger(ledger, paths, damaged, queries_slurm=True)
     if data.status.ended is None:
-        data = replace(data, snapshot=with_newest(data.status, paths))
+        data = replace(data, snapshot=with_jobs(with_newest(data.status, paths), ledger))
     alive = liveness.is_alive(paths, data.status, now)
     status = data.status
-    job_state = "" if status.started is not None else describe_job(paths, status)
     data = replace(data, training=training.summarize(ledger, status, alive))
     axis = Axis(ledger.began or 0.0, max(status.t or 0.0, ledger.began or 0.0))
     changes = participants(ledger)
     rows = bars(data, axis)
     failures = Counter(incident.replica for incident in data.incidents)
-    answers = [health(data, alive, now, job_state)]
+    answers = [health(data, alive, now, describe_job(paths, status))]
     if data.training.has_failed:
         answers += [last_failure(data, alive), failure_cost(data)]
     return {
         "report": data,
         "status": status,
         "has_several": len(status.replicas) > 1,
-        "state": status.state(alive),
+        "state": shown_state(status, alive),
+        "job_columns": JOB_COLUMNS,
+        "jobs": job_cells(status)[-MAX_INCIDENTS:],
+        "waited": span(total_waited(status)),
         "about": _subtitle(status, now, alive),
         "results": results.lines(data.checkpoints),
         "training": training.lines(data.training),
@@ -170,14 +186,15 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "participants": participants_chart(changes, axis, max([1, *(session.replicas for session in ledger.sessions)]))
         if changes
         else None,
-        "loss": loss_chart(ledger, axis),
+        "loss": loss_chart(ledger),
         "bars": rows,
         "markers": list({round(bar.x, 1): bar for bar in rows}.values()),
         "phases": _legend(data.incidents),
         "shares": _shares(data),
+        "share_names": report.SHARES,
         "failures": failures,
         "ranks": {replica.id: replica.ranks for replica in ledger.state.replicas},
-        "worst": _worst(status.replicas, failures),
+        "worst": _worst(shown_rows(status), failures),
         "hosts": failing_hosts(data),
         "shown": VISIBLE_ROWS,
         "max_rows": MAX_INCIDENTS,
@@ -188,12 +205,12 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
 def _subtitle(status: RunStatus, now: float, alive: bool | None) -> str:
     """Returns the subtitle below the run's name."""
     hosts = len({host for row in status.replicas for host in row.hosts})
-    parts = [f"job {status.job_id}" if status.job_id else ""]
+    parts = [f"job {(status.queued or status).job_id}" if status.job_id else ""]
     if status.replicas:
         replicas = f"{len(status.replicas)} replicas on " if len(status.replicas) > 1 else ""
         parts.append(replicas + text.plural(hosts, "node"))
     if status.started is not None:
-        parts += [f"started {utc_time(status.started)}", f"elapsed {span(status.elapsed(now, alive) or 0.0)}"]
+        parts += [f"started {utc_time(status.started)}", f"elapsed {span(total_elapsed(status, now, alive) or 0.0)}"]
     return " · ".join(filter(None, parts))
 
 
@@ -211,7 +228,8 @@ def _shares(data: Report) -> list[tuple[str, float, str, str]]:
     goodput = data.goodput
     if goodput.percent is None or not data.was_interrupted:
         return []
-    parts = ((name, getattr(goodput, name)) for name in report.SHARES)
+    has_several = len(data.status.replicas) > 1
+    parts = ((name, getattr(goodput, name)) for name in report.SHARES if has_several or name != "finished")
     return [(name, 100 * value / goodput.possible, span(value), PARTS[name]) for name, value in parts]
 
 

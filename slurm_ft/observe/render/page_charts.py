@@ -16,13 +16,13 @@ COLUMNS = 1000
 
 @dataclass(frozen=True)
 class Axis:
-    """The horizontal time axis, between two Unix times."""
+    """The horizontal axis, between two Unix times or training steps."""
 
     start: float
     end: float
 
     def x(self, t: float) -> float:
-        """Converts a Unix time to an x coordinate between 0 and COLUMNS."""
+        """Converts a value to an x coordinate between 0 and COLUMNS."""
         part = (t - self.start) / (self.end - self.start) if self.end > self.start else 0.0
         return round(COLUMNS * min(1.0, max(0.0, part)), 1)
 
@@ -44,11 +44,13 @@ TICKS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, *(60 * n for n in (1, 2, 5, 10, 20,
 
 @dataclass(frozen=True)
 class Chart:
-    """SVG paths in a box of COLUMNS x 100. `values` holds the y-axis ticks as (percent from the top, label)."""
+    """SVG paths in a box of COLUMNS x 100. The ticks are (percent, label): `values` from the top, `ticks` from the
+    left."""
 
     line: str
     area: str
     values: list[tuple[float, str]]
+    ticks: list[tuple[float, str]]
 
 
 def participants(ledger: Ledger) -> list[tuple[float, int]]:
@@ -59,7 +61,8 @@ def participants(ledger: Ledger) -> list[tuple[float, int]]:
     for attempt, session in attempts:
         began = attempt.started if silent else attempt.first
         after = session.attempts.get((attempt.replica, attempt.number + 1))
-        ends = (attempt.end, after.started if after else None, session.ended)
+        job_end = session.ended if session is ledger.sessions[-1] else session.last
+        ends = (attempt.end, after.started if after else None, job_end)
         ended = next((t for t in ends if t is not None), None)
         if began is not None and (ended is None or ended > began):
             changes[began] += 1
@@ -89,9 +92,8 @@ def participants_chart(changes: Sequence[tuple[float, int]], axis: Axis, total: 
         path.append(f"H{x:g}" + "".join(f"V{y(value):g}" for value in visible))
     line = "".join(path) + f"H{COLUMNS}"
     step = math.ceil((total - base) / 4)
-    return Chart(
-        line, "" if base else f"{line}V100H0Z", [(y(value), str(value)) for value in range(total, base - 1, -step)]
-    )
+    labels = [(y(value), str(value)) for value in range(total, base - 1, -step)]
+    return Chart(line, "" if base else f"{line}V100H0Z", labels, axis.ticks)
 
 
 def _base(counts: Sequence[int], total: int) -> int:
@@ -102,28 +104,25 @@ def _base(counts: Sequence[int], total: int) -> int:
     return max(0, total - 4 * (total - lowest)) if lowest < total else 0
 
 
-def loss_chart(ledger: Ledger, axis: Axis) -> Chart | None:
-    """Charts the mean loss over time. Returns None if no replica reported a loss."""
-    replicas = max((session.replicas for session in ledger.sessions), default=1)
-    points = ledger.loss.points(axis.start, axis.end, int(min(COLUMNS, max(2, ledger.loss.steps / max(1, replicas)))))
+def loss_chart(ledger: Ledger) -> Chart | None:
+    """Charts the mean loss over training steps. Returns None if no replica reported a loss."""
+    points = ledger.loss.points(COLUMNS)
     if not points:
         return None
     low, high = _y_range([loss for _, loss in points])
-    begins = [session.started for session in ledger.sessions[1:]]
-    path = list[str]()
-    before = -math.inf
-    for t, loss in points:
-        new = not path or any(before < begin <= t for begin in begins)  # leave a gap between jobs
-        path.append(f"{'M' if new else 'L'}{axis.x(t):g} {100 * (high - loss) / (high - low):.1f}" + "h0" * new)
-        before = t
-    return Chart("".join(path), "", [(100 * (high - v) / (high - low), f"{v:g}") for v in _round_values(low, high)])
+    first = points[0][0]
+    axis = Axis(first, max(points[-1][0], first + 2))  # wide enough for ticks at whole steps
+    path = "L".join(f"{axis.x(step):g} {100 * (high - loss) / (high - low):.1f}" for step, loss in points)
+    values = [(100 * (high - value) / (high - low), f"{value:g}") for value in _round_values(low, high)]
+    ticks = [(axis.x(step) / 10, f"{step:.0f}") for step in _round_values(axis.start, axis.end)]
+    return Chart(f"M{path}h0", "", values, ticks)
 
 
 def _y_range(values: Sequence[float]) -> tuple[float, float]:
     """Returns the y-axis range for `values`. Rare spikes are clipped at the top."""
     ranked = sorted(values)
     low = ranked[0]
-    p97 = ranked[int(0.97 * (len(ranked) - 1))]
+    p97 = ranked[int(0.97 * len(ranked))]
     high = ranked[-1]
     high = min(high, low + 4 * (p97 - low)) if p97 > low else high
     margin = 0.06 * (high - low) or abs(high) * 0.1 or 1.0

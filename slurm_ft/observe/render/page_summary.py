@@ -6,9 +6,8 @@ from dataclasses import dataclass
 
 from slurm_ft.errors import EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import report, story, text
-from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import STALE_SECONDS
+from slurm_ft.observe.status import STALE_SECONDS, describe_queue
 from slurm_ft.observe.text import span, utc_time
 
 MAX_HEADLINE_WIDTH = 300
@@ -34,14 +33,16 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     why = data.end_reason
     state = status.state(alive).partition(":")[0]
     rows = status.replicas
+    if status.queued:
+        return answer("warn", "It is waiting for its job", describe_queue(status))
     if state == "WAITING":
-        return answer("warn", "It has not started", job_state)
+        return answer("warn", "It has not started", job_state or describe_queue(status))
     if state == "DEAD":
         return answer("bad", "No, its controller is gone", f"no update since {utc_time(status.t)}")
     if status.bad_loss and not status.ended:
         return answer("bad", "No, its loss is not a number", status.bad_loss[0])
     if status.ended is not None:
-        detail = describe_end(status.ended, why)
+        detail = "; ".join(story.outcome_lines(status, why))
         if status.ended == 0:
             return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
         if status.ended == EXIT_TRY_AGAIN:
@@ -87,7 +88,7 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
         )
     prefix = f"Replica {last.replica}: " if last.replica >= 0 and len(data.status.replicas) > 1 else ""
     detail = "; ".join(filter(None, (f"{utc_time(last.failed)}: {story.outcome(last)}", story.consequence(last))))
-    level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "bad")
+    level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "warn" if last.needs_job else "bad")
     return Answer(question, text.fit(prefix + story.cause(last), MAX_HEADLINE_WIDTH), detail, level)
 
 

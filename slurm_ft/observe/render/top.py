@@ -22,7 +22,7 @@ from textual.widgets import DataTable, Footer, Log, Static
 
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.observe import logs, status, text, training
-from slurm_ft.observe.incidents import OUTCOMES, Incident
+from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.render.top_data import MAX_HISTORY, View, Watch
 from slurm_ft.observe.stacks import NO_STACKS, newest_stacks
 
@@ -104,7 +104,7 @@ def incident_line(incident: Incident, now: float) -> str:
         if incident.restart_level and end is not None
         else ""
     )
-    outcome = after or f" {OUTCOMES[incident.outcome]}"
+    outcome = after or f" {incident.outcome_description}"
     return text.clean(
         f"{text.elapsed(now - incident.failed)} ago  "
         f"{incident.label} {incident.cause_description}{where}{injected}:{outcome}"
@@ -248,7 +248,7 @@ class Top(App[None]):
         if not self.is_running:  # An update can arrive after quitting has removed the widgets.
             return
         cells = self.size.width
-        state = view.status.state(view.alive)
+        state = status.shown_state(view.status, view.alive)
         top = Text(text.fit(status.headline(view.status, view.now, view.alive), cells))
         top.highlight_words([state], COLORS[status.color(state)])
         lines = {
@@ -267,7 +267,7 @@ class Top(App[None]):
     def _show_rows(self, view: View) -> None:
         """Updates only the cells that changed, which keeps tables with hundreds of replicas fast."""
         table = self.screen_stack[0].query_one(Replicas)
-        rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in view.status.replicas]
+        rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in status.shown_rows(view.status)]
         widths = self._column_widths(rows)
         if len(rows) != len(self._rows) or widths != self._widths:
             selected = table.cursor_row

@@ -8,14 +8,14 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from slurm_ft.core.events import Event
 from slurm_ft.errors import RunFolderError
 from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, training
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
-from slurm_ft.observe.jobs import describe_job, job_of
+from slurm_ft.observe.jobs import describe_job, job_of, with_queue
 from slurm_ft.observe.pace import samples
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.step_creation import with_srun_reasons
@@ -106,6 +106,7 @@ class Watch:
         self._queried_at = -math.inf
         self._ends = math.inf
         self._queue = ""
+        self._queried = RunStatus(None)
         self._lock = threading.Lock()
 
     def poll(self) -> View:
@@ -114,7 +115,7 @@ class Watch:
             self._catch_up()
             run_status = self._read_status(now)
             alive = liveness.is_alive(self.paths, run_status, now)
-            self._query_slurm(run_status, now)
+            run_status = self._with_queue(run_status, now)
             stale = liveness.stale_warning(self.paths, run_status, now, alive)
             summary = training.summarize(self._ledger, run_status, alive)
             return View(
@@ -152,15 +153,22 @@ class Watch:
                 self._trend.add(newest.t, newest.step, loss, {row.id: row.tokens for row in newest.replicas})
         return with_srun_reasons(runs.with_name(run_status, self.paths), self.paths)
 
+    def _with_queue(self, run_status: RunStatus, now: float) -> RunStatus:
+        """Queries Slurm when a job starts or ends, and otherwise once per QUERY_INTERVAL."""
+        has_changed = (len(run_status.jobs), run_status.ended) != (len(self._queried.jobs), self._queried.ended)
+        # The head requeues the job after the run's end, so an earlier query would miss that.
+        is_settled = run_status.ended is None or not liveness.is_held(self.paths, now)
+        if (has_changed and is_settled) or now - self._queried_at >= QUERY_INTERVAL:
+            self._query_slurm(run_status, now)
+        return replace(run_status, queued=self._queried.queued)
+
     def _query_slurm(self, run_status: RunStatus, now: float) -> None:
-        """Updates the job's remaining time or pending reason, at most once per QUERY_INTERVAL."""
-        if run_status.ended is not None or now - self._queried_at < QUERY_INTERVAL:
-            return
+        """Updates the job's remaining time or pending reason."""
         self._queried_at = now
-        self._queue = ""
-        if run_status.started is None:
-            self._queue = describe_job(self.paths, run_status)
-        elif job := job_of(self.paths, run_status):
+        self._queried = with_queue(self.paths, run_status, now)
+        self._queue = status.describe_queue(self._queried) or describe_job(self.paths, self._queried)
+        is_in_job = run_status.started is not None and run_status.ended is None
+        if is_in_job and (job := job_of(self.paths, run_status)):
             response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
             if isinstance(response, JobView) and isinstance(response.time_left, int):
                 self._ends = now + response.time_left
@@ -169,7 +177,7 @@ class Watch:
         """Returns the output of `slurm-ft explain` for one replica."""
         with self._lock:
             now = self._now()
-            run_status = self._read_status(now)
+            run_status = self._with_queue(self._read_status(now), now)
             alive = liveness.is_alive(self.paths, run_status, now)
             selected = status.select(run_status, str(replica))
             explained = explain.explain(selected, self._ledger, now, self._policy, alive)

@@ -11,7 +11,6 @@ from slurm_ft.submit.scripts.shell import Command
 
 _NAME = re.compile(r"slurm[-_]ft\b", re.IGNORECASE)
 _RUN = re.compile(r"""slurm[-_]ft["'}]*\s+run\b""", re.IGNORECASE)
-_RUN_DIR = re.compile(r"--run-dir[= ](\S+)")
 
 
 class RunLine(NamedTuple):
@@ -60,10 +59,3 @@ def has_alternatives(text: str) -> bool:
     """Returns whether the script may take another `slurm-ft run` in place of its first."""
     commands = run_commands(text)
     return len(commands) > 1 and (commands[0].conditional or commands[0].after_operator)
-
-
-def run_dirs(text: str) -> list[str]:
-    """Returns the `--run-dir` of each `slurm-ft run` as written, or '' for one without."""
-    lines = filter(None, map(as_run_line, run_commands(text)))
-    matches = (_RUN_DIR.search(" ".join(line.options)) for line in lines)
-    return [found[1].strip("\"'") if found else "" for found in matches]

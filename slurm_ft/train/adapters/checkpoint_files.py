@@ -11,6 +11,7 @@ from pathlib import Path
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.file_formats import is_truncated
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.kept_files import set_aside
 
 TRAINER_STATE = "trainer_state.json"
@@ -35,7 +36,7 @@ def has_optimizer(path: str | Path) -> bool:
 def written_step(path: str | Path) -> int | None:
     """Like `trainer_step`, but accepts a checkpoint that has only the weights."""
     try:
-        step = int(json.loads(Path(path, TRAINER_STATE).read_bytes())["global_step"])
+        step = int(json.loads(refreshed(Path(path, TRAINER_STATE)).read_bytes())["global_step"])
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
     files = (file for file in Path(path).iterdir() if file.suffix in (".pt", ".pth", ".bin", ".safetensors"))
@@ -107,8 +108,8 @@ def _pickled_entries(path: Path) -> bytes | None:
 
 def is_written(path: str | Path) -> bool:
     """Returns whether a Lightning checkpoint exists and is not torn."""
-    if Path(path).is_dir():  # FSDP and DeepSpeed write these files last
-        return any(Path(path, name).exists() for name in ("meta.pt", "latest"))
+    if refreshed(Path(path)).is_dir():  # FSDP and DeepSpeed write these files last
+        return any(refreshed(Path(path, name)).exists() for name in ("meta.pt", "latest"))
     return Path(path).exists() and not is_truncated(Path(path))
 
 

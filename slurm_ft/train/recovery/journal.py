@@ -26,6 +26,7 @@ from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.world.identity import Identity, is_longer
 from slurm_ft.util import private
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
@@ -137,7 +138,7 @@ class Entry:
     def read(folder: Path) -> Entry | None:
         """Returns None for a missing or corrupt file. Other errors propagate, because training would start over."""
         try:
-            stored = dict(json.loads(retry((folder / TRAINING_NOTES).read_bytes)))
+            stored = dict(json.loads(retry(refreshed(folder / TRAINING_NOTES).read_bytes)))
         except (FileNotFoundError, NotADirectoryError, ValueError):
             return None
         if "format" not in stored:
@@ -165,7 +166,7 @@ class Entry:
     def usable_checkpoints(self) -> list[Saved]:
         """Returns the checkpoints that are files, still exist and were not rejected, with the last written first."""
         listed = (each for each in reversed(self.checkpoints) if each.path not in self.rejected)
-        return [each for each in listed if "://" in each.path or os.path.exists(each.path)]
+        return [each for each in listed if "://" in each.path or os.path.exists(refreshed(each.path))]
 
 
 class Training:
@@ -241,7 +242,8 @@ class Training:
         with self.changing() as entry:
             if self.is_extended or not has_resumed:
                 entry.finished = None
-            if not (has_resumed and self.has_same_files and entry.has_started) or entry.released_key:
+            is_renamed = entry.identity.name != self.identity.name
+            if not (has_resumed and self.has_same_files and entry.has_started) or entry.released_key or is_renamed:
                 entry.identity = self.identity
                 entry.draws = self.draws
             entry.released_key = ""
@@ -330,7 +332,7 @@ class Training:
     def has_lost_its_result(self) -> bool:
         """Whether a file that its end needs, such as the best model, now belongs to another training or is gone."""
         entry = self.entry
-        is_gone = any("://" not in path and not os.path.exists(path) for path in entry.needs)
+        is_gone = any("://" not in path and not os.path.exists(refreshed(path)) for path in entry.needs)
         return entry.overwritten or (is_gone and entry.finished is not None and self.is_restarted)
 
 

@@ -7,18 +7,23 @@ import itertools
 import json
 import os
 import sys
+import time
 from collections.abc import Mapping
 from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
+from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress, protection
+from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.storage import retry
 
 TORCH_SUFFIXES = (".pt", ".pth", ".safetensors")
+LISTING_TIMEOUT = 30.0
+LISTING_POLL_INTERVAL = 0.1
 _lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
 offered_step: int | None = None
 """The step of the checkpoint that the script was last offered, 0 if there was none, and None if it has not asked."""
@@ -55,11 +60,27 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     newest = _newest_save(folder)
     if run:
         return newest
+    if env.MESH_RANK in os.environ:
+        warn("last_save", 'last_save() finds nothing on this mesh; use `Allocation.processes(restart="replica")`')
     protection.update(resumes=True)
     if not progress.latest and next(_lookups) == 0:
         newest = _same_in_all_ranks(newest)
     offered_step = newest.step if newest else 0
     return newest
+
+
+def await_listing(step: int) -> None:
+    """Waits a limited time until the controller has listed the checkpoint of `step`, or a later one."""
+    deadline = time.monotonic() + LISTING_TIMEOUT
+    while not _is_listed(step):
+        if time.monotonic() > deadline:
+            warn("unlisted", f"the checkpoint of step {step} is not complete yet, so last_save() does not find it")
+            return
+        time.sleep(LISTING_POLL_INTERVAL)
+
+
+def _is_listed(step: int) -> bool:
+    return any(save.step >= step for save in _listed_saves(os.environ[env.RUN]))
 
 
 def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
@@ -76,16 +97,17 @@ def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
     return newest
 
 
-def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
+def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
-        saves = json.loads(retry((Path(folder) / "saved.json").read_text, "utf-8"))["saves"]
+        saves = json.loads(retry(refreshed(Path(folder, "saved.json")).read_text, "utf-8"))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")
-        known = [
-            _parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])
-        ]
+        return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
-        return None  # other errors propagate: None would make the program start over
-    for save in reversed(known):
+        return []  # other errors propagate: no checkpoint would make the program start over
+
+
+def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
+    for save in reversed(_listed_saves(folder)):
         problem = save.path and retry(_problem_of, Path(save.path))
         if not problem:
             return save
@@ -94,7 +116,7 @@ def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
 
 
 def _problem_of(path: Path) -> str:
-    if not path.exists():
+    if not refreshed(path).exists():
         return "no longer exists"
     is_torchs = path.suffix in TORCH_SUFFIXES and path.is_file()
     return "was torn by a later write" if is_torchs and is_truncated(path) else ""

@@ -22,6 +22,7 @@ from slurm_ft.train.state import datasets, tensor_bytes
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.world import processes, seeds
 from slurm_ft.train.world.identity import Identity, digest
+from slurm_ft.util import call_inputs
 
 MAX_CHOSEN_SEED = 100_000
 """A larger seed may be drawn anew in each attempt, so it is no hyperparameter."""
@@ -99,16 +100,18 @@ def _start(given: Given) -> claiming.Start:
         settings |= given.attributes
     if seed < MAX_CHOSEN_SEED and not given.has_loaded:  # a script may seed itself with the step that it has loaded
         settings["the seed"] = str(seed)
+    command = [*sys.argv, *call_inputs.current()]
     identity = Identity(
         name=claiming.digest_name(given.name),
         settings=settings,
         data=datasets.describe(given.dataset, with_attributes=not position),
-        inputs=[*processes.describe_arguments(sys.argv), *processes.describe_variables(sys.argv[0])],
-        dates=digest(given.name, sys.argv),
+        inputs=[*processes.describe_arguments(command), *processes.describe_variables(sys.argv[0])],
+        dates=digest(given.name, command),
         weights=describe_weights(given.modules),
         stage=stage,
         has_loaded=given.has_loaded,
         ids=volatile.hexadecimal_ids(given.name),
+        aliases=[claiming.digest_name(name) for name in volatile.without_job_id(given.name)],
     )
     return claiming.Start(given.name, identity, given.directories, seeds.process_seed(), position, is_unseeded)
 

@@ -7,11 +7,11 @@ import os
 import threading
 
 from slurm_ft import env
+from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.util.capacity import available_memory, free_bytes
-from slurm_ft.util.files import write_atomic
 from slurm_ft.util.units import format_bytes
 
 
@@ -28,7 +28,7 @@ def publish_size(size: int) -> None:
     """Tells the controller, which leaves time to write the state before the job's time limit."""
     if run := os.environ.get(env.RUN):
         with contextlib.suppress(OSError):
-            write_atomic(RunPaths(run).state_bytes, str(size))
+            linked_files.write(RunPaths(run).state_bytes, str(size))
 
 
 def check(training: Training, size: int, memory_needed: int) -> None:

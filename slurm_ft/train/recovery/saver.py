@@ -65,6 +65,7 @@ class Saver:
         self.every_steps: int | None = None
         self.callback: Callback | None = None
         self.used_by_script = False
+        self.written_step: int | None = None  # of the last checkpoint that the script has written
 
     def register(self, every: str = "", keep: int = 0) -> None:
         """Notifies the agent that this rank accepts checkpoint requests, with the program's default interval and
@@ -275,6 +276,7 @@ class Saver:
             pending.overwritten = True
         pending.finish(path, wrote, error)
         if not error:
+            self.written_step = pending.step if wrote else None
             pause.hold(pending.id, pending.step)
 
     def at_step(self, step: int) -> None:

@@ -7,10 +7,19 @@ from typing import Any
 
 _managers: weakref.WeakSet[Any] = weakref.WeakSet()
 replicated_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+were_used = False
 
 
 def add(manager: Any) -> None:
+    global were_used
+    were_used = True
     _managers.add(manager)
+
+
+def shut_down() -> None:
+    """Leaves the training as an exit would. Peers wait for a replica that keeps sending heartbeats."""
+    for manager in list(_managers):
+        manager.shutdown(wait=False)
 
 
 def has_manager() -> bool:

@@ -34,6 +34,12 @@ def hexadecimal_ids(text: str) -> list[str]:
     return [match["id"] for match in GENERATED.finditer(text) if match["id"]]
 
 
+def without_job_id(text: str) -> list[str]:
+    """Returns `text` once for each number in it that may be this job's ID, however short, with that number hidden."""
+    numbers = (match for match in re.finditer(r"\d+", text) if match[0] == os.environ.get("SLURM_JOB_ID"))
+    return [text[: match.start()] + MASK + text[match.end() :] for match in numbers]
+
+
 def mask(text: str) -> str:
     """Returns `text` without dates, times, random IDs, and the IDs of this job and process.
 

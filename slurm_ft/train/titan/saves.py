@@ -26,6 +26,7 @@ from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.verification import parameter_names
 from slurm_ft.util import durable, private
+from slurm_ft.util.coherence import refreshed
 
 logger = logging.getLogger(__name__)
 
@@ -170,7 +171,8 @@ def remove(folder: Path, rank: int) -> None:
 
 def is_complete(folder: Path, ranks: int) -> bool:
     """Returns whether a folder is a checkpoint with the files of all ranks."""
-    return folder.name.removeprefix("step-").isdigit() and all((folder / f"rank-{r}.pt").exists() for r in range(ranks))
+    files = (refreshed(folder / f"rank-{rank}.pt") for rank in range(ranks))
+    return folder.name.removeprefix("step-").isdigit() and all(file.exists() for file in files)
 
 
 def read(folder: Path, rank: int, ranks: int) -> State:

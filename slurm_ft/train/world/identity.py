@@ -19,6 +19,8 @@ one name apart. The first row that applies decides:
     7  none, but the run's only training was interrupted, and has these         that one
        settings or these inputs
 
+Row 7 also applies in a chain's next job, if the settings and data are the same and each name has its own job's ID.
+
 A training in doubt starts from the beginning. That repeats work. Trainings that differ only in their code can
 still be confused: see docs/limits.md#recognizing-a-training.
 """
@@ -53,6 +55,7 @@ class Identity:
         weights: A digest of a sample of the weights at its start.
         stage: How often this process has trained the same model before.
         has_loaded: Whether the script has loaded a checkpoint by itself, so that `weights` are not the initial ones.
+        aliases: What `name` would be if a number in it were the job's ID. A short one could also be a fold or a seed.
     """
 
     name: str
@@ -64,6 +67,7 @@ class Identity:
     stage: int = 0
     has_loaded: bool = False
     ids: list[str] | None = None
+    aliases: list[str] = field(default_factory=list)
 
 
 class Known(NamedTuple):
@@ -106,7 +110,7 @@ def recognize(new: Identity, known: Sequence[Known]) -> Match:
         # With the others of its kind behind it, this attempt has come back to the interrupted training.
         if not only.is_over or (len(alike) == 1 and not _may_be_skipped(only, new)):
             return Match(only.key)
-    if meant := _meant_by_resubmission(new, named, known):
+    if meant := _meant_by_later_job(new, named, known):
         return Match(meant.key)
     is_ambiguous = possible or (len(waiting) > 1 and not all(each.is_over for each in waiting))
     return Match(in_doubt=[each.key for each in waiting] if is_ambiguous else ())
@@ -172,9 +176,9 @@ def _may_be_skipped(known: Known, new: Identity) -> bool:
     return known.may_be_skipped and not new.has_loaded
 
 
-def _meant_by_resubmission(new: Identity, named: Sequence[Known], known: Sequence[Known]) -> Known | None:
+def _meant_by_later_job(new: Identity, named: Sequence[Known], known: Sequence[Known]) -> Known | None:
     left = [each for each in named or known if not each.is_claimed]
-    if len(left) != 1 or not left[0].is_resubmitted:
+    if len(left) != 1 or not (left[0].is_resubmitted or _has_other_job_id(left[0].identity, new)):
         return None
     (only,) = left
     old = only.identity
@@ -185,6 +189,11 @@ def _meant_by_resubmission(new: Identity, named: Sequence[Known], known: Sequenc
         return None
     is_meant = len(named) == 1 and (only.is_meant or is_longer(new, old))
     return only if is_meant or not only.is_over else None
+
+
+def _has_other_job_id(old: Identity, new: Identity) -> bool:
+    is_renamed = old.name != new.name and not set(old.aliases).isdisjoint(new.aliases)
+    return is_renamed and not changes(old.settings | old.data, new.settings | new.data)
 
 
 def _changes_swept_setting(new: Identity, old: Identity, named: Sequence[Known]) -> bool:

@@ -23,7 +23,6 @@ from slurm_ft.observe.watch import RunWatch
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import client
-from slurm_ft.slurm.states import parse_states
 from slurm_ft.util.files import write_json
 from tests.histories import T0, History, failed_run, write_run
 
@@ -45,17 +44,8 @@ class FakeClock:
 
 
 @pytest.fixture(autouse=True)
-def jobs(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """The jobs that Slurm knows, with their states."""
-    known = dict[str, str]()
-
-    def job(slurm: client.SlurmClient, job_id: str) -> client.JobView | client.Unknown:
-        if job_id not in known:
-            return client.Unknown(job_id)
-        return client.JobView(job_id, parse_states([known[job_id]]), "None", 1, "", 60, 60, 1, True, None)
-
-    monkeypatch.setattr(client.SlurmClient, "job", job)
-    return known
+def no_slurm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client.SlurmClient, "queue", lambda *_: client.Unreachable("timeout"))
 
 
 def append(paths: RunPaths, *events: Event) -> None:
@@ -259,26 +249,18 @@ def test_chain_is_canceled_from_its_end(tmp_path: Path) -> None:
     ("again", "code", "job"),
     [({"after": "12", "job_id": "12", "how": ""}, 75, "12"), (None, 1, "13"), (None, 0, ""), (None, 93, "")],
 )
-def test_pending_job_between_two_jobs(tmp_path: Path, again: dict[str, str] | None, code: int, job: str) -> None:
+def test_pending_job_without_a_response_from_slurm(
+    tmp_path: Path, again: dict[str, str] | None, code: int, job: str
+) -> None:
     paths = write_run(tmp_path / "mine", [])
     write_json(paths.chain, {"links": ["12", "13"]})
     if again:
         write_json(paths.again, again)
-    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code)) == job
+    assert (
+        control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code, queue_error="timeout"))
+        == job
+    )
     assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12")) == ""
-
-
-@pytest.mark.parametrize(
-    ("code", "state", "waits"),
-    [(143, "PENDING", "12"), (75, "REQUEUED", "12"), (1, "RUNNING", ""), (143, "", ""), (0, "PENDING", "")],
-    ids=["preempted", "requeued", "script still running", "gone", "finished"],
-)
-def test_pending_job_detects_a_requeue_by_slurm(
-    paths: RunPaths, jobs: dict[str, str], code: int, state: str, waits: str
-) -> None:
-    if state:
-        jobs["12"] = state
-    assert control.pending_job(paths, RunStatus(T0, cluster="slurm", job_id="12", ended=code)) == waits
 
 
 ENDED = {"t": T0, "started": T0, "job_id": "12", "cluster": "slurm", "ended": 75, "replicas": []}
@@ -339,7 +321,7 @@ def test_scancel_result_is_reported(
 def test_canceled_chain_has_no_pending_job(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     write_json(paths.chain, {"links": ["12", "13"]})
     write_json(paths.again, {"after": "12", "job_id": "13", "how": ""})
-    ended = RunStatus(T0, cluster="slurm", job_id="12", ended=75)
+    ended = RunStatus(T0, cluster="slurm", job_id="12", ended=75, queue_error="timeout")
     assert control.pending_job(paths, ended) == "13"
     monkeypatch.setattr(client.SlurmClient, "cancel", lambda self, job: client.Done())
     control.cancel(paths, control.plan_cancel(paths, ended))

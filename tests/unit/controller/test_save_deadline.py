@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -103,6 +104,27 @@ def test_cancelling_a_local_run_does_not_wait_for_slow_steps(number, local, hurr
     stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None), local)
     stopper._on_signal(*SIGNALS[number])
     assert supervisor.state.save and stopper.hurried is hurried
+
+
+@pytest.mark.parametrize(("overdue", "words"), [(-60, "SIGTERM"), (25, "time limit"), (600, "SIGTERM")])
+def test_sigterm_at_the_time_limit_names_it(overdue, words):
+    supervisor = Supervisor(Policy(), None, lambda event: None, lambda: T0)
+    supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
+    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None))
+    stopper.job_ends = lambda: time.time() - overdue
+    stopper._on_signal(*SIGNALS[signal.SIGTERM])
+    assert words in supervisor.state.stop and supervisor.state.stop_code == 143
+
+
+def test_a_signal_that_arrives_twice_is_one_stop_request():
+    events = []
+    supervisor = Supervisor(Policy(), None, events.append, lambda: T0)
+    supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
+    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None))
+    for number in (signal.SIGUSR2, signal.SIGTERM, signal.SIGTERM):
+        stopper._on_signal(*SIGNALS[number])
+    assert [event.data["code"] for event in events if event.kind is Kind.STOP_REQUESTED] == [75, 143]
+    assert stopper.hurried
 
 
 def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():

@@ -12,7 +12,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.batch_step import folder_in_job
+from slurm_ft.submit.numbered_runs import folder_in_job
 from slurm_ft.util.files import write_json
 
 
@@ -71,6 +71,6 @@ def test_requeued_job_with_changed_arguments_keeps_its_folder(tmp_path, monkeypa
     open_run(paths, spec("train monday"))
     Session("s", "7", ("a",)).write(paths)
     paths.events.write_text(Event(1, Kind.RUN_STARTED, data={"replicas": [["a"]], "ranks_per_host": 1}).to_line())
-    assert folder_in_job(str(paths.root), spec("train tuesday"), "7").root.name == "r.2"
+    assert folder_in_job(str(paths.root), spec("train tuesday"), "7")[0].root.name == "r.2"
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert folder_in_job(str(paths.root), spec("train tuesday"), "7").root.name == "r"
+    assert folder_in_job(str(paths.root), spec("train tuesday"), "7")[0].root.name == "r"

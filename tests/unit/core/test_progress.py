@@ -74,8 +74,23 @@ def test_new_attempt_keeps_the_step_and_resets_the_torchft_id() -> None:
 def test_loss_curve_has_bounded_size() -> None:
     curve = LossCurve()
     for step in range(0, 3_000_000, 100):
-        curve.observe(Event(T0 + step, Kind.PROGRESS, 0, {"loss": 5.0 - step / 1e6}))
+        curve.observe(Event(T0 + step, Kind.PROGRESS, 0, {"step": step, "loss": 5.0 - step / 1e6}))
     assert len(curve.bins) <= curve.MAX_BINS
-    points = curve.points(T0, T0 + 3e6, 100)
+    points = curve.points(100)
     assert len(points) <= 101
-    assert all(loss == pytest.approx(5.0 - (t - T0) / 1e6) for t, loss in points)
+    assert all(loss == pytest.approx(5.0 - step / 1e6) for step, loss in points)
+
+
+@pytest.mark.parametrize(("attempt", "points"), [(1, [(1, 7.0)]), (2, [(1, 5.0), (2, 2.0)])])
+def test_loss_curve_starts_anew_with_another_training_but_not_with_a_restart(attempt, points):
+    curve = LossCurve()
+    for number, step, loss in ((1, 1, 3.0), (1, 2, 2.0), (attempt, 1, 7.0)):
+        curve.observe(Event(T0, Kind.PROGRESS, 0, {"attempt": number, "step": step, "loss": loss}))
+    assert curve.points(100) == points
+
+
+def test_loss_curve_survives_the_last_report_of_a_slower_rank():
+    curve = LossCurve()
+    for step in (1, 94, 93):
+        curve.observe(Event(T0, Kind.PROGRESS, 0, {"attempt": 1, "step": step, "loss": 1.0}))
+    assert [step for step, _ in curve.points(100)] == [1, 93, 94]

@@ -205,6 +205,17 @@ def write_events(paths: RunPaths, *events: Event) -> None:
     log.close()
 
 
+@pytest.mark.parametrize(
+    ("limit", "restarts", "is_requeued"), [(-1, 99, True), (2, 1, True), (2, 2, False), (0, 0, False)]
+)
+def test_requeues_are_capped(paths: RunPaths, limit: int, restarts: int, is_requeued: bool) -> None:
+    client = Client(Done())
+    write_events(paths, event(Kind.RUN_STARTED, restart=restarts), event(Kind.PROGRESSED))
+    outcome = requeue.requeue_or_end(paths, SESSION, 75, True, client, limit=limit)  # type: ignore[arg-type]
+    assert bool(client.done) is is_requeued
+    assert ("--max-requeues" in outcome.message) is not is_requeued
+
+
 def test_follower_learns_the_next_job(paths: RunPaths) -> None:
     client = Client(Done())
     write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))

@@ -114,3 +114,9 @@ def test_escalation_ends_within_the_budgets(in_place: int, step: int, spares: in
     assert actions.count(Action.RESTART_HOST) == hosts * step
     assert actions.count(Action.REPLACE) == (spares if loss.silent else hosts - 1)
     assert actions[-1] is Action.PROPAGATE
+
+
+def test_node_that_slurm_has_removed_is_never_tried_again() -> None:
+    removed = Loss(0, launch=True, removed=True)
+    assert escalate(removed, POLICY, spares=1) == [Action.REPLACE, Action.PROPAGATE]
+    assert decide_from_handler(Action.RESTART, 0.0, removed, [], POLICY, 0) is None

@@ -30,3 +30,18 @@ def test_unreachable_client_is_gone_only_if_this_node_is_not_cut_off(monkeypatch
     monkeypatch.setattr(holder, "read_log", lambda path, start: str(has_pulse and next(pulses)))
     holder.hold(SimpleNamespace(connect=connect, pulse="pulse"), "7")
     assert clock.now == (HOUR if waits else holder.UNREACHABLE_TIMEOUT) + holder.RETRY_INTERVAL
+
+
+def test_job_of_a_batch_script_is_ended_only_once_its_node_is_removed(monkeypatch):
+    answers = [False, False, True]
+    cancelled = []
+    slurm = SimpleNamespace(cancel=lambda job: cancelled.append((job, list(answers))))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr("sys.argv", ["holder", "127.0.0.1", "1", "greeting", "", "node1"])
+    monkeypatch.setattr(holder.Client, "connect", lambda self: SimpleNamespace(close=lambda: None))
+    monkeypatch.setattr(holder, "hold", lambda client, job: None)
+    monkeypatch.setattr(holder, "time", SimpleNamespace(sleep=lambda seconds: None))
+    monkeypatch.setattr(holder, "OwnJob", lambda environ: SimpleNamespace(id="7", has_lost=lambda host: answers.pop(0)))
+    monkeypatch.setattr(holder, "SlurmClient", lambda: slurm)
+    holder.main()
+    assert cancelled == [("7", [])]

@@ -30,7 +30,7 @@ def test_defining_an_actor_needs_no_network_library() -> None:
 
 
 def test_a_worker_loads_no_network_library() -> None:
-    assert not imported_by("import slurm_ft.mesh.worker") & {"torch", "zmq"}
+    assert not imported_by("from slurm_ft.mesh import worker, rank_worker, rank, memory") & {"torch", "zmq"}
 
 
 def test_a_mesh_needs_no_torch() -> None:

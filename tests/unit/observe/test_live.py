@@ -1,6 +1,7 @@
 import io
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -123,6 +124,16 @@ def kill_job(paths: RunPaths, monkeypatch: pytest.MonkeyPatch, next_session: lis
     monkeypatch.setattr(submit_follow, "JobWatch", Watch)
     monkeypatch.setenv("PATH", "")  # no Slurm to ask
     return watched
+
+
+def test_submit_finds_a_local_run_that_its_job_has_started_already(tmp_path, monkeypatch) -> None:
+    again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
+    again[0] = replace(again[0], data={**again[0].data, "job_id": "L1", "cluster": "local", "outer_job_id": "75"})
+    paths = write_run(tmp_path / "train-L1", failed_run() + again)
+    queued = RunPaths(tmp_path / "train-75")
+    queued.root.symlink_to(paths.root)
+    kill_job(paths, monkeypatch, [])
+    assert submit_follow.follow_run(queued, "75", "slurm", is_script=True) == 0
 
 
 def test_submit_follows_a_chain_past_a_killed_job(

@@ -26,6 +26,11 @@ def test_only_the_traceback_of_a_survivor_is_left_out():
     assert shown(f"a\n{FRAMES}[rank0]: RuntimeError: Connection closed by peer\n{own}b\n") == f"a\n{own}b\n"
 
 
+def test_traceback_of_a_survivor_may_follow_a_progress_bar():
+    bar = " 40%|####      | 4/10"
+    assert shown(f"{bar}{FRAMES}[rank0]: RuntimeError: Connection closed by peer\n") == f"{bar}\n"
+
+
 def test_unfinished_traceback_is_not_held_back():
     assert shown(FRAMES) == FRAMES
 

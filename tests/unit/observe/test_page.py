@@ -117,7 +117,7 @@ def test_without_torchft_the_loss_and_the_participants_come_from_progress(tmp_pa
     for step in range(5):
         h.at(1 + 5 * step, Kind.PROGRESS, 0, attempt=1, rank=0, step=step, loss=3.0 - step / 10)
     html = page_of(tmp_path / "a", h.sorted())
-    assert ">Training</h3>" in html and ">Loss</h3>" in html
+    assert ">Training over time</h3>" in html and ">Loss by training step</h3>" in html
 
 
 def test_clock_skew_stays_inside_the_charts(tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ def test_comparison_of_two_runs(two: tuple[RunPaths, RunPaths]) -> None:
     assert actual["SIGKILL"] == ["1", "0"] and actual["exit 1"] == ["0", "2"]
     assert actual["goodput"] == ["93.3", "%", "43.5", "%"]
     runs = call(*(str(paths.root) for paths in two), "--json").stdout
-    assert runs.count('"exit_code"') == 2
+    assert runs.count('"goodput"') == 2
 
 
 def test_plot_draws_all_given_runs(

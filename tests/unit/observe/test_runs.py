@@ -227,8 +227,9 @@ def test_the_list_shows_ended_dead_waiting_and_damaged_runs(tmp_path: Path) -> N
     assert [entry.state for entry in result] == ["DONE:0", "FAILED:1", "DEAD", "WAITING", "WAITING"]
     lines = listing.lines(result, T0 + 3600)
     assert lines[0].split() == list(listing.COLUMNS)
-    assert lines[1].split() == ["titan", "4711", "DONE:0", "3", "1", "20", "2023-11-14T22:13:20Z", "0:26"]
-    assert lines[4].split() == ["queue", "4", "WAITING", "0", "0", "-", "-", "-"]
+    assert lines[1].split()[:8] == ["titan", "4711", "DONE:0", "3", "1", "20", "2023-11-14T22:13:20Z", "0:26"]
+    assert lines[1].split()[8:] == [str(result[0].folder), "-"]
+    assert lines[4].split()[:8] == ["queue", "4", "WAITING", "0", "0", "-", "-", "-"]
     assert [run["exit_code"] for run in listing.to_json(result, T0)["runs"]] == [0, 1, None, None, None]
 
 

@@ -237,3 +237,13 @@ def test_readers_agree_with_the_newest_controller(order: list[str]) -> None:
     assert [event.epoch for event in seen] == sorted(event.epoch for event in seen)
     last = max(known, default=0)
     assert not known or (seen == known[last] and fold(seen) == fold(known[last]))
+
+
+def test_a_successor_is_suspected_only_once_its_controller_has_run(tmp_path: Path) -> None:
+    lease.take(tmp_path, Claim(2, "healthy", silence=10.0, before="dead"))
+    Lease.resume(tmp_path, 2).close()
+    assert lease.newest(tmp_path).last_head == "dead"
+    controller = Lease.share(tmp_path, 2)
+    controller.renew()
+    controller.close()
+    assert lease.newest(tmp_path).last_head == "healthy"

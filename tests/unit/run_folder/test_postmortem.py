@@ -27,3 +27,8 @@ def test_huge_message_is_truncated_and_leaves_room_for_the_frames(tmp_path: Path
 def test_error_file_may_have_invalid_utf8_and_odd_fields(tmp_path: Path) -> None:
     (tmp_path / "e.json").write_bytes(b'{"message": {"message": "bad \xff", "extraInfo": "text"}}')
     assert read_error(tmp_path / "e.json") == ("bad \ufffd", "")
+
+
+def test_tail_has_only_the_last_state_of_a_progress_bar(tmp_path):
+    (tmp_path / "log").write_bytes(b"start\r\n\r1/9\r2/9\r3/9\r")
+    assert tail(tmp_path / "log") == "start\n3/9"

@@ -64,3 +64,14 @@ def test_another_replica_follows_one_that_was_given_up(paths, tmp_path):
         wait_until(log.read_text, 60)
         write(paths, "new\n", replica=1)
     assert log.read_text() == "slurm-ft: replica 0 is down; the output of replica 1 follows\nnew\n"
+
+
+def test_recorded_position_is_not_ahead_of_the_file_server(paths, tmp_path, monkeypatch):
+    log = tmp_path / "slurm-1.out"
+    on_server = threading.local()  # the thread for events must not stand in for that of the output
+    records = []
+    monkeypatch.setattr(job_log, "publish", lambda _: setattr(on_server, "text", log.read_text()))
+    monkeypatch.setattr(job_log, "write_json", lambda *_, indent: records.append(getattr(on_server, "text", "")))
+    with first_head(paths, log):
+        write(paths, "one\n")
+    assert records[-1] == "one\n"

@@ -13,7 +13,7 @@ from slurm_ft.errors import LaunchError, TryAgain, UsageError
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.slurm.srun_command import allocation_from
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.submit.batch_step import folder_in_job, mark_skipped
+from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, head_address, local_placement
 from slurm_ft.util.files import write_json
 
@@ -124,7 +124,7 @@ def test_array_task_has_both_a_job_id_and_a_task_id() -> None:
 def test_sequential_programs_get_separate_run_folders(tmp_path: Path) -> None:
     def begin(program: str, job_id: str = "7") -> RunPaths:
         spec = RunSpec("x", ReplicaSpec((program,)))
-        paths = folder_in_job(str(tmp_path / "x-7"), spec, job_id)
+        paths, _ = folder_in_job(str(tmp_path / "x-7"), spec, job_id)
         if not paths.session.exists():
             paths.create()
             write_json(paths.spec, spec.to_json())

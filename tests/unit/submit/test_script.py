@@ -133,7 +133,7 @@ def test_command_line_overrides_directives_but_settings_do_not(folder: Path) -> 
     result = call("submit", "--dry-run", "-p", "typed", "--spares", "1", "--zygote", "--", "mine.sbatch", "--x", "y z")
     assert "--partition=typed" in result.stdout and "--nodes=5" in result.stdout
     assert result.stdout.splitlines()[-1].endswith("mine.sbatch --x 'y z'")
-    assert variable(result, env.OPTIONS) == f"--spares=1 --zygote --run-dir={folder}/runs/my-job-%j"
+    assert variable(result, env.OPTIONS) == "--spares=1 --zygote"
 
 
 def test_setting_does_not_override_an_equivalent_directive(folder: Path) -> None:
@@ -218,11 +218,11 @@ def test_expedited_requeue_is_refused(folder: Path, arguments: tuple[str, ...]) 
 
 def test_run_folder_name_precedence(folder: Path) -> None:
     (folder / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 1\nslurm-ft run -- true\n")
-    assert f"--run-dir={folder}/runs/mine-%j" in call("submit", "--dry-run", "mine.sbatch").stdout
+    assert f"_FOLDER={folder}/runs/mine-%j" in call("submit", "--dry-run", "mine.sbatch").stdout
     assert "--job-name=mine.sbatch " in call("submit", "--dry-run", "mine.sbatch").stdout  # as with plain sbatch
     (folder / "mine.sbatch").write_text("#!/bin/bash\n# SLURM_FT --name=lines --runs=there\nslurm-ft run -- true\n")
-    assert f"--run-dir={folder}/there/lines-%j" in call("submit", "--dry-run", "mine.sbatch").stdout
-    assert f"--run-dir={folder}/there/typed-%j" in call("submit", "--dry-run", "--name", "typed", "mine.sbatch").stdout
+    assert f"_FOLDER={folder}/there/lines-%j" in call("submit", "--dry-run", "mine.sbatch").stdout
+    assert f"_FOLDER={folder}/there/typed-%j" in call("submit", "--dry-run", "--name", "typed", "mine.sbatch").stdout
     assert f"--run-dir={folder}/x" in call("submit", "--dry-run", "--run-dir", "x", "mine.sbatch").stdout
 
 

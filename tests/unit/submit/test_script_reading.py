@@ -298,7 +298,7 @@ def test_invalid_run_command_fails_before_submission(folder: Path, header: str, 
 def test_run_command_sets_the_folder_unless_it_needs_shell_expansion(folder: Path, launch: str, run_dir: str) -> None:
     gpus = "--gpus-per-node=4" if "ranks" in launch else ""
     result = submit(folder, f"#!/bin/bash\n#SBATCH -N 2 {gpus}\nslurm-ft run {launch}\n")
-    assert f"--run-dir={folder}/{run_dir}" in result.stdout and "--nodes" not in result.stdout, result.stderr
+    assert f"_FOLDER={folder}/{run_dir}" in result.stdout and "--nodes" not in result.stdout, result.stderr
 
 
 def test_unsupervised_duplicate_command_causes_a_warning(folder: Path) -> None:

@@ -22,7 +22,8 @@ from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachab
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit import takeover
-from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
+from slurm_ft.submit.scripts import script
+from slurm_ft.submit.time_limit import failover_alarm, seconds_until_warning, warning_seconds
 from slurm_ft.util.files import write_json
 
 
@@ -51,24 +52,70 @@ def test_timer_allows_for_save_within(monkeypatch: pytest.MonkeyPatch) -> None:
     assert seconds_until_warning("12", warning_seconds(Policy(save_within=600.0))) == 1000 - 660
 
 
+def test_limit_too_short_for_the_timer_is_reported(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(SlurmClient, "job", lambda self, job: view(600))
+    assert seconds_until_warning("12", 600) is None
+    assert "raise --time" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("requested", "lead"), [("", 120), ("B:USR2@400", 400), ("TERM@200", 380)])
+def test_new_head_keeps_the_jobs_warning_time(monkeypatch: pytest.MonkeyPatch, requested: str, lead: int) -> None:
+    monkeypatch.setattr(SlurmClient, "job", lambda self, job: view(600))
+    warn_in, _, _ = failover_alarm(Policy(), "12", {"SLURM_FT_SIGNAL": requested, "SLURM_STEP_ID": "3"})
+    assert warn_in() == 600 - lead
+
+
 def test_unreachable_slurm_is_not_treated_as_unlimited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SlurmClient, "job", lambda self, job: Unreachable("busy"))
     with pytest.raises(TryAgain, match="remaining time of job 12 from Slurm: busy"):
         seconds_until_warning("12", warning_seconds(Policy()))
 
 
-def test_chain_is_handled_before_the_job_is_cancelled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.fixture
+def paths(tmp_path: Path) -> RunPaths:
+    """The run of job 12, whose lease node2 has claimed."""
     paths = RunPaths(tmp_path / "run")
     paths.create()
     write_json(paths.spec, RunSpec("r", ReplicaSpec(("true",)), 1, cluster="slurm").to_json())
     Session("abc", "12", ("node1", "node2")).write(paths)
     assert lease.take(paths.lease, lease.Claim(2, "node2"))
+    return paths
+
+
+@pytest.mark.parametrize(
+    ("code", "lines", "is_released"),
+    [
+        (0, "exec slurm-ft run -- true", True),
+        (0, "slurm-ft run -- true", True),
+        (0, "module load x\nexec python -m job", True),
+        (0, "slurm-ft run -- true\npython export.py", False),
+        (0, "for seed in 1 2; do slurm-ft run -- true; done", False),
+        (1, "exec slurm-ft run -- true", False),
+    ],
+)
+def test_afterok_is_released_if_the_script_has_succeeded(
+    monkeypatch: pytest.MonkeyPatch, paths: RunPaths, code: int, lines: str, is_released: bool
+) -> None:
+    waiting = {"13": "afterok:12(unfulfilled),afterok:9(unfulfilled)", "14": "afterok:12_3(unfulfilled)"}
+    calls = list[object]()
+    monkeypatch.setattr(takeover, "run_head", lambda *_: code)
+    monkeypatch.setattr(takeover, "fetch_job_script", lambda _: script.parse(f"#!/bin/sh\n{lines}\n", Path("job.sh")))
+    monkeypatch.setattr(takeover, "end_job", calls.append)
+    monkeypatch.setattr(SlurmClient, "dependencies", lambda self: waiting)
+    monkeypatch.setattr(SlurmClient, "set_dependency", lambda self, *update: calls.append(update) or Done())
+    takeover.take_over(paths, 2, "node2", "127.0.0.1")
+    assert calls == ([("13", "afterany:12,afterok:9"), "12"] if is_released else ["12"])
+
+
+def test_chain_is_handled_before_the_job_is_cancelled(monkeypatch: pytest.MonkeyPatch, paths: RunPaths) -> None:
     calls = list[object]()
     monkeypatch.setattr(takeover, "run_head", lambda *_: 143)
     monkeypatch.setattr(
         takeover,
         "requeue_or_end",
-        lambda _, session, code, may_requeue: calls.append((session.job_id, code, may_requeue)) or RequeuePlan(),
+        lambda _, session, code, may_requeue, limit: calls.append((session.job_id, code, may_requeue)) or RequeuePlan(),
     )
     monkeypatch.setattr(takeover, "end_job", calls.append)
     assert takeover.take_over(paths, 2, "node2", "127.0.0.1") == 143

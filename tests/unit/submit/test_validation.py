@@ -1,7 +1,9 @@
 """What `submit` finds before the queue, what `run` says about a plain job, and the folders of arrays and chains."""
 
 import os
+import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,11 +15,13 @@ from slurm_ft.head.skipping import skip_reason
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder import naming
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
+from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit.batch_step import job_warnings
 from slurm_ft.submit.job_checks import plain_job_warnings
 from slurm_ft.submit.scripts import script, shell
 from tests.histories import History, write_run
 from tests.unit.submit.test_script import call
+from tests.unit.submit.test_takeover import view
 
 
 @pytest.fixture
@@ -26,7 +30,7 @@ def submit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(submit_command, "_check_sbatch", lambda dry_run: None)
     monkeypatch.setattr(submit_command, "submit_script", lambda request: SubmittedJob("7"))
-    monkeypatch.setattr(submit_command, "record_chain", lambda paths, links: None)
+    monkeypatch.setattr(submit_command.slurm_job, "record_chain", lambda paths, links: None)
     Path("train.py").write_text("print(1)\n")
     Path("broken.py").write_text("print(1\n")
     Path("sub").mkdir()
@@ -83,13 +87,14 @@ def submit(tmp_path, monkeypatch):
         ("slurm-ft run \\ \n -- python train.py", "warned", "a space after"),
         ("slurm-ft run -- train.py", "warned", "write `python train.py`"),
         # Several folders
-        ("if x; then slurm-ft run --run-dir a -- true; else slurm-ft run --run-dir b -- true; fi", "refused", "which"),
-        ("if x; then slurm-ft run --run-dir a -- true; else slurm-ft run --run-dir=a -- false; fi", "queued", ""),
-        ("slurm-ft run --run-dir a -- true\nslurm-ft run --run-dir b -- true", "warned", "and not b"),
+        ("if x; then slurm-ft run --run-dir a -- true; else slurm-ft run --run-dir b -- true; fi", "queued", "chooses"),
+        ("slurm-ft run \u2013spares 1 -- python train.py", "refused", "write `--spares`"),
+        ("slurm-ft run \u2014 python train.py", "refused", "write `--`"),
+        ("slurm-ft run --run-dir a -- true\nslurm-ft run --run-dir b -- true", "queued", ""),
         # Arrays
         ("#SBATCH --array=0-3%1\nslurm-ft run --run-dir runs/a -- python train.py", "warned", "they are a chain"),
         ("#SBATCH --array=0-3\nslurm-ft run --run-dir runs/a-%A_%a -- python train.py", "queued", "runs/a-7_<N>"),
-        ('slurm-ft run --run-dir "$OUT" -- python train.py', "warned", "the shell computes"),
+        ('slurm-ft run --run-dir "$OUT" -- python train.py', "queued", "the job chooses"),
     ],
 )
 def test_script_is_refused_only_if_it_cannot_start(submit, lines, verdict, words):
@@ -116,7 +121,11 @@ def test_command_has_the_variables_of_its_own_place():
         ("--time=60", 3, "", ["--no-kill", "--signal", "--open-mode"]),
         ("--time=60 -k --signal=B:USR2@120 --open-mode=append", 3, "", []),
         ("--time=60", 3, "sbatch --no-kill --open-mode=append job.sh", ["--signal"]),
-        ("--time=60", 1, "", []),
+        ("--time=60", 1, "", ["--signal"]),
+        ("--nodes=1", 1, "", ["--signal"]),  # the partition's limit
+        ("", 1, "", ["--signal"]),
+        ("--nodes=1", 1, "sbatch --signal=B:USR2@120 --open-mode=append job.sh", []),
+        ("--nodes=1", 1, "sbatch --signal=TERM@120 --open-mode=append job.sh", ["--signal"]),
         ("--time=60 --signal=B:USR2@120", 1, "", ["--open-mode"]),
         (None, 3, "salloc -N3", ["--no-kill"]),
         (None, 3, "", []),
@@ -124,9 +133,41 @@ def test_command_has_the_variables_of_its_own_place():
 )
 def test_plain_job_is_told_which_options_it_lacks(monkeypatch, header, nodes, typed, expected):
     monkeypatch.setattr(SlurmClient, "submit_line", lambda self, job: typed)
-    parsed = header and script.parse(f"#!/bin/bash\n#SBATCH {header}\n", Path("job.sh"))
+    monkeypatch.setattr(SlurmClient, "job", lambda self, job: view(600))
+    parsed = None if header is None else script.parse(f"#!/bin/bash\n#SBATCH {header}\n", Path("job.sh"))
     text = " ".join(plain_job_warnings(parsed, nodes, Policy(), {"SLURM_JOB_ID": "7"}))
     assert [option for option in ("--no-kill", "--signal", "--open-mode") if f"no {option}" in text] == expected
+
+
+@pytest.mark.parametrize("limit", [600, NoTime.UNLIMITED, 365 * 24 * 3600])
+@pytest.mark.parametrize("parsed", [script.parse("#!/bin/bash\n", Path("job.sh")), None], ids=["sbatch", "salloc"])
+def test_only_a_job_with_a_time_limit_is_warned_of_it(monkeypatch, parsed, limit):
+    monkeypatch.setattr(SlurmClient, "submit_line", lambda self, job: "")
+    monkeypatch.setattr(SlurmClient, "job", lambda self, job: replace(view(limit), time_limit=limit))
+    assert len(plain_job_warnings(parsed, 1, Policy(), {"SLURM_JOB_ID": "7"})) == (limit == 600)
+
+
+@pytest.mark.parametrize(
+    ("lines", "words"),
+    [
+        ("RUN", "begin it with `trap '' USR2`"),
+        ("timeout 60 RUN", "would kill"),
+        ('exec bash -c "RUN; true"', "would kill"),
+        ("trap : USR2; (RUN; true)", "uses its own timer"),
+        ("trap '' USR2; RUN", ""),
+        ("exec RUN", ""),
+    ],
+)
+def test_script_without_exec_is_told_how_to_survive_the_signal(tmp_path, lines, words):
+    code = "from slurm_ft.submit.time_limit import signal_warning; print(signal_warning())"
+    run = f"env --default-signal=INT {sys.executable} -c '{code}'"  # also if pytest runs in the background
+    file = tmp_path / "slurm_script"
+    file.write_text(f"{lines.replace('RUN', run)}\ntrue\n")
+    environ = {**os.environ, "SLURM_JOB_ID": "7", "SLURM_FT_SIGNAL": "B:USR2@120"}
+    daemon = tmp_path / "slurmstepd"
+    daemon.symlink_to("/bin/bash")
+    output = subprocess.check_output([daemon, "-c", f"bash {file}; true"], env=environ, text=True)
+    assert words in output if words else output == "\n"
 
 
 def test_idle_components_are_named():

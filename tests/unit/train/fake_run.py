@@ -115,6 +115,7 @@ class FakeRun:
             dates=digest(name, sys.argv),
             weights=weights,
             ids=volatile.hexadecimal_ids(name),
+            aliases=[claiming.digest_name(alias) for alias in volatile.without_job_id(name)],
         )
         directories = [str(self.folder / name)]
         return claiming.Start(name, identity, directories, process_seed, 0, bool(process_seed))

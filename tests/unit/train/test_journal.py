@@ -380,6 +380,30 @@ def test_finished_training_is_not_found_under_the_hash_of_another_config(run, se
     assert run.train(second) == number
 
 
+def continue_in_job(run, job_id):
+    run.monkeypatch.setenv("SLURM_JOB_ID", job_id)
+    run.restart()
+
+
+def test_chain_continues_a_training_that_is_named_after_a_short_job_id(run):
+    for job_id in ("2", "3", "1000", "12"):
+        continue_in_job(run, job_id)
+        assert run.train(f"llama-3/model-{job_id}", finishes=job_id == "12") == 0
+    run.restart()
+    assert run.train("llama-3/model-12") == 0
+
+
+@pytest.mark.parametrize(
+    ("finishes", "name", "given"),
+    [(True, "fold-2", {}), (False, "fold-3", {}), (False, "fold-2", {"data": "#b"}), (False, "fold-2", {"lr": 0.2})],
+)
+def test_number_of_a_fold_is_not_taken_for_a_job_id(run, finishes, name, given):
+    continue_in_job(run, "1")
+    run.train("fold-1", finishes=finishes)
+    continue_in_job(run, "2")
+    assert run.train(name, **given) == 1
+
+
 # Names and placeholders
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 import stat
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -295,9 +296,30 @@ def test_redialing_the_same_endpoint_loses_nothing(paths: RunPaths) -> None:
             for number in range(5):
                 client.send({"type": str(number)})
                 client.dial()
+                await client._lookup
             await until(lambda: types(inbox) == list("01234"))
 
     run(scenario)
+
+
+def test_messages_flow_while_the_endpoint_file_blocks(paths: RunPaths, monkeypatch) -> None:
+    received = threading.Event()
+    reads = []
+
+    def blocked_read(paths: RunPaths) -> str:
+        reads.append(received.wait(30))
+        return ""
+
+    async def scenario() -> None:
+        async with serving(paths) as (_, inbox), connecting(paths) as (client, _answers):
+            monkeypatch.setattr(channel, "_endpoint", blocked_read)
+            client.dial()
+            await send_until_received(client, inbox)
+            received.set()
+            await until(lambda: reads)
+
+    run(scenario)
+    assert reads == [True]
 
 
 def test_receive_can_be_cancelled(paths: RunPaths) -> None:

@@ -37,6 +37,7 @@ from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import MemoryLayout
 from slurm_ft.util.capacity import free_bytes
+from slurm_ft.util.coherence import refreshed
 
 MAX_SHARE_OF_FREE_SPACE = 0.25
 """The rest is left to the script, which has yet to save its result."""
@@ -127,7 +128,7 @@ class StoredSnapshots:
 
     def _file(self, candidate: Candidate) -> Path | None:
         paths = (place / self._piece(candidate.name) for place in self._training.places) if self._training else ()
-        return next((path for path in paths if path.exists()), None)
+        return next((path for path in paths if refreshed(path).exists()), None)
 
     def _copies(self, candidate: Candidate) -> Iterator[tuple[KeptMemory, str]]:
         for host in self._holders.get(candidate.name, ()):

@@ -1,0 +1,121 @@
+"""Keeps a requeued or chained job with its runs, although its script may compute another folder each time."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from slurm_ft.agent.launchers import strip_launcher
+from slurm_ft.controller.earlier_jobs import previous_spec, recorded_checkpoints
+from slurm_ft.controller.spec_changes import program_of
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import RunFolderError
+from slurm_ft.head.requeue import FINISHED
+from slurm_ft.node.rank_command import detect_launcher
+from slurm_ft.run_folder import job_record, lease
+from slurm_ft.run_folder.jit_dir import stored_checkpoints
+from slurm_ft.run_folder.job_record import Stage
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.runtime import volatile
+
+STABLE_FOLDER = "use a --run-dir on a shared file system that stays the same in every job"
+OWN_FOLDERS = "give each training its own fixed --run-dir"
+
+
+@dataclass
+class StageChoice:
+    """The job's `stages`, among which `own` is that of this command."""
+
+    stages: list[Stage]
+    own: Stage
+    warning: str = ""
+    may_requeue: bool = True
+
+    def record(self, paths: RunPaths, environ: Mapping[str, str]) -> None:
+        self.own.folder = str(paths.root)
+        job_record.write_own(self.stages, environ)
+
+
+def choose(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) -> StageChoice:
+    """Matches a command with the stages of the job's earlier incarnations.
+
+    `asked` is its folder, and `run_dir` the option as given. Raises RunFolderError if saved progress would be lost.
+    """
+    new = _describe(os.path.abspath(asked), run_dir, spec, environ)
+    stages = job_record.read_own(environ)
+    if known := next((stage for stage in stages if new.asked in (stage.asked, stage.root)), None):
+        known.incarnation = new.incarnation
+        return StageChoice(stages, known)
+
+    reached = (index + 1 for index, stage in enumerate(stages) if stage.incarnation == new.incarnation)
+    position = max(reached, default=0)
+    # A script may skip the stages that it has finished, so a new folder is only suspect while one is unfinished.
+    has_work_left = position < len(stages) and not _has_finished(stages[-1])
+    candidates = [stage for stage in stages[position:] if stage.program == new.program]
+    if not has_work_left or not candidates:
+        stages.insert(position, new)
+        return StageChoice(stages, new)
+
+    same = [stage for stage in candidates if _is_same_command(stage, new)]
+    unfinished = [stage for stage in same if not _has_finished(stage)]
+    if len(same) > 1 and unfinished:
+        raise ambiguity(unfinished[-1].folder)
+    earlier = (same or candidates)[0]
+    index = stages.index(earlier)
+    changed = f"this job's run folder has changed from {earlier.root} to {new.asked}"
+    is_used = os.path.exists(RunPaths(new.asked).events)
+    if same and os.path.exists(RunPaths(earlier.root).spec) and not is_used:
+        stages[index] = replace(new, root=earlier.root)
+        return StageChoice(stages, stages[index], f"{changed}; the run continues in the earlier one ({STABLE_FOLDER})")
+    if not _has_finished(earlier) and _has_saved(earlier) and not is_used:
+        raise RunFolderError(
+            f"{changed}, so the progress that it has saved would be lost",
+            f"to continue, submit it again with --run-dir {earlier.root}",
+        )
+    stages[index] = new
+    if _has_finished(earlier) or is_used:
+        return StageChoice(stages, new, changed)
+    warning = f"{changed}, so the run starts over, and will not requeue itself again ({STABLE_FOLDER})"
+    return StageChoice(stages, new, warning, may_requeue=False)
+
+
+def ambiguity(unfinished: str) -> RunFolderError:
+    """Their order does not tell such runs apart, because a script may skip those that it has finished."""
+    return RunFolderError(
+        "this command fits several runs of the script, so it could resume the wrong one",
+        f"{OWN_FOLDERS}, and submit it again; the unfinished one continues with --run-dir {unfinished}",
+    )
+
+
+def stable_words(spec: RunSpec, *context: str) -> list[str]:
+    """Returns `context` and the command, without what is new in every job."""
+    command = spec.replica.command
+    arguments = strip_launcher(command) if detect_launcher(command) else ()  # it names nodes and ports
+    return [volatile.mask(word) for word in (*context, *(arguments or command))]
+
+
+def _describe(asked: str, run_dir: str, spec: RunSpec, environ: Mapping[str, str]) -> Stage:
+    program = volatile.mask(program_of(spec.replica.command))
+    words = stable_words(spec, run_dir, os.getcwd())
+    return Stage(asked, asked, asked, job_record.incarnation(environ), program, words)
+
+
+def _is_same_command(earlier: Stage, new: Stage) -> bool:
+    """Returns whether they differ only in dates, random IDs and the job's ID, however short that is."""
+    old_job = re.compile(rf"(?<!\d){re.escape(earlier.incarnation.partition('.')[0])}(?!\d)")
+    new_job = new.incarnation.partition(".")[0]
+    pairs = zip(earlier.words, new.words, strict=True)
+    return len(earlier.words) == len(new.words) and all(word in (old, old_job.sub(new_job, old)) for old, word in pairs)
+
+
+def _has_finished(stage: Stage) -> bool:
+    claim = lease.newest_if_readable(RunPaths(stage.folder).lease)
+    return claim is not None and claim.ended in FINISHED
+
+
+def _has_saved(stage: Stage) -> bool:
+    paths = RunPaths(stage.folder)
+    spec = previous_spec(paths)
+    return spec is not None and bool(recorded_checkpoints(paths) or stored_checkpoints(paths, spec))

@@ -1,0 +1,77 @@
+"""What one node may assume about the files of another. The rules are those of NFS with default options, from nfs(5).
+
+1. Written data may stay on its node until the file is closed. The writer of a file that stays open calls `publish`.
+2. Opening a file fetches its current attributes. `stat` may return those of a minute ago, unlike `current_stat`.
+3. A node remembers a name, or its absence, for up to a minute, unless it opens the directory. See `refreshed`.
+4. The server's clock sets a file's times. Compare them with each other, or correct them by `clock_offset`.
+5. With NFSv4, a node that opens a file may get a delegation for it. If that node dies, nobody can change, replace or
+   delete the file for 90 s. A successor writes a new file, or has called `reserve_for_writing` in time.
+
+By Lustre's manual, its caches are coherent, so rules 2 and 3 are merely cautious there. It differs in two ways that
+nothing here makes up for: the writer's clock sets a file's times, and a dead node's locks block others until the
+servers evict it.
+
+storage.py handles errors, and durable.py the loss of a writer. Standard library only: ranks import this.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from typing import TypeVar
+
+AnyPath = TypeVar("AnyPath", str, Path)
+
+
+def publish(descriptor: int) -> None:
+    """Sends an open file's data to the server. Unlike fsync, this costs a local disk nothing. Raises OSError."""
+    os.close(os.dup(descriptor))
+
+
+def refreshed(path: AnyPath) -> AnyPath:
+    """Returns `path`. If the caller then finds it missing, so does the server."""
+    if not os.path.lexists(path):
+        with contextlib.suppress(OSError, ValueError):  # the caller's own access reports the problem
+            _open_parent(os.path.abspath(path))
+    return path
+
+
+def _open_parent(path: str) -> None:
+    parent = os.path.dirname(path)
+    if parent != path:
+        refresh_directory(parent)
+
+
+def refresh_directory(directory: AnyPath) -> None:
+    """Makes this node forget the names that have changed in it. Raises OSError."""
+    os.scandir(refreshed(directory)).close()  # a rank's hooks would take os.open for a read by the program
+
+
+def reserve_for_writing(path: Path) -> None:
+    """Keeps an existing file open for writing until this process exits, so that no other node gets a delegation."""
+    with contextlib.suppress(OSError):  # the cost is only a slower takeover
+        os.open(refreshed(path), os.O_WRONLY | os.O_APPEND)
+
+
+def current_stat(path: str | Path) -> os.stat_result:
+    """Like `os.stat`, but asks the server. Needs permission to read. Raises OSError."""
+    descriptor = os.open(refreshed(os.fspath(path)), os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        return os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def clock_offset(directory: Path) -> float:
+    """Returns the seconds by which the file system's clock is ahead of this node's. Raises OSError.
+
+    It touches `directory`, because a new file would not fit on a full disk.
+    """
+    before = time.time()
+    os.utime(directory)
+    touched = os.stat(directory).st_mtime
+    after = time.time()
+    # A slow server must not pass for a wrong clock.
+    return touched - min(max(touched, before), after)

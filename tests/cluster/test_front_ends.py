@@ -1,0 +1,333 @@
+"""A training mesh handles the ordinary situations of a job as `slurm-ft run` does."""
+
+import contextlib
+import os
+import pickle
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import submitit
+
+from slurm_ft.core.events import Kind
+from slurm_ft.mesh.holder import EXIT_GRACE
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.testing import devcluster_network
+from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.test_templates import Folder
+from tests.waiting import wait_until
+
+PROGRAM = str(Path(__file__).with_name("programs") / "front_ends.py")
+CONF = """
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+PartitionName=low Nodes=ALL PriorityTier=1 GraceTime=30
+PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF
+"""
+SETTINGS = """
+health_check = "test ! -e bad-$SLURMD_NODENAME"
+[timeouts]
+hang = "8s"
+agent = "5s"
+drain = "1s"
+"""
+TIMEOUT = 180
+
+
+class Step(NamedTuple):
+    pid: int
+    number: int
+    host: str
+
+
+class Training(Folder):
+    def __init__(self, cluster, place, front_end, stack):
+        super().__init__(cluster, place)
+        self.cluster = cluster
+        self.front_end = front_end
+        self.stack = stack
+        (place / "site.toml").write_text(SETTINGS)
+        self.environ["SLURM_FT_SITE"] = str(place / "site.toml")
+
+    def start(self, spares=0, save_every=10**6):
+        self.environ["SAVE_EVERY"] = str(save_every)
+        argv = [sys.executable, PROGRAM, self.front_end, str(spares)]
+        if self.front_end == "run":
+            job = "--no-wait --local-run-dir --partition=low --time=30m --sbatch-arg=--exclusive"
+            run = f"--run-dir=run --replicas=2 --min-replicas=2 --spares={spares}"
+            argv = ["slurm-ft", "submit", *job.split(), *run.split(), "--", sys.executable, PROGRAM, "rank"]
+        self.start_client(argv)
+        self.await_steps(12)
+        self.job = self.events(Kind.RUN_STARTED)[-1].data["job_id"]
+
+    def start_client(self, argv):
+        self.client = self.stack.enter_context(
+            subprocess.Popen(self.cluster.command(argv), env=self.environ, cwd=self.place)
+        )
+        self.stack.callback(self.client.kill)
+
+    def events(self, kind):
+        return [event for event in read(self.place / "run" / "events.jsonl") if event.kind is kind]
+
+    def steps(self, replica):
+        file = self.place / f"steps-{replica}"
+        rows = map(str.split, file.read_text().split("\n")[:-1] if file.exists() else [])
+        return [Step(int(pid), int(number), host) for pid, number, host in rows]
+
+    def starts(self, replica):
+        """The first step of each process."""
+        return list({step.pid: step for step in reversed(self.steps(replica))}.values())[::-1]
+
+    def saved(self, replica):
+        return sorted(int(file.name.rpartition("-")[2]) for file in self.place.glob(f"saved-{replica}-*"))
+
+    def await_steps(self, count, replicas=(0, 1)):
+        goals = {replica: len(self.steps(replica)) + count for replica in replicas}
+        wait_until(lambda: all(len(self.steps(n)) >= goal for n, goal in goals.items()), TIMEOUT, "more steps")
+
+    def await_restart(self, replica):
+        wait_until(lambda: len(self.starts(replica)) > 1, TIMEOUT, f"a restart of replica {replica}")
+        return self.starts(replica)[1]
+
+    def await_next_job(self):
+        if self.front_end == "allocate":
+            assert self.client.wait(TIMEOUT) == 75
+            self.start()
+        self.await_restart(0)
+        self.await_restart(1)
+
+    def has_resumed(self, replica):
+        """From a checkpoint that slurm-ft has requested, since the program's own are too rare."""
+        return self.await_restart(replica).number == self.saved(replica)[-1] + 1 > 12
+
+    def await_end(self, code):
+        jobs = ("squeue", "--noheader", "--states=PENDING,RUNNING")
+        wait_until(lambda: not self.call(*jobs), TIMEOUT, "the end of the job")
+        assert self.events(Kind.RUN_ENDED)[-1].data["code"] == code
+        assert (self.place / "finished").exists() is (code == 0 and self.front_end != "run")
+
+    def finish(self, processes):
+        self.await_steps(3)
+        (self.place / "enough").touch()
+        self.await_end(0)
+        assert [len(self.starts(replica)) for replica in range(2)] == processes
+
+
+def rank_killed(training):
+    training.start()
+    os.kill(training.starts(1)[0].pid, signal.SIGKILL)
+    assert training.await_restart(1).host == "node2"
+    training.finish([1, 2])
+
+
+def node_lost_with_spare(training):
+    training.start(spares=1)
+    training.cluster.kill_host("node2")
+    assert training.await_restart(1).host == "node3"
+    training.finish([1, 2])
+
+
+def resume_by_last_save(training):
+    training.start(save_every=5)
+    wait_until(lambda: any(event.replica == 1 for event in training.events(Kind.CHECKPOINT_ENDED)))
+    os.kill(training.starts(1)[0].pid, signal.SIGKILL)
+    assert training.await_restart(1).number - 1 in training.saved(1)
+    training.finish([1, 2])
+
+
+def rank_frozen(training):
+    training.start()
+    os.kill(training.starts(1)[0].pid, signal.SIGSTOP)
+    training.await_restart(1)
+    training.finish([1, 2])
+
+
+def endless_loop(training):
+    training.start()
+    (training.place / f"loop-{training.starts(1)[0].pid}").touch()
+    training.await_restart(1)
+    training.finish([1, 2])
+    assert training.events(Kind.RANK_FAILED)[0].data["hung"]
+
+
+def time_limit(training):
+    training.start()
+    training.call("scancel", "--batch", "--signal=USR2", training.job)
+    training.await_next_job()
+    assert training.has_resumed(0) and training.has_resumed(1)
+    training.finish([2, 2])
+
+
+def preemption(training):
+    training.start()
+    training.call("sbatch", "--partition=high", "--nodes=3", "--exclusive", "--wrap=true")
+    training.await_next_job()
+    assert training.has_resumed(0) and training.has_resumed(1)
+    assert "preempted" in training.events(Kind.RUN_ENDED)[0].data["why"]
+    training.finish([2, 2])
+
+
+def save_and_stop(training):
+    training.start()
+    training.call("slurm-ft", "save", "run")
+    training.await_steps(1)
+    training.call("slurm-ft", "stop", training.job)
+    training.await_end(143)
+    assert len(training.saved(0)) == len(training.saved(1)) == 2
+
+
+def head_node_lost(training):
+    training.start(spares=1)
+    training.cluster.kill_host("node1")
+    training.await_restart(0)
+    assert training.call("squeue", "--noheader", "--Format=RestartCnt").strip() == "0"
+    has_lost_program = training.front_end == "launch"  # its successor starts new processes, after they have saved
+    assert not has_lost_program or training.has_resumed(1)
+    training.finish([2, 2 if has_lost_program else 1])
+
+
+def node_lost_without_spare(training):
+    training.start()
+    training.cluster.kill_host("node2")
+    training.await_next_job()
+    assert training.has_resumed(0)
+    training.finish([2, 2])
+
+
+def supervisor_killed(training):
+    training.start()
+    os.kill(training.events(Kind.CONTROLLER_STARTED)[0].data["pid"], signal.SIGKILL)
+    wait_until(lambda: len(training.events(Kind.CONTROLLER_STARTED)) == 2, TIMEOUT)
+    training.finish([1, 1])
+
+
+def supervisor_paused(training):
+    training.start()
+    paused = [training.events(Kind.CONTROLLER_STARTED)[0].data["pid"]]
+    paused += [int(file.read_text()) for file in training.place.glob("client")]
+    for pid in paused:
+        os.kill(pid, signal.SIGSTOP)
+    training.await_steps(200)  # at least 20 s
+    for pid in paused:
+        with contextlib.suppress(ProcessLookupError):  # a deposed controller is killed
+            os.kill(pid, signal.SIGCONT)
+    training.finish([1, 1])
+
+
+def node_cut_off(training):
+    training.start()
+    training.cluster.cut("node2")
+    training.await_steps(120, [0])
+    training.cluster.heal("node2")
+    wait_until(lambda: training.events(Kind.AGENT_RECONNECTED), TIMEOUT)
+    training.finish([1, 1])
+
+
+def node_drained(training):
+    training.start(spares=1)
+    training.call("scontrol", "update", "NodeName=node2", "State=DRAIN", "Reason=fan")
+    assert training.await_restart(1).host == "node3"
+    training.finish([1, 2])
+    numbers = [step.number for step in training.steps(1)]
+    assert numbers == list(range(1, len(numbers) + 1))
+
+
+def health_check(training):
+    (training.place / "bad-node2").touch()
+    training.start(spares=1)
+    assert training.starts(1)[0].host == "node3"
+    training.finish([1, 1])
+
+
+SITUATIONS = (
+    rank_killed, node_lost_with_spare, resume_by_last_save, rank_frozen, endless_loop, time_limit, preemption,
+    save_and_stop, head_node_lost, node_lost_without_spare, supervisor_killed, supervisor_paused, node_cut_off,
+    node_drained, health_check,
+)  # fmt: skip
+IN_CI = {
+    "run": (resume_by_last_save,),
+    "launch": (resume_by_last_save, save_and_stop, supervisor_killed, node_drained, health_check),
+    "allocate": (time_limit,),
+}
+CASES = [
+    pytest.param(front_end, situation, marks=[] if situation in cheap else pytest.mark.tier("long"))
+    for front_end, cheap in IN_CI.items()
+    for situation in SITUATIONS
+]
+
+
+@pytest.fixture
+def start_cluster(short_folder, slurm_root, tmp_path):
+    def start(front_end, netns=False):
+        if netns and (why := devcluster_network.unavailable_reason()):
+            pytest.skip(why)
+        shape = {"hosts": 3, "node_timeout": 60 if netns else 10, "proctrack": "pgid", "extra_conf": CONF}
+        cluster = DevCluster(folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, netns=netns, **shape)
+        return Training(stack.enter_context(cluster), tmp_path, front_end, stack)
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize(("front_end", "situation"), CASES)
+def test_situation(start_cluster, front_end, situation):
+    situation(start_cluster(front_end, netns=situation is node_cut_off))
+
+
+def test_job_of_a_dead_client_ends_after_its_run_has_saved(start_cluster):
+    training = start_cluster("allocate")
+    training.start()
+    training.client.kill()
+    training.await_end(75)
+    assert training.saved(0) and training.saved(1)
+
+
+@pytest.mark.parametrize("is_successor", [False, pytest.param(True, marks=pytest.mark.tier("long"))])
+def test_job_of_a_killed_program_fails_after_its_run_has_saved(start_cluster, is_successor):
+    training = start_cluster("launch")
+    training.environ["SAVE_SECONDS"] = str(EXIT_GRACE + 2)  # long enough for a successor to step in
+    training.start(spares=1)
+    if is_successor:
+        training.cluster.kill_host("node1")
+        training.await_restart(1)
+    steps = training.steps(1)
+    os.kill(int((training.place / "client").read_text()), signal.SIGKILL)
+    training.await_end(75)
+    assert training.saved(1)[-1] >= steps[-1].number
+    job = submitit.SlurmJob(training.place / "runs" / ".submitit", training.job)
+    assert "the program was killed by SIGKILL" in pickle.loads(job.paths.result_pickle.read_bytes())[1]
+    assert job.stderr().count("calling the program again") == is_successor
+
+
+STEPS_BY_CALLS = """
+import contextlib, pathlib, time
+from slurm_ft import Cluster
+from slurm_ft.mesh import SupervisionError
+
+with Cluster(shared=True).allocate(2) as job, job.processes(restart="replica", run_dir="run", replicas=2) as mesh:
+    while True:
+        with contextlib.suppress(SupervisionError):
+            mesh.call(time.sleep, 0.1).get().check()
+        pathlib.Path("called").touch()
+"""
+
+
+def test_node_lost_between_calls_asks_for_another_job(start_cluster):
+    training = start_cluster("allocate")
+    training.start_client([sys.executable, "-c", STEPS_BY_CALLS])
+    wait_until((training.place / "called").exists, TIMEOUT)
+    training.cluster.kill_host("node2")
+    training.await_end(75)
+
+
+@pytest.mark.tier("long")
+def test_program_that_loses_its_node_without_a_spare_is_requeued(start_cluster):
+    training = start_cluster("launch")
+    training.start()
+    training.cluster.kill_host("node1")
+    training.await_next_job()
+    assert training.has_resumed(1)
+    training.finish([2, 2])

@@ -79,6 +79,10 @@ def test_partly_sent_collective_is_aborted(in_fork, waits):
     in_fork(workers.half_sent, waits)
 
 
+def test_gloo_group_is_given_up_while_it_waits_for_a_peer_to_connect(in_fork):
+    in_fork(workers.peer_never_connects)
+
+
 def test_store_client_waits_for_a_late_store(in_fork):
     in_fork(workers.late_store)
 

@@ -25,6 +25,7 @@ from slurm_ft.train.runtime.progress import channel
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import completion
 from slurm_ft.train.titan.save_agreement import Agreement
+from tests.waiting import wait_until
 
 
 def send(kind: str, **fields: Any) -> None:
@@ -305,6 +306,35 @@ def late_store() -> None:
         client.result().set("word", "said")
         assert client.result().timeout == limit
     assert served.get("some/prefix/word") == b"said"
+
+
+def peer_never_connects() -> None:
+    """The peer publishes its address and then fails. This rank has the lower address, so gloo has it listen."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    import torchft
+    from torch.distributed import PrefixStore, ProcessGroupGloo, TCPStore
+
+    from slurm_ft.train.replicas import survivors, watching
+
+    watching.watch_torchft(SimpleNamespace(send=lambda *args, **kwargs: None))
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    options = ProcessGroupGloo._Options()
+    options._devices = [ProcessGroupGloo.create_device(hostname="127.0.0.2")]
+    options._timeout = timedelta(milliseconds=10)
+    with contextlib.suppress(RuntimeError):
+        ProcessGroupGloo(PrefixStore("quorum", store), 1, 2, options)
+
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    group = torchft.ProcessGroupGloo(timedelta(hours=1))
+    watched = survivors.WatchedManager(group)
+    watched.store_port = store.port
+    watched.on_quorum(["self", "peer"])
+    keys = store.num_keys()
+    result = ThreadPoolExecutor().submit(watched.configure, group.configure, f"127.0.0.1:{store.port}/quorum", "", 0, 2)
+    wait_until(lambda: store.num_keys() > keys)
+    watched.aborted = True  # abort_member would also end the setup if it came early enough to break the store
+    assert isinstance(result.exception(60), ConnectionAbortedError)
 
 
 def half_sent(waits: bool) -> None:

@@ -254,6 +254,11 @@ PATCHES = {
         reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
         without="torch's NCCL watchdog can kill a rank when a peer dies",
     ),
+    "gloo_setup": _torchft(
+        target="ProcessGroupGloo._create_pg",
+        reason="Makes the setup of a gloo group between replicas abortable.",
+        without="a rank waits for five process group timeouts if a peer fails while they connect",
+    ),
     "launch_order": _torchft(
         target="Manager.start_quorum",
         reason="Waits for the quorum if a replica of several ranks uses NCCL, so that they launch in one order.",

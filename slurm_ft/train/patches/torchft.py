@@ -100,6 +100,12 @@ def wrap_nccl_group(module: Any, create: Callable[..., Any], abort: Callable[...
     wrap("nccl_setup", module.ProcessGroupNCCL, "abort")(abort)
 
 
+@applying("gloo_setup")
+def wrap_gloo_group(module: Any, create: Callable[..., Any]) -> None:
+    """Routes the creation of each quorum's gloo group through `create(original, ...)`."""
+    wrap("gloo_setup", module.ProcessGroupGloo, "_create_pg")(create)
+
+
 @applying("launch_order")
 def after_quorum_request(module: Any, callback: Callable[[Any], None]) -> None:
     """Passes a Manager to `callback` after each of its start_quorum() calls. `module` is torchft.manager."""

@@ -91,7 +91,7 @@ class WatchedManager:
             with self._lock:
                 self._connections = frozenset(open_connections()) - self._preexisting
                 self._preexisting = None
-                if self.aborted and not is_gloo(self._group):  # the group may have formed just before the abort
+                if self.aborted:  # the group may have formed just before the abort, or have been left half connected
                     self._abort_locked()
         if len(self.members) > 1 and (injected := link.error()):
             self.abort()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.replicas import launch_order, nccl, survivors
+from slurm_ft.train.replicas import gloo, launch_order, nccl, survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
@@ -18,6 +18,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", survivors.install_store)
     after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
+    after_import("torchft.process_group", lambda module: gloo.install(module, survivors.configure_aborted))
     after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))
     after_import("torchft.manager", launch_order.install)
 

@@ -1,0 +1,43 @@
+"""Lets a rank give up a gloo process group that is still connecting.
+
+Of each pair of members, one waits for the other to connect. If that one has died or given up, gloo waits for five
+times the group's timeout, and there is no connection that survivors.py could shut down. So the group connects in a
+thread that can be left behind, as with NCCL.
+
+Importing this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any
+
+from slurm_ft.train.patches import torchft as torchft_patches
+
+POLL_INTERVAL = 0.05
+
+
+def install(module: Any, aborted: Callable[[], bool]) -> None:
+    """Patches torchft's ProcessGroupGloo. `module` is torchft.process_group.
+
+    `aborted()` returns whether the group that the calling thread configures has lost a member.
+    """
+
+    def create(original: Any, *args: Any, **kwargs: Any) -> Any:
+        result: futures.Future[Any] = futures.Future()
+
+        def connect() -> None:
+            try:
+                result.set_result(original(*args, **kwargs))
+            except Exception as error:
+                result.set_exception(error)
+
+        threading.Thread(target=connect, name="slurm-ft gloo setup", daemon=True).start()
+        while not futures.wait([result], POLL_INTERVAL).done:
+            if aborted():
+                raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")
+        return result.result()
+
+    torchft_patches.wrap_gloo_group(module, create)

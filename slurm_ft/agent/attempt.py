@@ -22,6 +22,7 @@ from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.node.rank_command import is_mesh_worker
+from slurm_ft.util import procfs
 from slurm_ft.wire import rank_packets
 from slurm_ft.wire.protocol import AgentMessage, Heartbeat, Packet
 
@@ -93,7 +94,14 @@ class Attempt:
 
     @property
     def is_between_trainings(self) -> bool:
-        """Whether all ranks are workers of a mesh that are outside of `as_rank`."""
+        """Whether all ranks are workers of a mesh that are outside of `as_rank`, and could take a call."""
+        if not self._have_all_left_training:
+            return False
+        stats = map(procfs.live_stat, self._ranks().pids.values())
+        return not any(stat.is_stopped for stat in stats if stat)
+
+    @property
+    def _have_all_left_training(self) -> bool:
         return len(self._waiting_for_calls) == len(self._local_ranks)
 
     def set_ranks_per_host(self, count: int) -> None:
@@ -153,7 +161,7 @@ class Attempt:
             return
         self._waiting_for_calls.add(rank)
         if packet["state"] == "finished":
-            if self.is_between_trainings:
+            if self._have_all_left_training:
                 self.checkpoints.close()
             self.aggregator.flush(last=True)
             self._link.report({"type": "rank_done", "attempt": self.number, "rank": rank, "serves": True})

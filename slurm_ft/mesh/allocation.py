@@ -232,10 +232,11 @@ class Allocation:
         """
         if self._is_closed.is_set():
             raise UsageError("the allocation was released, or its job has ended", "get a new one")
+        _validate_types(per_host, preload, environment, policy)
         per_host = dict(per_host or {"gpu": 1})
         processes_per_host = math.prod(per_host.values())
         _validate_shape(per_host, replicas, spares)
-        _validate_options(restart, policy, has_run_options=bool(run_dir or image))
+        _validate_options(restart, has_run_options=bool(run_dir or image))
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
@@ -325,13 +326,23 @@ class Allocation:
         return Path(self.runs or job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
 
 
-def _validate_options(restart: str, policy: object, has_run_options: bool) -> None:
+def _validate_types(per_host: Any, preload: object, environment: Any, policy: object) -> None:
+    if per_host and isinstance(per_host, int):
+        raise UsageError(f"per_host is {per_host}", f'name the dimension, as in {{"gpu": {per_host}}}')
+    if preload and isinstance(preload, str):
+        raise UsageError("preload is a string", f'pass a list of modules, as in ["{preload}"]')
+    for name, value in dict(environment or {}).items():
+        if not isinstance(value, str):
+            raise UsageError(f"the variable {name} in environment is {value!r}", "pass a string")
+    if policy and not isinstance(policy, Policy):
+        raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
+
+
+def _validate_options(restart: str, has_run_options: bool) -> None:
     if restart not in ("process", "replica"):
         raise UsageError(f"restart is {restart!r}", 'use "replica" for a training, or else "process"')
     if restart == "process" and has_run_options:
         raise UsageError("only a training mesh has a run_dir or an image", 'add restart="replica"')
-    if policy and not isinstance(policy, Policy):
-        raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
 
 
 def _rank_settings(policy: Policy) -> dict[str, object]:

@@ -135,6 +135,8 @@ class ClientSocket:
 
     def send(self, peer: bytes, header: Header, parts: Sequence[bytes] = ()) -> None:
         """Sends a message to a host process. Drops it if the peer is gone, which the supervisor detects."""
+        if self._socket.closed:  # the run of a training mesh may end while its client is still closing it
+            return
         self._socket.send_multipart([peer, pack(header, parts)])
         self._reader.poll()
 

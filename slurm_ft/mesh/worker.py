@@ -39,6 +39,9 @@ INTERRUPT = signal.SIGRTMIN + 6
 class _Cancelled(BaseException):
     """Raised in a canceled sync call. It is a BaseException so that `except Exception` does not swallow it."""
 
+    def __str__(self) -> str:
+        return "the program has cancelled the call, or its timeout has expired"
+
 
 class _ConstructorFailed(Exception):
     """Stored instead of an actor whose constructor raised. Every call to that actor raises it."""

@@ -38,6 +38,11 @@ class Stat(NamedTuple):
         """Whether the main thread has exited. Other threads may still hold the process's memory."""
         return self.state in ("Z", "X")
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal has stopped it. A debugger's stop is another state."""
+        return self.state == "T"
+
 
 class Usage(NamedTuple):
     """What a process has consumed so far. CPU time and I/O include the children that it has reaped."""

@@ -143,6 +143,25 @@ def test_only_the_replica_in_a_training_can_hang(start):
     assert values(mesh.call(train, 1)) == [0, 0, 0]
 
 
+@pytest.mark.parametrize("steps", [0, 20])
+def test_a_process_that_is_stopped_between_calls_is_hung(start, steps):
+    mesh = start(policy=Policy(hang_after=0.5, startup_timeout=2))
+    values(mesh.call(train, steps))
+    os.kill(*values(mesh.call(os.getpid)), signal.SIGSTOP)
+    wait_until(lambda: mesh.generation, TIMEOUT)
+    assert values(mesh.call(lambda: context().incarnation)) == [1]
+
+
+def test_a_cancelled_training_says_why_it_restarts(start):
+    mesh = start()
+    failures = []
+    mesh.on_failure(failures.append)
+    training = mesh.call(train, 10**6)
+    wait_until(Path("stepped").exists, TIMEOUT)
+    training.cancel()
+    assert "has cancelled the call" in wait_until(lambda: failures, TIMEOUT)[0].cause
+
+
 def load_and_train():
     if context().incarnation:
         return train(1)
@@ -312,6 +331,10 @@ def test_bad_options_name_the_remedy(options):
     assert '"replica"' in raised.value.hint
 
 
-def test_a_dict_is_no_policy():
-    with pytest.raises(UsageError, match="policy is a dict"):
-        Allocation.local().processes(restart="replica", policy={"hang_after": 5})
+@pytest.mark.parametrize(
+    "options", [{"policy": {"hang_after": 5}}, {"per_host": 2}, {"preload": "torch"}, {"environment": {"SEED": 1}}]
+)
+def test_an_argument_of_the_wrong_type_is_named(options):
+    (name,) = options
+    with pytest.raises(UsageError, match=f"{name} is"):
+        Allocation.local().processes(restart="replica", **options)

@@ -7,7 +7,7 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
-from slurm_ft.observe.jobs import running_job
+from slurm_ft.observe.jobs import job_of, running_job
 
 
 @common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))
@@ -24,6 +24,10 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")
         if paths.mesh.exists() and (job := running_job(paths, status)):  # it may have other meshes
             common.print_message(f"its job still holds the nodes; `scancel {job}` ends it")
+        return
+    if status.never_ran:
+        common.print_message(f"run {paths.root.name} never started, and job {job_of(paths, status)} has already ended")
+        common.print_message("hint: a job from plain sbatch is unknown until it starts the run, so use `scancel`")
         return
     plan = control.plan_cancel(paths, status)
     if dry_run:

@@ -31,7 +31,8 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, wit
     ledger = ledger_of(paths)
     policy, warning = runs.policy_of(paths)
     whole = whole_run(paths, reading.status, ledger)
-    common.warn(*reading.warnings, "" if whole.queued else warning)  # a script's job writes run.json when it starts
+    may_lack_spec = whole.queued or whole.never_ran  # a script's job writes run.json when it starts
+    common.warn(*reading.warnings, "" if may_lack_spec else warning)
     run_status = status.select(whole, replicas)
     alive = liveness.is_alive(paths, whole, now)
     moment = run_status.t if alive is False and run_status.t is not None else now  # a dead run's clock stops

@@ -177,6 +177,7 @@ class Startup:
             ranks_per_host=spec.replica.ranks_per_host,
             min_replicas=spec.policy.min_replicas,
             restart=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
+            max_requeues=spec.policy.max_requeues,
             version=__version__,
             # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
             attempts=previous_start.get("attempts", {})

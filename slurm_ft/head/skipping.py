@@ -39,7 +39,7 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
         finished = f"task {other_task} has finished the run in {paths.root}, so this task does not start the program"
         return Skip(code, f"{finished}. Tasks that share a run folder are a chain; {OWN_FOLDER_HINT}")
     if code in FINISHED and (is_later_link or is_requeued(environ)):
-        return Skip(code, f"the run has ended already, with exit code {code}: nothing is left to do")
+        return Skip(code, f"the run in {paths.root} has ended already, with exit code {code}, so it is skipped")
     if is_later_link and summarize_last_session(read(paths.events), code).stopped:  # scancel had failed
         stopped = f"the run was stopped by the user, with exit code {code}"
         return Skip(code, f"{stopped}: the rest of its chain has nothing to do")

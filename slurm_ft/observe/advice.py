@@ -26,7 +26,7 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     incidents = ledger.incidents.all
     started_over = [text for key, text in ledger.training.warnings.items() if key.startswith(STARTED_OVER)][:1]
     given_up = _given_up(ledger)
-    suggestions = [*started_over, _same_host(incidents, status), given_up, _how_to_resume(status)]
+    suggestions = [*started_over, _same_host(incidents, status), given_up, _how_to_resume(ledger, status)]
     suggestions.append(_slow_imports(incidents))
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
     explained = given_up or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)
@@ -37,9 +37,12 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     return [suggestion for suggestion in suggestions if suggestion][:MAX_ADVICE]
 
 
-def _how_to_resume(status: RunStatus) -> str:
+def _how_to_resume(ledger: Ledger, status: RunStatus) -> str:
     if status.queued:
         return ""
+    limit = ledger.run_info.get("max_requeues", -1)
+    if status.ended == EXIT_TRY_AGAIN and 0 <= limit <= ledger.sessions[-1].requeues:
+        return f"the job has reached --max-requeues={limit}: to resume the run, submit it again with the same --run-dir"
     if status.ended == EXIT_TRY_AGAIN:
         return "the run can be resumed: unless it is in the queue again, submit it again with the same --run-dir"
     return "to resume the run, submit it again with the same --run-dir" if status.ended in STOP_CODES else ""

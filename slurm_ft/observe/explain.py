@@ -131,7 +131,8 @@ def _what_happened(status: RunStatus, ledger: Ledger, alive: bool | None, queue:
     if status.queued:
         return output
     if status.started is None:
-        output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
+        what = "the run never started" if status.never_ran else "the run has not started yet"
+        output.append(text.clean(f"{what}: {queue}" if queue else what))
     elif status.state(alive) == "DEAD":
         output.append("the run is dead: its job ended, or its head process was killed")
     elif not ledger.incidents.all and not status.problems and not status.ended:

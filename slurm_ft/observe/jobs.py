@@ -16,6 +16,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.liveness import holder
+from slurm_ft.observe.runs import QUERY_TIMEOUT
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus, with_jobs
 from slurm_ft.run_folder.lease import renewed_at
 from slurm_ft.run_folder.paths import RunPaths
@@ -23,9 +24,6 @@ from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
 from slurm_ft.slurm.views import QueuedJob, Unreachable
 from slurm_ft.util.files import read_json
-
-QUERY_TIMEOUT = 5.0
-"""A view is of use without Slurm's answer, so it does not wait as long as other commands."""
 
 
 def job_of(paths: RunPaths, status: RunStatus) -> str:

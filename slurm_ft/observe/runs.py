@@ -11,6 +11,7 @@ import contextlib
 import difflib
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,15 +20,18 @@ from slurm_ft import env
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.observe.ledger import Ledger, ledger_of
-from slurm_ft.observe.status import STALE_SECONDS, RunStatus, from_ledger, from_state
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus, describe_queue, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
 from slurm_ft.run_folder import job_record
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import SlurmClient, Unreachable, cluster_of
 from slurm_ft.util.files import read_json
 
 LAST = "last"
 MAX_SUGGESTIONS = 5
+QUERY_TIMEOUT = 5.0
+"""A view is of use without Slurm's answer, so it does not wait as long as other commands."""
 
 
 def is_run(folder: Path) -> bool:
@@ -67,13 +71,28 @@ def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = 
     environ = os.environ if environ is None else environ
     folder = Path(runs)
     if run:
-        return RunPaths(_resolve(run, folder, environ))
+        try:
+            return RunPaths(_resolve(run, folder, environ))
+        except RunFolderError:
+            _refuse_queued_job(run, environ)
+            raise
     if environ.get(env.RUN):
         return RunPaths(_resolve(environ[env.RUN], folder, environ))
     job = environ.get("SLURM_JOB_ID")
     if job and (match := _search_with_records(job, all_runs(folder), environ)) is not None:
         return RunPaths(match)
     return RunPaths(_resolve(LAST, folder, environ))
+
+
+def _refuse_queued_job(run: str, environ: Mapping[str, str]) -> None:
+    """A job from plain sbatch, or a task of an array, has no run folder until it starts. Raises RunFolderError."""
+    client = SlurmClient(cluster=cluster_of(environ), timeout=QUERY_TIMEOUT)
+    queue = client.queue([run] if _looks_like_job(run) else [])
+    listed = () if isinstance(queue, Unreachable) else queue.values()
+    if job := next((job for job in listed if job.state.state.pending), None):
+        waiting = describe_queue(RunStatus(None, queued=replace(job, job_id=run)))
+        hint = f"its run appears when it starts, and `scancel {run}` takes it out of the queue"
+        raise RunFolderError(waiting, hint) from None
 
 
 def _resolve(run: str, runs: Path, environ: Mapping[str, str]) -> Path:
@@ -154,7 +173,7 @@ def hint_for_elsewhere() -> str:
     record = job_record.find("*", os.environ)
     if record is None or not record.stages or not is_run(folder := Path(record.stages[-1].folder)):
         return ""
-    return f"your latest job has its run in `{folder}`: pass `--runs {folder.parent}`"
+    return f"your latest job has its run in `{folder}`: pass `--runs {shlex.quote(str(folder.parent))}`"
 
 
 def _hint_for_none(runs: Path) -> str:
@@ -243,14 +262,22 @@ def split_arguments(
     """
     if run is not None and selector is None and form.fullmatch(run):
         try:
-            found = find(run, folder)
+            found = RunPaths(_resolve(run, Path(folder), os.environ))
         except RunFolderError:
-            with contextlib.suppress(RunFolderError):  # without a default run, the error has to name the argument
-                find(None, folder)
-                return None, run
-            return run, selector
+            return _as_replica(run, folder)
         with contextlib.suppress(RunFolderError):
             is_elsewhere = not is_run(Path(run)) and found.root.parent != RunPaths(folder).root
             if is_elsewhere and (find(None, folder).root / "replicas" / run).exists():
                 return None, run
     return run, selector
+
+
+def _as_replica(argument: str, folder: str | Path) -> tuple[str | None, str | None]:
+    """Returns RUN and REPLICA for a lone argument that names no run."""
+    try:
+        default = find(None, folder)
+    except RunFolderError:
+        return argument, None  # without a default run, the error has to name the argument
+    if not (default.root / "replicas" / argument).exists():
+        _refuse_queued_job(argument, os.environ)
+    return None, argument

@@ -40,4 +40,4 @@ def show(name: str, job_id: str, run_dir: str) -> None:
     )
     click.echo(f"submitted {name} as job {job_id}, an array: each of its tasks is a run of its own", err=True)
     click.echo(f"run folders: {folders}", err=True)
-    click.echo(f"`slurm-ft list` shows them, and `slurm-ft status {job_id}_N --follow` that of task N", err=True)
+    click.echo(f"`slurm-ft list` shows those that have started, and `slurm-ft status {job_id}_N` task N", err=True)

@@ -257,6 +257,9 @@ def test_nothing_waits_for_a_job_that_has_ended_without_starting_the_run(submitt
         result = CliRunner().invoke(cli, [*command, str(submitted.root)])
         assert result.exit_code == 1 and "never started" in result.output
     assert "before it started" in call("stop", submitted.root)
+    assert "job 4800 has already ended" in call("cancel", submitted.root) and not cancelled(slurm)
+    explained = call("explain", submitted.root)
+    assert "never started" in explained and "run.json" not in explained
     assert not submitted.save.exists() and not submitted.stop.exists()
 
 
@@ -273,3 +276,21 @@ def test_an_unknown_number_may_be_a_job_that_has_not_started(tmp_path, options):
     result = CliRunner().invoke(cli, ["status", "4900", "--runs", str(tmp_path), *options])
     assert result.exit_code == 2
     assert "no replica 4900" in result.output and "job 4900, no run is known" in result.output
+
+
+@pytest.mark.parametrize("has_other_run", [False, True])
+@pytest.mark.parametrize(("command", "job"), [("status", "4900"), ("explain", "4900_1"), ("cancel", "4900_1")])
+def test_a_queued_job_without_a_run_folder_says_why_it_waits(tmp_path, slurm, has_other_run, command, job):
+    if has_other_run:
+        between_jobs(tmp_path / "run", 0)
+    slurm.queue = "4900|4900_[0-2]|PENDING|0|N/A|Priority|\n"
+    result = CliRunner().invoke(cli, [command, job, "--runs", str(tmp_path)])
+    assert result.exit_code == 2 and not cancelled(slurm)
+    assert f"job {job} is queued" in result.output and f"`scancel {job}`" in result.output
+
+
+@pytest.mark.parametrize(("limit", "is_reached"), [(-1, False), (1, True), (2, False)])
+def test_advice_names_the_limit_that_has_prevented_a_requeue(tmp_path, limit, is_reached):
+    history = training(restart=1, max_requeues=limit).ended(10, 75, "the time limit is near")
+    paths = write_run(tmp_path / "run", history.sorted())
+    assert ("has reached --max-requeues" in call("explain", paths.root)) is is_reached

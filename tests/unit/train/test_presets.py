@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 import threading
 import zipfile
 
@@ -615,3 +617,22 @@ def test_position_of_a_blocked_thread_stays_and_that_of_a_working_one_moves():
     first = activity.position_of(threading.get_ident())
     assert activity.position_of(threading.get_ident()) != first
     assert len({tuple(activity.position_of(threading.get_ident())) for _ in range(3)}) == 1
+
+
+SAMPLES_AMID_GARBAGE = """
+import gc, threading
+from slurm_ft.train.presets.activity import position_of
+
+for threshold in range(1, 50):  # moves the collection through the allocations of the call
+    gc.collect()
+    gc.set_threshold(threshold)
+    cycle = [threading.local()]
+    cycle.append(cycle)
+    del cycle
+    assert position_of(threading.get_ident())
+    assert gc.isenabled()
+"""
+
+
+def test_sampling_a_thread_does_not_deadlock_with_the_garbage_collector():
+    subprocess.run([sys.executable, "-c", SAMPLES_AMID_GARBAGE], check=True, timeout=120)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 import time
 
-from slurm_ft.controller.checkpoints.held_states import Situation, Write, survey
+from slurm_ft.controller.checkpoints.held_states import Situation, Write, reach_keepers, survey, write_patience
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
-from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.run_folder.jit_files import Manifest
@@ -21,7 +20,7 @@ TRIES = 3
 
 def store_held_states(paths: RunPaths, policy: Policy) -> None:
     """Has the keepers write the states that storage lacks, and records what became of each."""
-    keepers = RemoteKeepers(paths, stall=policy.jit_timeout)
+    keepers = reach_keepers(paths, policy)
     with contextlib.suppress(OSError):
         situation = Situation(list(keepers.registry.hosts()), running={}, training=(), saved_at_stop={})
         for tries_left in reversed(range(TRIES)):
@@ -31,7 +30,7 @@ def store_held_states(paths: RunPaths, policy: Policy) -> None:
             # Except as a last chance, the keepers copy a snapshot before they write it.
             writes = [Write(keepers, found.holdings, each, is_last_chance=not tries_left) for each in found.unstored]
             for write in writes:
-                _wait(write, policy.jit_timeout)
+                _wait(write, write_patience(policy))
                 if write.place is not None:
                     _record_stored(paths, write.manifest)
                 elif not tries_left:

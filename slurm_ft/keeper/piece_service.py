@@ -44,9 +44,10 @@ OVERWRITTEN = "training has overwritten the snapshot"
 
 
 class PieceService:
-    def __init__(self, store: PieceStore, keepers: RemoteKeepers) -> None:
+    def __init__(self, store: PieceStore, keepers: RemoteKeepers, on_progress: Callable[[], None]) -> None:
         self._store = store
         self._keepers = keepers
+        self._on_progress = on_progress
         self._lock = threading.Lock()
         self._detached_bytes = 0  # of all running writes; changed only under the lock
 
@@ -88,7 +89,7 @@ class PieceService:
     def _fetch(self, connection: Connection, request: Message) -> None:
         manifest = Manifest.from_json(request["manifest"])
         names = list(request["pieces"])
-        report_progress = _progress_reporter(connection)
+        report_progress = _progress_reporter(connection, self._on_progress)
         try:
             with self._keepers.reading(request["source"], manifest.training, names) as (sizes, streams):
                 if 2 * sum(sizes) > available_memory():  # ranks are about to start on this node
@@ -104,7 +105,7 @@ class PieceService:
         manifest = Manifest.from_json(request["manifest"])
         names = list(request["pieces"])
         pieces = self._store.get(manifest.training, names)
-        report_progress = _progress_reporter(connection)
+        report_progress = _progress_reporter(connection, self._on_progress)
         try:
             with self._spare_memory(pieces if request["detach"] else []) as may_copy:
                 if may_copy:  # training overwrites a snapshot two steps after it has resumed
@@ -177,7 +178,7 @@ def _write_piece(place: Path, name: str, piece: Piece | SnapshotPiece, report_pr
             report_progress()
 
 
-def _progress_reporter(connection: Connection) -> Callable[[], None]:
+def _progress_reporter(connection: Connection, on_progress: Callable[[], None]) -> Callable[[], None]:
     """The reporter raises once the client has gone, which ends the operation."""
     reported_at = time.monotonic()
 
@@ -186,5 +187,6 @@ def _progress_reporter(connection: Connection) -> Callable[[], None]:
         if time.monotonic() - reported_at > PROGRESS_INTERVAL:
             reported_at = time.monotonic()
             connection.send_message({"ok": True})
+            on_progress()
 
     return report

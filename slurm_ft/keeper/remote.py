@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import queue
+import select
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -19,13 +20,16 @@ from slurm_ft.keeper.network import FAILURES, PURPOSE, STALL_TIMEOUT, Message
 from slurm_ft.keeper.sending import CHUNK_BYTES
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS, Connection, Refused, derived_key
+from slurm_ft.util import storage
+from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS, Connection, PeerGone, Refused, derived_key
 
 SURVEY_TIMEOUT = 30.0
 """Seconds to wait for the keeper on a node that is in use. It may have the only copy, and its node may be busy."""
 LOST_NODE_GRACE = 0.2
 """Seconds to wait for the other keepers once a complete checkpoint has been found. Their nodes may be dead."""
 PARALLEL_RELEASES = 64
+MAX_PROBE_INTERVAL = 30.0
+"""Probes also tell a keeper that its run is alive, so this is well below the default `orphan_timeout`."""
 
 
 @dataclass
@@ -60,11 +64,15 @@ class Holdings:
 
 
 class RemoteKeepers:
-    """Unless a method says otherwise, it raises one of network.FAILURES. Any thread may call it."""
+    """Unless a method says otherwise, it raises one of network.FAILURES. Any thread may call it.
 
-    def __init__(self, paths: RunPaths, stall: float = STALL_TIMEOUT) -> None:
+    A keeper may be unresponsive for `stall` seconds. One that responds may wait for storage for `patience` seconds.
+    """
+
+    def __init__(self, paths: RunPaths, stall: float = STALL_TIMEOUT, patience: float = storage.TIMEOUT) -> None:
         self._paths = paths
         self._stall = stall
+        self._patience = max(patience, stall)
         self.registry = KeeperRegistry(paths)
 
     @functools.cached_property
@@ -175,8 +183,24 @@ class RemoteKeepers:
     def _follow(self, host: str, message: Message, on_progress: Callable[[], None]) -> None:
         with self._connect(host) as connection:
             connection.send_message(message)
-            while not network.reply(connection).get("done"):
+            while not self._await_reply(host, connection).get("done"):
                 on_progress()
+
+    def _await_reply(self, host: str, connection: Connection) -> Message:
+        """A keeper's thread is silent while it waits for a write or a flush. A second connection tells if it lives."""
+        replies = select.poll()
+        replies.register(connection.stream, select.POLLIN)
+        began = time.monotonic()
+        interval = min(self._stall / 2, MAX_PROBE_INTERVAL)
+        while not replies.poll(1000 * interval):
+            is_alive = self.has(host, "", [], max(self._stall - interval, HANDSHAKE_SECONDS))
+            if replies.poll(0):  # this process may have been the one that was paused
+                break
+            if not is_alive:
+                raise PeerGone(f"the keeper on {host} does not respond")
+            if time.monotonic() - began > self._patience:
+                raise TimeoutError(f"storage has not responded to the keeper on {host} for {self._patience:g} s")
+        return network.reply(connection)
 
     def forget(self, holdings: Holdings, training: str, folders: Collection[str]) -> None:
         """Has the keepers release their pieces in these folders. Never raises."""

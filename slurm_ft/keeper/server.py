@@ -7,8 +7,8 @@ second one exits with code 0.
 
 In a Slurm job the keeper ignores SIGTERM, which all job steps get before the run has saved. It exits on SIGHUP, or
 after SIGTERM once the run has ended: Slurm passes no signal on to the job steps of a cancelled job. It also exits if
-no client is connected, and the controller has neither updated state.json nor sent a request for `--orphan-timeout`
-seconds. Its memory is then freed, unless another process still has it mapped.
+no client is connected, and the controller has not updated state.json, sent a request or followed a write for
+`--orphan-timeout` seconds. Its memory is then freed, unless another process still has it mapped.
 """
 
 from __future__ import annotations
@@ -324,7 +324,7 @@ def join_network(server: KeeperServer, paths: RunPaths, store: MemoryStore, host
         print(f"slurm-ft keeper on {host}: cannot serve other nodes: {error}", file=sys.stderr)
         return
     pieces = PieceStore(store)
-    replicator.listener.operations |= PieceService(pieces, RemoteKeepers(paths)).operations
+    replicator.listener.operations |= PieceService(pieces, RemoteKeepers(paths), server.note_activity).operations
     replicator.listener.on_request = server.note_activity
 
     def accept_pieces() -> None:

@@ -1,7 +1,9 @@
 """How survivors divide a replicated state, with simulated keepers."""
 
 import errno
+import math
 import random
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -10,9 +12,11 @@ pytest.importorskip("torch")
 
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
-from slurm_ft.train.recovery.jit import hand_over
+from slurm_ft.train.recovery.jit import hand_over, targets
 from slurm_ft.train.recovery.jit.hand_over import HandOver, Ring
 from slurm_ft.train.recovery.jit.targets import KeeperLost, StorageTarget
+from slurm_ft.util import durable
+from tests.waiting import STARTUP
 
 pytestmark = pytest.mark.tier("quick")
 NODES = 16
@@ -100,4 +104,19 @@ def test_rank_without_room_leaves_a_checkpoint_that_others_have_completed(tmp_pa
 
     monkeypatch.setattr(jit_files, "writing", full)
     StorageTarget(manifest, lambda: None, patience=0.0).put(piece, memoryview(b"x"))
+    assert jit_files.is_stored([tmp_path], manifest)
+
+
+def test_rank_stays_in_touch_with_its_agent_during_a_slow_flush(tmp_path, monkeypatch):
+    manifest = Manifest("step-1", 1, 0, ranks=1, places=(str(tmp_path),))
+    (piece,) = manifest.pieces()
+    ticked = threading.Event()
+
+    def flush(path):
+        ticked.clear()
+        assert ticked.wait(STARTUP)
+
+    monkeypatch.setattr(durable, "flush", flush)
+    monkeypatch.setattr(targets, "TICK_INTERVAL", 0.001)
+    StorageTarget(manifest, ticked.set, patience=math.inf).put(piece, memoryview(b"x"))
     assert jit_files.is_stored([tmp_path], manifest)

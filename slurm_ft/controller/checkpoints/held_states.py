@@ -8,12 +8,24 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from slurm_ft.core.spec import Policy
 from slurm_ft.keeper import write_behind
 from slurm_ft.keeper.remote import Holdings, RemoteKeepers
 from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.recovery.journal import Entry
+
+
+def write_patience(policy: Policy) -> float:
+    """Returns the seconds for which a run waits for a write that makes no progress."""
+    return max(policy.outage_timeout, policy.jit_timeout)
+
+
+def reach_keepers(paths: RunPaths, policy: Policy) -> RemoteKeepers:
+    """Storage may hang on only one node, so half of the run's patience is left for a piece's other holder."""
+    return RemoteKeepers(paths, stall=policy.jit_timeout, patience=write_patience(policy) / 2)
 
 
 @dataclass(frozen=True)

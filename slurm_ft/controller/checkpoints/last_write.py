@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from slurm_ft.controller.checkpoints.held_states import Survey, Write
+from slurm_ft.controller.checkpoints.held_states import Survey, Write, write_patience
 from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
@@ -173,7 +173,7 @@ class LastWrite:
             has_held_enough = now - self._failing_since > self._policy.outage_timeout
             return self._error if has_held_enough or not self._may_hold() else ""
         idle = now - max((write.active_at for write in running), default=self._started_at)
-        is_stalled = idle > max(self._policy.outage_timeout, self._policy.jit_timeout)
+        is_stalled = idle > write_patience(self._policy)
         return f"the write made no progress for {idle:.0f} s" if is_stalled else ""
 
     def _record_results(self, why: str) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from slurm_ft.controller.checkpoints.held_states import Write
+from slurm_ft.controller.checkpoints.held_states import Write, write_patience
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
@@ -67,7 +67,7 @@ class MemoryRelease:
         """Returns the data of the event, which is empty if the keepers had no part in the kill."""
         background = self.background
         background.forget_failed_writes()
-        found = await wait_for(background.start_writes(), self._patience)
+        found = await wait_for(background.start_writes(), write_patience(self.policy))
         if found is None:
             raise OSError("the file system is unavailable")
         holdings = found.holdings
@@ -114,15 +114,11 @@ class MemoryRelease:
         elif manifest.is_sharded:
             self.background.record_result(manifest, complete=True, seconds=write.seconds)
 
-    @property
-    def _patience(self) -> float:
-        return max(self.policy.outage_timeout, self.policy.jit_timeout)
-
     def _has_stalled(self, write: Write) -> bool:
-        return time.monotonic() - write.active_at > self._patience
+        return time.monotonic() - write.active_at > write_patience(self.policy)
 
     async def _do(self, operation: Callable[[], T]) -> T:
-        return await wait_for(self.background.thread.do(operation), self._patience)
+        return await wait_for(self.background.thread.do(operation), write_patience(self.policy))
 
 
 def _precedes_failure(manifest: Manifest, replica: Replica) -> bool:

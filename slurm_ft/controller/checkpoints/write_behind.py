@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, survey
+from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, reach_keepers, survey
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core import notes
@@ -20,7 +20,6 @@ from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, State
-from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.keeper.write_behind import copy_lone_pieces
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
@@ -50,7 +49,7 @@ class WriteBehind:
         self._supervisor = supervisor
         self._peers = peers
         self._keepers = keepers
-        self.remote = RemoteKeepers(paths, stall=policy.jit_timeout)
+        self.remote = reach_keepers(paths, policy)
         self._wanted = asyncio.Event()
         self._awaited: set[int] = set()  # replicas whose state is in storage, and also in memory until they resume
         self._is_hurried = False

@@ -2,7 +2,9 @@
 
 import asyncio
 import errno
+import itertools
 import json
+import math
 import os
 import threading
 from types import SimpleNamespace
@@ -18,6 +20,7 @@ from slurm_ft.controller.checkpoints.write_behind import WriteBehind
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
+from slurm_ft.head.headless import store_held_states
 from slurm_ft.keeper import network, piece_service, pieces, remote, server, write_behind
 from slurm_ft.keeper.memory_format import DIVERGED, SNAPSHOT_NUMBER
 from slurm_ft.keeper.piece_service import PieceService
@@ -25,11 +28,13 @@ from slurm_ft.keeper.pieces import Piece, PieceStore
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
+from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import durable
 from slurm_ft.wire.peer_stream import derived_key
 from tests.unit.keeper.test_copies import BANK, PARTS, Host
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 NAMES = ["h0", "h1", "h2"]
 
@@ -46,8 +51,10 @@ class Cluster:
         key = derived_key(self.paths.transport_secret, network.PURPOSE)
         self.hosts = {name: Host(self.paths, name, key) for name in NAMES}
         self.stores = {name: PieceStore(host.store) for name, host in self.hosts.items()}
+        self.note_activity = Mock()
         for name, host in self.hosts.items():
-            host.copies.listener.operations |= PieceService(self.stores[name], self.remote).operations
+            service = PieceService(self.stores[name], self.remote, self.note_activity)
+            host.copies.listener.operations |= service.operations
 
     def manifest(self, step, **fields):
         where = {"training": str(self.places[0]), "places": tuple(map(str, self.places))}
@@ -113,6 +120,68 @@ def test_each_piece_is_written_once_although_a_keeper_dies(cluster, monkeypatch)
     assert sorted(written) == sorted(manifest.pieces())
     assert all((cluster.places[0] / name).read_bytes() == name.encode() for name in written)
     assert jit_files.read_manifests(cluster.places) == {"step-5": manifest}
+
+
+@pytest.fixture
+def slow_flush(monkeypatch):
+    """Blocks the flushes of pieces until the event is set."""
+    may_end = threading.Event()
+    flush = durable.flush
+
+    def blocking(path):
+        if os.path.basename(path).startswith(".rank-"):
+            may_end.wait(STARTUP)
+        flush(path)
+
+    monkeypatch.setattr(durable, "flush", blocking)
+    yield may_end
+    may_end.set()
+
+
+def after_probes(cluster, host, count, action):
+    """Calls `action` once a keeper has been asked `count` times whether it is alive."""
+    operations = cluster.hosts[host].copies.listener.operations
+    answer = operations["has"]
+    probes = itertools.count(1)
+
+    def counting(connection, request):
+        if next(probes) == count:
+            action()
+        answer(connection, request)
+
+    operations["has"] = counting
+
+
+def test_keeper_that_flushes_for_longer_than_the_timeout_is_alive(cluster, slow_flush):
+    manifest = cluster.hand_over(5, "h0")
+    after_probes(cluster, "h0", 20, slow_flush.set)
+    store_held_states(cluster.paths, Policy(jit_timeout=0.02))
+    assert [event.data["complete"] for event in read(cluster.paths.events)] == [True]
+    assert jit_files.is_stored(cluster.places[:1], manifest)
+
+
+def test_frozen_keeper_is_given_up_although_storage_may_take_forever(cluster, slow_flush, monkeypatch):
+    manifest = cluster.hand_over(5, "h0")
+    holdings = cluster.remote.survey(NAMES)
+    cluster.hosts["h0"].copies.listener.operations["has"] = lambda *_: slow_flush.wait()
+    monkeypatch.setattr(remote, "HANDSHAKE_SECONDS", 0.02)
+    cluster.remote = RemoteKeepers(cluster.paths, stall=0.02, patience=math.inf)
+    with pytest.raises(write_behind.NotStored, match="the keeper on h0 does not respond"):
+        cluster.store(manifest, holdings)
+
+
+def test_write_that_hangs_for_good_is_blamed_on_storage(cluster, slow_flush):
+    manifest = cluster.hand_over(5, "h0")
+    cluster.remote = RemoteKeepers(cluster.paths, stall=0.02, patience=0.05)
+    with pytest.raises(write_behind.NotStored, match="storage has not responded to the keeper on h0"):
+        cluster.store(manifest)
+
+
+def test_long_write_counts_as_a_sign_of_the_controller(cluster, monkeypatch):
+    """During the last write, the controller sends no requests, and state.json may be on a full disk."""
+    monkeypatch.setattr(piece_service, "PROGRESS_INTERVAL", -1.0)
+    cluster.store(cluster.hand_over(5, "h0"))
+    assert cluster.note_activity.called
 
 
 def test_failed_write_frees_its_space_and_goes_to_the_next_place(cluster, full):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -24,6 +25,7 @@ from slurm_ft.util.syscalls import memfd_create
 
 BLOCK_BYTES = 1 << 20
 RETRY_INTERVAL = 2.0
+TICK_INTERVAL = 0.5
 REPLY_TIMEOUT = 20.0
 """Seconds after which a keeper counts as frozen. The agent waits longer for a rank that makes no progress."""
 
@@ -75,7 +77,7 @@ class KeeperTarget:
 
 
 class StorageTarget:
-    """Writes each piece to the first place that takes it. If none does, it tries again for `patience` seconds."""
+    """Writes each piece to the first place that takes it. It waits `patience` seconds for slow or full storage."""
 
     def __init__(self, manifest: Manifest, tick: Callable[[], None], patience: float) -> None:
         self._manifest = manifest
@@ -92,9 +94,30 @@ class StorageTarget:
         return any(os.path.exists(place / piece) for place in self._manifest.paths)
 
     def put(self, piece: str, data: memoryview) -> None:
-        self._places = self._places or by_room(self._manifest)
-        while (errors := self._try_places(piece, data)) and not self.has(piece):  # another rank may have had room
-            self._wait_or_raise(errors)
+        with self._ticking():
+            self._places = self._places or by_room(self._manifest)
+            while (errors := self._try_places(piece, data)) and not self.has(piece):  # another rank may have had room
+                self._wait_or_raise(errors)
+
+    @contextlib.contextmanager
+    def _ticking(self) -> Iterator[None]:
+        """Keeps the agent from taking a rank that waits for a write or a flush for a frozen one."""
+        ended = threading.Event()
+        deadline = time.monotonic() + self._patience
+
+        def tick() -> None:
+            while not ended.wait(TICK_INTERVAL) and time.monotonic() < deadline:
+                self._tick()
+
+        ticker = threading.Thread(target=tick, name="slurm-ft slow storage", daemon=True)
+        with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread once the main thread has ended
+            ticker.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            if ticker.is_alive():  # a tick after the result would start another write in the agent
+                ticker.join()
 
     def _try_places(self, piece: str, data: memoryview) -> list[OSError]:
         errors = []
@@ -133,7 +156,8 @@ class StorageTarget:
     def finish(self) -> None:
         """Deletes older checkpoints if this one is complete in storage."""
         if self.is_used:
-            jit_files.finish_if_stored(self._manifest)
+            with self._ticking():
+                jit_files.finish_if_stored(self._manifest)
 
 
 def by_room(manifest: Manifest) -> list[Path]:

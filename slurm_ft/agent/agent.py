@@ -53,6 +53,7 @@ from slurm_ft.node.gpus import all_gpus
 from slurm_ft.node.oom import OomWatch
 from slurm_ft.node.rank_command import is_mesh_worker, needs_launcher_hook
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.run_folder.preserved import current_series
 from slurm_ft.slurm import job_signals
 from slurm_ft.train.runtime.progress import STACKS_SIGNAL
@@ -396,7 +397,7 @@ class Agent:
         self._attempt.aggregator.flush()
         self._link.outbox.flush()
         launcher_may_add_ranks = self._resizable and bool(self._ranks)
-        count_is_known = self._start_done.is_set() and not launcher_may_add_ranks
+        count_is_known = self._start_done.is_set() and not launcher_may_add_ranks and not self._attempt.unreported_exits
         heartbeat: Heartbeat = {
             "type": "alive",
             "attempt": self._attempt.number,
@@ -469,6 +470,8 @@ class Agent:
             self._attempt.jit.write_early()
         elif message["type"] == "inject":
             self._spawn(self._inject_when_started(message))
+        elif message["type"] == "stall_logs":
+            self._ranks.logs.stall(message["seconds"])
         elif message["type"] == "abort":
             for rank in self._socket.ranks():  # a replica has failed: abort the collectives that wait for it
                 self._socket.send(rank, message)
@@ -601,6 +604,8 @@ class Agent:
         summary = await self._sweep(attempt + 1)  # first, or the check would take the GPUs for occupied
         if not await self._check_health():
             return
+        with contextlib.suppress(TimeoutError):  # the job log does not return to an earlier attempt
+            await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
         self._cleared = attempt
         message: Cleared = {"type": "cleared", "attempt": attempt, "index": self._index, "port": self._offer_port()}
         if summary:
@@ -619,16 +624,18 @@ class Agent:
         """Dumps the stacks of all ranks into their logs, and reports where each rank is."""
         attempt = self._attempt
         pids = self._ranks.pids
-        logs = {rank: self._paths.rank_log(self._replica, attempt.number, rank) for rank in pids}
+        logs = self._ranks.log_by_rank
         places: dict[int, stacks.Place] = {}
-        with contextlib.suppress(TimeoutError):
-            await wait_for(self._files.do(partial(stacks.announce, logs.values())), POSTMORTEM_TIMEOUT)
+        for log in logs.values():
+            log.add(STACKS_FOLLOW)  # tells the dumps from the program's own output
         await stacks.dump_stacks({pid: logs[rank] for rank, pid in pids.items()})
         for rank in self._socket.ranks():  # the signal would kill a program that runs without the bootstrap
             self._ranks.interrupt(STACKS_SIGNAL, rank)
         await asyncio.sleep(STACK_DUMP_WAIT)
         with contextlib.suppress(TimeoutError):
-            places = await wait_for(self._files.do(partial(stacks.read_places, logs)), POSTMORTEM_TIMEOUT)
+            await wait_for(self._ranks.logs.flush(), POSTMORTEM_TIMEOUT)
+            paths = {rank: log.path for rank, log in logs.items()}
+            places = await wait_for(self._files.do(partial(stacks.read_places, paths)), POSTMORTEM_TIMEOUT)
         ranks = [(rank, attempt.aggregator.step_of(rank), *places.get(rank, stacks.Place())) for rank in logs]
         self._link.report({"type": "positions", "attempt": attempt.number, "ranks": ranks})
 
@@ -651,6 +658,7 @@ class Agent:
     async def _shut_down(self, grace: float, code: int) -> None:
         await self._stop_ranks(grace)
         await self._cleaner.release(self._attempt.number + 1)
+        await self._ranks.logs.flush()
         if not self._exit_code.done():
             self._exit_code.set_result(code)
 

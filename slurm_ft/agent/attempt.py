@@ -78,6 +78,8 @@ class Attempt:
             on_change=link.request_heartbeat,
         )
         self.startup: StartupWatch | None = None
+        self.unreported_exits = 0
+        self._has_succeeded = False  # on this node
         self._link_down_until = -math.inf
         self._serves_mesh = is_mesh_worker(spec.replica.command)  # until its client closes the mesh
         self._waiting_for_calls: set[int] = set()
@@ -189,6 +191,7 @@ class Attempt:
             rank_exit = replace(rank_exit, code=EXIT_FAILED, hidden_by_wrapper=True)
         last_rank_succeeded = rank_exit.code == 0 and not self._ranks().numbers
         if last_rank_succeeded:
+            self._has_succeeded = True
             self.checkpoints.close()
         self.aggregator.flush(last=True)
         return rank_exit
@@ -206,8 +209,11 @@ class Attempt:
     async def report_exit(self, rank_exit: Exit) -> None:
         if rank_exit.code == 0 and self._serves_mesh:
             self._link.report(self.exits.failure(rank_exit, self.first_rank, "its mesh is still open"))
-        else:
-            self._link.report(await self.exits.describe(rank_exit, self.first_rank))
+            return
+        self.unreported_exits += 1
+        report = await self.exits.describe(rank_exit, self.first_rank, self._ranks().logs)
+        self.unreported_exits -= 1
+        self._link.report(report)
 
     def add_status(self, heartbeat: Heartbeat) -> None:
         if savers := self.checkpoints.savers:
@@ -218,6 +224,6 @@ class Attempt:
             heartbeat["protection"] = self.protection.descriptions
         if self.startup is not None and self.startup.status:
             heartbeat["startup"] = self.startup.status
-        if self.is_between_trainings:
+        if self.is_between_trainings or self._has_succeeded:  # it is no hang to wait for the logs
             heartbeat["between_trainings"] = True
         self.pauses.add_status(heartbeat)  # reads "jit"

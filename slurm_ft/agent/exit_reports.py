@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from slurm_ft.agent.rank_logs import RankLogs
 from slurm_ft.agent.ranks import Exit
 from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.errors import EXIT_PERMANENT
@@ -41,16 +42,20 @@ class ExitReports:
     resume_arguments: dict[int, str] = field(default_factory=dict)
     """What slurm-ft has added to the command of each rank that has yet to make a step."""
 
-    async def describe(self, rank_exit: Exit, first_rank: int) -> RankDone | RankFailed:
+    async def describe(self, rank_exit: Exit, first_rank: int, logs: RankLogs) -> RankDone | RankFailed:
         """Includes the traceback if that can be read in time. `first_rank` is the lowest rank on this node."""
         if rank_exit.code == 0:
+            await logs.flush()  # without a timeout: this report may end the job, and the output would be lost
             return {"type": "rank_done", "attempt": self.attempt, "rank": rank_exit.rank}
         message = ""
         traceback = ""
         with contextlib.suppress(TimeoutError):
-            read = partial(read_rank_failure, self.paths, self.replica, self.attempt, rank_exit.rank)
-            message, traceback = await wait_for(self.files.do(read), POSTMORTEM_TIMEOUT)
+            message, traceback = await wait_for(self._read_failure(rank_exit.rank, logs), POSTMORTEM_TIMEOUT)
         return self.failure(rank_exit, first_rank, message, traceback)
+
+    async def _read_failure(self, rank: int, logs: RankLogs) -> tuple[str, str]:
+        await logs.flush()
+        return await self.files.do(partial(read_rank_failure, self.paths, self.replica, self.attempt, rank))
 
     def refusal(self, rank: int, first_rank: int, what: str) -> RankFailed:
         """Describes a rank that refuses to continue the training, and has not exited yet."""

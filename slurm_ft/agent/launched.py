@@ -15,6 +15,7 @@ import json
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 from slurm_ft import env
@@ -25,7 +26,7 @@ from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.train.runtime.progress import PACKET_BYTES
 from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
-from slurm_ft.util.processes import find_host_pid, open_log
+from slurm_ft.util.processes import MAX_DESCRIPTORS, find_host_pid, open_log
 from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
 
 IDENTITY = (
@@ -77,7 +78,7 @@ class LaunchedRanks:
             if task is None or request["attempt"] != self._attempt:
                 return
             if problem := self._problem(request):
-                await self._files.do(partial(record_start_failure, task, problem))
+                await self._files.do(partial(record_start_failure, task, self._ranks.logs.of(task.log), problem))
                 self._ranks.fail_task(task, EXIT_USAGE)
                 await asyncio.get_running_loop().sock_recv(connection, PACKET_BYTES)
                 return
@@ -108,7 +109,7 @@ class LaunchedRanks:
         plans = {plan.rank: plan for plan in (self._plan(request["processes"]) if alone else [task])}
         if alone:
             with contextlib.suppress(OSError):
-                await self._files.do(partial(_create_logs, task, list(plans.values())))
+                plans = await self._files.do(partial(_create_logs, task, list(plans.values())))
         if not self._ranks.expand(task, list(plans)):
             return
         stage = self._stages.get(task.rank, 0) + 1
@@ -116,8 +117,8 @@ class LaunchedRanks:
         if task.local_rank == 0:
             count = len(plans) if alone else len(self._tasks)
             self._announce(request["name"], stage, count, _warnings(request, task, count))
-        reply: LaunchReply = {"log": str(task.log), "ranks": [_describe(task, plan, stage) for plan in plans.values()]}
-        await loop.sock_sendall(connection, json.dumps(reply).encode())
+        reply: LaunchReply = {"ranks": [_describe(task, plan, stage) for plan in plans.values()]}
+        _send_reply(connection, reply, [self._ranks.logs.of(plan.log).fileno() for plan in (task, *plans.values())])
         launcher, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         succeeded = 0
         while succeeded < len(plans) or self._ranks.clearing:
@@ -196,6 +197,13 @@ def _warnings(request: LaunchRequest, task: RankPlan, count: int) -> list[str]:
     return warnings
 
 
+def _send_reply(connection: socket.socket, reply: LaunchReply, logs: Sequence[int]) -> None:
+    while len(logs) > MAX_DESCRIPTORS:
+        socket.send_fds(connection, [b"{}"], logs[:MAX_DESCRIPTORS])
+        logs = logs[MAX_DESCRIPTORS:]
+    socket.send_fds(connection, [json.dumps(reply).encode()], logs)
+
+
 def _describe(task: RankPlan, plan: RankPlan, stage: int) -> LaunchedRank:
     identity = {name: plan.environment[name] for name in IDENTITY}
     # Rank 0 of a script's previous launcher may still be serving its store. Linux gives bind(0) every second port.
@@ -207,11 +215,15 @@ def _describe(task: RankPlan, plan: RankPlan, stage: int) -> LaunchedRank:
         if plan.environment.get(name, old) != old and name not in identity and not name.startswith("SLURM_")
     }
     cpus = sorted(plan.cpus) if plan.pinned else []
-    return {"rank": plan.rank, "log": str(plan.log), "cpus": cpus, "identity": identity, "defaults": defaults}
+    return {"rank": plan.rank, "cpus": cpus, "identity": identity, "defaults": defaults}
 
 
-def _create_logs(task: RankPlan, plans: Sequence[RankPlan]) -> None:
-    """Gives the task's log to the node's first rank, and takes the ranks' log names over from other nodes' tasks."""
+def _create_logs(task: RankPlan, plans: Sequence[RankPlan]) -> dict[int, RankPlan]:
+    """Gives the task's log to the node's first rank, and takes the ranks' log names over from other nodes' tasks.
+
+    Returns the plan of each rank. One that shares the task's file also shares its pipe, which keeps the order.
+    """
+    by_rank = {}
     for plan in plans:
         if plan.log.is_symlink():
             plan.log.unlink()
@@ -219,3 +231,5 @@ def _create_logs(task: RankPlan, plans: Sequence[RankPlan]) -> None:
             with contextlib.suppress(OSError):
                 plan.log.symlink_to(task.log.name)
         open_log(plan.log).close()
+        by_rank[plan.rank] = replace(plan, log=task.log) if plan.log.is_symlink() else plan
+    return by_rank

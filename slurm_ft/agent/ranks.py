@@ -25,6 +25,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.rank_logs import RankLog, RankLogs
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.learned import LearnedZygotes
 from slurm_ft.errors import EXIT_FAILED
@@ -107,10 +108,9 @@ def create_logs(plans: Sequence[RankPlan]) -> None:
                 plan.log_link.symlink_to(plan.log.name)
 
 
-def record_start_failure(plan: RankPlan, message: str) -> None:
+def record_start_failure(plan: RankPlan, log: RankLog, message: str) -> None:
     """Writes the reason why a rank could not start to its log and its error file."""
-    with contextlib.suppress(OSError), open_log(plan.log) as log:
-        log.write(f"slurm-ft: {message}\n".encode())
+    log.add(f"slurm-ft: {message}")
     if error_file := plan.environment.get(env.ERROR_FILE):
         with contextlib.suppress(OSError):
             write_json(Path(error_file), {"message": {"message": message, "extraInfo": {}}})
@@ -136,6 +136,7 @@ class Ranks:
         """Gets the handler for the exit of a wrapper whose program still runs. If it is not called, `clear` does so."""
         self.has_own_sigterm: Callable[[int], bool] = lambda number: False
         """Returns whether a rank is handling a SIGTERM from Slurm. Another one could interrupt its checkpoint."""
+        self.logs = RankLogs()
         self._ranks: dict[int, _Rank] = {}  # the tasks
         self._launched: dict[int, _Rank] = {}  # a launcher may reuse the number of its task
         self._empty = asyncio.Event()
@@ -173,6 +174,11 @@ class Ranks:
         """Like `pids`, but with the wrappers in place of their programs."""
         return {number: rank.pid for number, rank in self._current().items() if rank.pid}
 
+    @property
+    def log_by_rank(self) -> dict[int, RankLog]:
+        """The log of each rank in `pids`."""
+        return {number: self.logs.of(rank.plan.log) for number, rank in self._current().items() if rank.pid}
+
     def _open_program(self, rank: _Rank) -> ProcessHandle | None:
         """Returns the program behind a wrapper, or None if the rank's own process is all that is known."""
         pid = self.attached_pid(rank.plan.rank)
@@ -201,32 +207,33 @@ class Ranks:
         """Starts the ranks. One whose program cannot be executed is reported immediately with code 127 or 126."""
         self._clearing = False
         self._zygote = self._zygote or self._start_zygote()
+        self.logs.release()
         for plan in plans:
+            log = self.logs.of(plan.log)
             try:
                 if self._zygote is not None:
                     self._add(_Rank(plan))
-                    self._zygote.fork(plan.rank, plan.environment, str(plan.log), sorted(plan.cpus))
+                    self._zygote.fork(plan.rank, plan.environment, log.fileno(), sorted(plan.cpus))
                 else:
-                    self._spawn(plan)
+                    self._spawn(plan, log)
             except OSError as error:
                 self._ranks.pop(plan.rank, None)
                 code = NOT_STARTED if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-                record_start_failure(plan, f"cannot start `{plan.argv[0]}`: {error.strerror}")
+                record_start_failure(plan, log, f"cannot start `{plan.argv[0]}`: {error.strerror}")
                 self.on_exit(Exit(plan.rank, code, time.monotonic()))
 
-    def _spawn(self, plan: RankPlan) -> None:
-        with open_log(plan.log) as log:
-            process = subprocess.Popen(
-                plan.argv,
-                env=dict(plan.environment),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                process_group=0,
-                preexec_fn=die_with_parent(
-                    os.getpid(), cpus=plan.cpus, ignored_signal=job_signals.step_warning_signal(os.environ)
-                ),
-            )
+    def _spawn(self, plan: RankPlan, log: RankLog) -> None:
+        process = subprocess.Popen(
+            plan.argv,
+            env=dict(plan.environment),
+            stdin=subprocess.DEVNULL,
+            stdout=log.fileno(),
+            stderr=subprocess.STDOUT,
+            process_group=0,
+            preexec_fn=die_with_parent(
+                os.getpid(), cpus=plan.cpus, ignored_signal=job_signals.step_warning_signal(os.environ)
+            ),
+        )
         rank = self._add(_Rank(plan, process))
         asyncio.get_running_loop().add_reader(rank, self._on_task_exit, rank, process)
 
@@ -382,7 +389,9 @@ class Ranks:
         for rank in [rank for rank in self._ranks.values() if rank.process is None]:
             if rank.handle is None:
                 if error:
-                    record_start_failure(rank.plan, f"the container failed to start: {error}")
+                    record_start_failure(
+                        rank.plan, self.logs.of(rank.plan.log), f"the container failed to start: {error}"
+                    )
                 self._remove(rank, NOT_STARTED if error else -signal.SIGKILL, time.monotonic())
                 continue
             with contextlib.suppress(ProcessLookupError):
@@ -394,6 +403,7 @@ class Ranks:
         self._remove(rank, -signal.SIGKILL, time.monotonic())
 
     def close(self) -> None:
+        self.logs.release()
         if self._learned is not None:
             self._learned.close()
         if self._zygote is not None:

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import re
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
+from slurm_ft.agent.rank_logs import RankLog
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.util.files import read_log
-from slurm_ft.util.processes import open_log
 
 PYSPY_TIMEOUT = 3.0
 """Seconds for py-spy to dump all ranks of a node, in parallel."""
@@ -29,13 +29,6 @@ class Place(NamedTuple):
 
     code: str = ""
     waits: bool = False
-
-
-def announce(logs: Iterable[Path]) -> None:
-    """Marks the start of the dumps, to tell them from the program's own output."""
-    for path in logs:
-        with contextlib.suppress(OSError), open_log(path) as log:
-            log.write(f"{STACKS_FOLLOW}\n".encode())
 
 
 def read_places(logs: Mapping[int, Path]) -> dict[int, Place]:
@@ -58,8 +51,8 @@ def place_in(dump: str) -> Place:
     return Place(code, waits=WAITING.search(caller) is not None)
 
 
-async def dump_stacks(ranks: Mapping[int, Path], program: str | None = None) -> None:
-    """Appends the stacks of each process to its log. `ranks` maps PIDs to log files.
+async def dump_stacks(ranks: Mapping[int, RankLog], program: str | None = None) -> None:
+    """Appends the stacks of each process to its log. `ranks` maps PIDs to logs.
 
     Does nothing if py-spy is not installed. py-spy needs ptrace permission, which some systems grant only to root.
     """
@@ -71,14 +64,19 @@ async def dump_stacks(ranks: Mapping[int, Path], program: str | None = None) -> 
             await asyncio.gather(*(_dump(program, pid, log) for pid, log in ranks.items()))
 
 
-async def _dump(program: str, pid: int, path: Path) -> None:
-    with open_log(path) as log:
-        try:
-            process = await asyncio.create_subprocess_exec(
-                program, "dump", "--pid", str(pid), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log
-            )
-        except OSError:
-            return
+async def _dump(program: str, pid: int, log: RankLog) -> None:
+    try:
+        process = await asyncio.create_subprocess_exec(
+            program,
+            "dump",
+            "--pid",
+            str(pid),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=log.fileno(),
+            stderr=log.fileno(),
+        )
+    except OSError:
+        return
     try:
         await process.wait()
     except asyncio.CancelledError:

@@ -106,10 +106,11 @@ class Injector:
         if request.kind == "lighthouse":
             return kill_lighthouse(self._paths.root)
         if request.kind in ("disk-full", "slow-fs"):
-            duration = FAULTS[request.kind].lasts or 0.0
-            self._log.set_write_hook(
-                _write_fault(request.kind, duration if request.seconds is None else request.seconds)
-            )
+            default = FAULTS[request.kind].lasts or 0.0
+            seconds = default if request.seconds is None else request.seconds
+            self._log.set_write_hook(_write_fault(request.kind, seconds))
+            for replica in self._state().replicas if request.kind == "slow-fs" else ():
+                self._peers.send_to_replica(replica, {"type": "stall_logs", "seconds": seconds})
             return ""
         return f"the kind `{request.kind}` is unknown"
 

@@ -91,7 +91,7 @@ class ReplicaProgress:
     optimizer_moves: int = 0
     """How many times a count in `optimizer_steps` has increased."""
     idle_nodes: set[int] = field(default_factory=set)
-    """The nodes whose ranks are workers of a mesh, and outside of `as_rank`. They come from heartbeats too."""
+    """The nodes whose ranks have succeeded, or are workers of a mesh outside of `as_rank`. From heartbeats too."""
 
     @property
     def reports(self) -> bool:
@@ -197,7 +197,7 @@ class RunProgress:
         if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
             return decided
         if self.is_between_trainings(replica) and not replica.unreachable:
-            return "its processes are outside of as_rank(): not watched for hangs"
+            return "its processes have finished, or are outside of as_rank(): not watched for hangs"
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"
         if replica.state is State.RUNNING and not state.uses_torchft:

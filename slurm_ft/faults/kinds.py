@@ -53,7 +53,7 @@ FAULTS = {
         Fault("controller", _RUN, "send SIGKILL to the controller"),
         Fault("lighthouse", _RUN, "send SIGKILL to the Lighthouse"),
         Fault("disk-full", _RUN, "fail writes to the event log, like a full disk", 10.0),
-        Fault("slow-fs", _RUN, "block writes to the event log, like a hung file system", 10.0),
+        Fault("slow-fs", _RUN, "block writes of events and rank logs, like a hung file system", 10.0),
     )
 }
 

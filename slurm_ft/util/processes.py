@@ -52,9 +52,12 @@ def find_host_pid(parent: int, pid: int, proc: Path = procfs.ROOT) -> int:
     return 0
 
 
+MAX_DESCRIPTORS = 253
+"""Linux passes no more in one packet."""
 FILES_PER_AGENT = 4
 BASE_FILES = 256
-"""File descriptors needed for each agent (its connection, its job step's process, a log), and for everything else."""
+"""File descriptors needed for each agent (its connection, its job step's process, a log), and for everything else.
+An agent needs as many for each rank."""
 
 
 def raise_open_file_limit(agents: int) -> None:

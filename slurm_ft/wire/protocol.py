@@ -416,7 +416,7 @@ class RankActivity(_Message):
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
-    between_trainings: NotRequired[bool]  # they are workers of a mesh, and outside of `as_rank`
+    between_trainings: NotRequired[bool]  # they have succeeded, or are workers of a mesh outside of `as_rank`
 
 
 class Heartbeat(RankActivity):
@@ -614,6 +614,13 @@ class Inject(FaultRequest):
     type: Literal["inject"]
 
 
+class StallLogs(_Message):
+    """The agents' part of the fault `slow-fs`."""
+
+    type: Literal["stall_logs"]
+    seconds: float
+
+
 class Abort(_Message):
     """Aborts collectives with a failed replica. `member` is its torchft replica ID, and `quorum_id` limits the command
     to that quorum."""
@@ -716,6 +723,7 @@ Command = (
     | Clear
     | Shutdown
     | Inject
+    | StallLogs
     | Abort
     | Save
     | PeriodicSave
@@ -827,14 +835,14 @@ class LaunchRequest(TypedDict):
 
 class LaunchedRank(TypedDict):
     rank: int
-    log: str
     cpus: list[int]  # empty to inherit the launcher's
     identity: dict[str, str]
     defaults: dict[str, tuple[str, str]]  # variables to set to the second value if they still have the first
 
 
 class LaunchReply(TypedDict):
-    log: str  # the task's
+    """Comes with the pipes to the logs of the task and of each rank. Empty packets before it may carry some of them."""
+
     ranks: list[LaunchedRank]
 
 

@@ -50,7 +50,9 @@ def run_ranks(folder, personality, source, steps=None):
         try:
             for n, log in enumerate(logs):
                 ranks.start([RankPlan(n, n, command, environ | {"RANK": str(n), "LOCAL_RANK": str(n)}, log, cpus)])
-                assert (await exits.get()).code == 0, log.read_text()
+                rank_exit = await exits.get()
+                await ranks.logs.flush()
+                assert rank_exit.code == 0, log.read_text()
         finally:
             ranks.close()
 

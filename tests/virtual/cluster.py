@@ -94,6 +94,8 @@ class Cluster:
         child.blocked = set(parent.blocked) if child.role == "controller" else set()
         if hasattr(stdout, "fileno"):
             child.log = os.readlink(f"/proc/self/fd/{stdout.fileno()}")
+        elif isinstance(stdout, Path):  # see edges.DirectLog
+            child.log = str(stdout)
         if preexec_fn:
             parent.on_exit.append(partial(child.signal, preexec_fn))
         return child

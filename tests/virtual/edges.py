@@ -30,7 +30,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, rank_socket, stacks, startup, unattached
+from slurm_ft.agent import leftovers, network, rank_logs, rank_socket, stacks, startup, unattached
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.keeper import client as keeper_client
@@ -120,6 +120,30 @@ def _standard_library(net: Network, popen: Callable[..., Process]) -> Attributes
     ]
 
 
+class DirectLog:
+    """A rank's log without the pipe and its threads. Virtual ranks append to the file themselves."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.closed = SimpleNamespace(done=lambda: True)
+
+    def fileno(self) -> Path:
+        return self.path
+
+    def add(self, line: str) -> None:
+        with processes.open_log(self.path) as log:
+            log.write(f"{line}\n".encode())
+
+    async def flush(self) -> None:
+        pass
+
+    def release(self) -> None:
+        pass
+
+    def stall(self, seconds: float) -> None:
+        pass
+
+
 def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
     """Returns the functions and classes that use ZeroMQ, sockets, /proc or devices, each with its replacement."""
 
@@ -152,6 +176,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (startup.sample, lambda roots: startup.Sample(net.kernel.now, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
+        (rank_logs.RankLog, DirectLog),
         (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),
         (unattached.unattached_processes, lambda root, connected: []),
         (gpus.all_gpus, list),

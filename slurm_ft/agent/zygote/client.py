@@ -56,9 +56,9 @@ class ZygoteClient:
         self._on_exit = on_exit
         self._on_gone = on_gone
         self._socket: socket.socket | None = None
-        self._queued: list[bytes] = []  # requests queued while the container starts
+        self._queued: list[tuple[bytes, list[int]]] = []  # requests and their descriptors, while the container starts
         if spec.modules:
-            self._queued.append(json.dumps(list(spec.modules)).encode())
+            self._queued.append((json.dumps(list(spec.modules)).encode(), []))
         self.error = ""
         self._process: subprocess.Popen[bytes] | ContainerProcess
         if spec.container is None:
@@ -97,8 +97,8 @@ class ZygoteClient:
         connection.setblocking(False)
         asyncio.get_running_loop().add_reader(connection, self._read)
         with contextlib.suppress(ConnectionError):  # _read reports a zygote that has already died
-            for request in self._queued:
-                connection.send(request)
+            for packet, descriptors in self._queued:
+                socket.send_fds(connection, [packet], descriptors)
         self._queued.clear()
 
     def _on_start_failed(self, error: str) -> None:
@@ -106,17 +106,19 @@ class ZygoteClient:
         self.close()
         self._on_gone()
 
-    def fork(self, rank: int, environment: Mapping[str, str], log: str, cpus: Sequence[int]) -> None:
+    def fork(self, rank: int, environment: Mapping[str, str], log: int | str, cpus: Sequence[int]) -> None:
         """Requests a new rank, sending only the variables that differ from the zygote's.
 
+        `log` is a descriptor that stays open until the rank has been forked, or the path of a file for it to open.
         Raises OSError if the zygote has died.
         """
         changed = {name: value for name, value in environment.items() if self._environment.get(name) != value}
         request = json.dumps({"rank": rank, "environment": changed, "log": log, "cpus": list(cpus)}).encode()
+        descriptors = [log] if isinstance(log, int) else []
         if self._socket is None:
-            self._queued.append(request)
+            self._queued.append((request, descriptors))
         else:
-            self._socket.send(request)
+            socket.send_fds(self._socket, [request], descriptors)
 
     def kill(self) -> None:
         """Kills the zygote, which also kills its ranks and cancels pending fork requests."""

@@ -78,19 +78,26 @@ class _Zygote:
     def serve(self) -> dict[str, Any] | None:
         """Serves fork requests. Returns the request in each forked child, and None in the zygote when the agent
         exits."""
+        poller = select.poll()  # select() fails on a descriptor above 1023
+        poller.register(self._agent, select.POLLIN)
+        poller.register(self._wakeup_reader, select.POLLIN)
         while True:
-            ready, _, _ = select.select([self._agent, self._wakeup_reader], [], [])
-            if self._wakeup_reader in ready:
+            ready = dict(poller.poll())
+            if self._wakeup_reader.fileno() in ready:
                 with contextlib.suppress(BlockingIOError):
                     self._wakeup_reader.recv(4096)
                 self._reap()
-            if self._agent in ready:
-                packet = self._agent.recv(PACKET_BYTES)
+            if self._agent.fileno() in ready:
+                packet, descriptors, _, _ = socket.recv_fds(self._agent, PACKET_BYTES, 1)
                 if not packet:
                     return None
                 request = json.loads(packet)
+                if descriptors:
+                    request["log"] = descriptors[0]
                 if self._fork(request):
                     return request  # type: ignore[no-any-return]
+                if descriptors:
+                    os.close(descriptors[0])
 
     def _fork(self, request: dict[str, Any]) -> bool:
         """Forks a rank. Returns True in the child and False in the zygote."""
@@ -153,7 +160,7 @@ def _open_log(path: str) -> int:
 def _set_up_rank(request: dict[str, Any]) -> None:
     """Sets the rank's process group, log, CPU affinity and environment."""
     os.setpgid(0, 0)
-    log = _open_log(request["log"])
+    log = request["log"] if isinstance(request["log"], int) else _open_log(request["log"])
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)

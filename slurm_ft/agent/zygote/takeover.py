@@ -70,7 +70,7 @@ class Takeover:
         _say("ready for restarts")
         while True:
             connections = filter(None, self._children.values())
-            ready, _, _ = select.select([self._agent, self._listener, self._wakeup, *connections], [], [])
+            ready = _wait_for_input([self._agent, self._listener, self._wakeup, *connections])
             if self._agent in ready:
                 return None
             self._reap(ready)
@@ -177,6 +177,14 @@ class Takeover:
         os.environ.clear()
         os.environ.update({**theirs, **set_by_imports})
         _show_attempt()
+
+
+def _wait_for_input(sockets: Sequence[socket.socket]) -> list[socket.socket]:
+    poller = select.poll()  # select() fails on a descriptor above 1023
+    for each in sockets:
+        poller.register(each, select.POLLIN)
+    ready = dict(poller.poll())
+    return [each for each in sockets if each.fileno() in ready]
 
 
 def _say(text: str) -> None:

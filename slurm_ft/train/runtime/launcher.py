@@ -30,7 +30,7 @@ from slurm_ft.node.rank_command import (
 from slurm_ft.train.patches import launchers
 from slurm_ft.train.patches.launchers import Launch
 from slurm_ft.train.runtime.attachment import PORT_OFFSET
-from slurm_ft.util.processes import die_with_parent
+from slurm_ft.util.processes import MAX_DESCRIPTORS, die_with_parent
 
 if TYPE_CHECKING:
     from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LaunchReply
@@ -74,13 +74,16 @@ def run(launch: Launch) -> None:
                 "ignored": list(launch.ignored),
             },
         )
-        reply: LaunchReply = _receive(agent)
+        reply, (task_log, *logs) = _receive_reply(agent)
         if cpus := {cpu for rank in reply["ranks"] for cpu in rank["cpus"]}:
             os.sched_setaffinity(0, cpus)  # the command was pinned as if it were the node's first rank
-        redirected = not _is_stdout(reply["log"])
+        # If the user has redirected the launcher's output, that of the ranks goes there too.
+        redirected = not _is_stdout(task_log)
+        os.close(task_log)
         processes = {}
-        for rank in reply["ranks"]:
-            process = processes[rank["rank"]] = _spawn(launch, rank, redirected)
+        for rank, log in zip(reply["ranks"], logs, strict=True):
+            process = processes[rank["rank"]] = _spawn(launch, rank, None if redirected else log)
+            os.close(log)
             _send(agent, {"type": "spawned", "rank": rank["rank"], "pid": process.pid})
         _wait(agent, processes)
         _receive(agent)
@@ -90,22 +93,30 @@ def _send(agent: socket.socket, packet: LauncherPacket) -> None:
     agent.send(json.dumps(packet).encode())
 
 
-def _receive(agent: socket.socket) -> Any:
-    packet = agent.recv(MAX_REPLY_BYTES)
+def _receive(agent: socket.socket) -> tuple[Any, list[int]]:
+    packet, descriptors, _, _ = socket.recv_fds(agent, MAX_REPLY_BYTES, MAX_DESCRIPTORS)
     if not packet:
         sys.exit("slurm-ft: the agent has closed the launcher's connection")
-    return json.loads(packet)
+    return json.loads(packet), descriptors
 
 
-def _is_stdout(path: str) -> bool:
+def _receive_reply(agent: socket.socket) -> tuple[LaunchReply, list[int]]:
+    logs = []
+    while True:
+        reply, descriptors = _receive(agent)
+        logs += descriptors
+        if reply:
+            return reply, logs
+
+
+def _is_stdout(descriptor: int) -> bool:
     try:
-        return os.path.samestat(os.fstat(1), os.stat(path))
+        return os.path.sameopenfile(1, descriptor)
     except OSError:
         return False
 
 
-def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.Popen[bytes]:
-    """Starts a rank. If the user has `redirected` the launcher's output, the rank's output goes there too."""
+def _spawn(launch: Launch, rank: LaunchedRank, log: int | None) -> subprocess.Popen[bytes]:
     environment = without_launcher_hook(os.environ)
     environment.update({name: new for name, (old, new) in rank["defaults"].items() if environment.get(name) == old})
     environment.update(rank["identity"])
@@ -118,15 +129,9 @@ def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.P
         environment = with_launcher_hook(environment)
     elif needs_launcher_hook(worker.argv):  # a console script or a shell, with --no-python
         environment = {**with_launcher_hook(environment), env.ATTACH: rank_identity(environment)}
-    with contextlib.ExitStack() as stack:
-        log = None
-        with contextlib.suppress(OSError):
-            log = None if redirected else stack.enter_context(open(rank["log"], "ab"))
-        prepare = die_with_parent(os.getpid(), cpus=() if worker.prefix else rank["cpus"])
-        argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable, hooks)]
-        return subprocess.Popen(
-            argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare
-        )
+    prepare = die_with_parent(os.getpid(), cpus=() if worker.prefix else rank["cpus"])
+    argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable, hooks)]
+    return subprocess.Popen(argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare)
 
 
 def _wait(agent: socket.socket, processes: dict[int, subprocess.Popen[bytes]]) -> None:

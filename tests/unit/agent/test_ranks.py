@@ -56,6 +56,8 @@ def on_a_host(folder: Path, scenario: Callable[[Host], Awaitable[None]]) -> Host
                 await scenario(host)
             finally:
                 await host.ranks.clear(0.0)
+                host.ranks.close()
+                await host.ranks.logs.flush()
 
     asyncio.run(main())
     return host

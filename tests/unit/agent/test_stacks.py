@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.stacks import dump_stacks
+from slurm_ft.agent import stacks
+from slurm_ft.agent.rank_logs import RankLogs
+
+
+async def dump_stacks(paths, program):
+    logs = RankLogs()
+    await stacks.dump_stacks({pid: logs.of(path) for pid, path in paths.items()}, program)
+    logs.release()
+    await logs.flush()
 
 
 def fake_pyspy(folder: Path, script: str) -> str:

@@ -1,6 +1,7 @@
 """A program that a zygote has taken over behaves like the process that stands in for it. Without torch."""
 
 import asyncio
+import fcntl
 import json
 import os
 import signal
@@ -18,6 +19,7 @@ from slurm_ft.agent.zygote.client import zygote_argv
 from slurm_ft.agent.zygote.learned import zygote_environment
 from slurm_ft.train.preload.traces import Trace
 from slurm_ft.util import procfs
+from slurm_ft.util.processes import raise_open_file_limit
 from tests.processes import lives
 from tests.waiting import wait_until
 
@@ -52,6 +54,9 @@ def start(tmp_path_factory):
         return subprocess.Popen([sys.executable, "-c", STAND_IN, address, code], **options)
 
     agent, far_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    raise_open_file_limit(500)
+    with far_end:  # an agent with many ranks has descriptors that select() cannot take
+        far_end = socket.socket(fileno=fcntl.fcntl(far_end, fcntl.F_DUPFD_CLOEXEC, 1024))
     with far_end, open("/dev/full", "w") as log:  # the zygote must work without its log
         argv = zygote_argv(trace.command, far_end.fileno())
         environment = zygote_environment(node, trace)

@@ -43,6 +43,7 @@ class Host:
 
     async def wait_exits(self, count: int = 1) -> list[Exit]:
         await until(lambda: len(self.exits) >= count, what=f"{count} ranks have ended; logs: {self.log()}")
+        await self.ranks.logs.flush()
         return self.exits
 
     def zygote(self) -> int:
@@ -61,6 +62,7 @@ def run_scenario(
         finally:
             await host.ranks.clear(0.1)
             host.ranks.close()
+            await host.ranks.logs.flush()
         return host
 
     return asyncio.run(main())

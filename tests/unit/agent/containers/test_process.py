@@ -60,6 +60,7 @@ class Host:
 
     async def wait_exits(self, count: int = 1) -> list[int]:
         await until(lambda: len(self.exits) >= count, what=f"{count} ranks have ended; log: {self.log()}")
+        await self.ranks.logs.flush()
         return [end.code for end in self.exits]
 
 
@@ -71,6 +72,7 @@ def run_scenario(host: Callable[[], Host], scenario: Callable[[Host], Coroutine[
         finally:
             await node.ranks.clear(0.1)
             node.ranks.close()
+            await node.ranks.logs.flush()
         return node
 
     return asyncio.run(main())

@@ -7,6 +7,7 @@ import html
 import io
 import os
 import time
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,7 +24,8 @@ from slurm_ft.observe.jobs import JobWatch, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import RunStatus
-from slurm_ft.observe.summary import exit_summary
+from slurm_ft.observe.summary import exit_summary, lost_events_warning
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
 from slurm_ft.util.files import read_json
@@ -84,9 +86,7 @@ class Run:
             return self.status().ended
         if (start := liveness.session_start(self.paths, self._since)) is None:
             return None
-        watch = liveness.ExitWatch(self.paths, start)
-        watch.poll()
-        return watch.code
+        return outcome.exit_code(self.paths, start)
 
     def status(self) -> RunStatus:
         """Reads the current status. This usually reads one small file, so it is cheap enough to poll.
@@ -152,6 +152,8 @@ class Run:
             kind = next((kind for kind in kinds if kind.exit_code == code), errors.RunFailed)
             message = "\n".join(exit_summary(self.paths, code)) or f"run ended with exit code {code}"
             raise kind(message, f"see `slurm-ft report {self.paths.root}`")
+        if warning := lost_events_warning(self.paths, ledger_of(self.paths), code):
+            warnings.warn(warning, RuntimeWarning, stacklevel=2)
         return self.report()
 
     def logs(self, replica: int = 0, rank: int = 0, attempt: int | None = None, lines: int | None = None) -> str:

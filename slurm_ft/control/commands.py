@@ -31,6 +31,7 @@ from slurm_ft.observe.jobs import array_id_of, job_of, other_jobs, possible_jobs
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.observe.watch import RunWatch
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.event_log import Follower
 from slurm_ft.run_folder.lease import held_by_process
 from slurm_ft.run_folder.paths import RunPaths
@@ -216,8 +217,10 @@ def await_end(
     while True:
         last = gone()
         watch.poll()
-        if watch.ended is not None or last:
+        if watch.ended is not None:
             return watch.ended
+        if last:
+            return outcome.exit_code(paths)
         if watch.ledger.training.held_state and not is_held:
             is_held = True
             on_held(watch.ledger.training.held_state)

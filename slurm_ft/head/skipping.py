@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from slurm_ft import env
-from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_DONE, SlurmFTError
 from slurm_ft.head.requeue import FINISHED, is_requeued, summarize_last_session
 from slurm_ft.launch.base import Session
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
@@ -29,10 +29,7 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
     other_task = _other_task(paths, environ)
     if not (is_later_link or other_task or is_requeued(environ)):
         return None
-    code = None
-    for event in read(paths.events):
-        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-            code = event.data.get("code")  # None after a new start
+    code = outcome.exit_code(paths)
     if not isinstance(code, int):
         return None
     if other_task and code == EXIT_DONE:

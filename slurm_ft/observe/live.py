@@ -30,6 +30,7 @@ from slurm_ft.observe.status import (
     table,
     with_newest,
 )
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.event_log import Follower, read_before
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -71,8 +72,10 @@ def follow(
         # Check before reading, so that no final event is missed.
         last = until is not None and until()
         view.show(source.poll())
-        if view.ended is not None or last:
+        if view.ended is not None:
             return view.ended
+        if last:
+            return outcome.exit_code(paths, since)
         wait(POLL_SECONDS)
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Callable
 
 from slurm_ft.core import events
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus
-from slurm_ft.run_folder import event_log, lease
+from slurm_ft.run_folder import event_log, lease, outcome
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.coherence import refreshed
@@ -19,20 +18,12 @@ FAILOVER_SECONDS = 40.0
 the election among the agents and the new head's startup."""
 
 
-FULL_BYTES = 64 << 10
-"""With less free space than this, a file system counts as full: an event or `state.json` may not fit."""
-
-
 def stale_warning(paths: RunPaths, status: RunStatus, now: float, alive: bool | None) -> str:
     """Returns a warning if the run is alive but its status is out of date, otherwise ""."""
     age = status.age(now)
     if status.ended is not None or not alive or age is None or age <= STALE_SECONDS:
         return ""
-    try:
-        space = os.statvfs(paths.root)
-        full = space.f_bavail * space.f_frsize < FULL_BYTES or (space.f_files > 0 and space.f_favail == 0)
-    except OSError:
-        full = False
+    full = outcome.is_full(paths)
     hint = (
         "the file system of the run folder is full" if full else "check that the head node can write to the run folder"
     )

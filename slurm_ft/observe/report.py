@@ -166,7 +166,7 @@ def of_run(paths: RunPaths, queries_slurm: bool = False) -> Report:
 def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int, queries_slurm: bool = False) -> Report:
     """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
-    status = runs.with_name(computed.status, paths)
+    status = runs.with_unlogged_end(runs.with_name(computed.status, paths), paths)
     if queries_slurm:
         status = with_queue(paths, status, time.time())
         computed = replace(computed, advice=tuple(advise(ledger, computed.goodput, status)))

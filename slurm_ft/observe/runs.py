@@ -23,7 +23,7 @@ from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import STALE_SECONDS, RunStatus, describe_queue, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
-from slurm_ft.run_folder import job_record
+from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable, cluster_of
 from slurm_ft.util.files import read_json
@@ -205,8 +205,16 @@ def read(paths: RunPaths, now: float) -> RunReading:
         if not os.path.isfile(paths.events):
             return RunReading(with_name(RunStatus(t=None), paths), (error.message,) if paths.state.exists() else ())
         warnings = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
-        return RunReading(_from_events(ledger_of(paths), paths, now), warnings)
-    return RunReading(with_srun_reasons(_with_reasons(_refresh_from_log(status, paths, now), paths, now), paths))
+        return RunReading(with_unlogged_end(_from_events(ledger_of(paths), paths, now), paths), warnings)
+    status = with_unlogged_end(_refresh_from_log(status, paths, now), paths)
+    return RunReading(with_srun_reasons(_with_reasons(status, paths, now), paths))
+
+
+def with_unlogged_end(status: RunStatus, paths: RunPaths) -> RunStatus:
+    """Adds the exit code of a run that could write it to neither `state.json` nor the event log."""
+    if status.ended is not None:
+        return status
+    return replace(status, ended=outcome.unlogged_exit_code(paths, status.job_id))
 
 
 def _with_reasons(status: RunStatus, paths: RunPaths, now: float) -> RunStatus:

@@ -7,13 +7,24 @@ from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import results, story
 from slurm_ft.observe.event_text import describe_end
-from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.skipped import data_lines
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
 
 ARGUMENTS_HINT = "correct --resume-args, and submit again with --run-dir. To put them first, end them with `{args}`"
 MAX_REPLICAS = 3
 LOG_LINES = 12
+
+
+def lost_events_warning(paths: RunPaths, ledger: Ledger, code: int) -> str:
+    """Returns a warning if the run has ended with `code`, but could not log that, otherwise ""."""
+    job_id = str(ledger.run_info.get("job_id", ""))
+    if ledger.state.ended is not None or outcome.unlogged_exit_code(paths, job_id) != code:
+        return ""
+    end = f"ended with exit code {code}" if code else "finished"
+    problem = "is full" if outcome.is_full(paths) else "could not be written"
+    return f"the run has {end}, but its last events and output are lost, because the run folder {paths.root} {problem}"
 
 
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
@@ -24,8 +35,12 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     if not code and not paths.events.exists():
         return []
     ledger = ledger_of(paths)
+    warning = lost_events_warning(paths, ledger, code)
     if not code:
-        return data_lines(ledger) + results.lines(ledger.checkpoints.results())
+        lines = data_lines(ledger) + results.lines(ledger.checkpoints.results())
+        return [*lines, f"warning: {warning}"] if warning else lines
+    if warning:
+        return [warning]
     if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
         try:
             tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]

@@ -19,6 +19,7 @@ from slurm_ft.errors import EXIT_DONE, RunFolderError, TryAgain
 from slurm_ft.head.requeue import FINISHED
 from slurm_ft.launch.base import Session
 from slurm_ft.observe.ledger import Ledger, ledger_of
+from slurm_ft.run_folder import outcome
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.stages import OWN_FOLDERS, ambiguity, stable_words
@@ -43,7 +44,9 @@ class _Run:
 
     @property
     def code(self) -> int | None:
-        return self._ledger.state.ended
+        logged = self._ledger.state.ended
+        job_id = str(self._ledger.run_info.get("job_id", ""))
+        return outcome.unlogged_exit_code(self.paths, job_id) if logged is None else logged
 
     @property
     def is_of_job(self) -> bool:

@@ -26,6 +26,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
+from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.io_thread import IOThread
 
 INDUCTOR = "TORCHINDUCTOR_CACHE_DIR"
@@ -113,7 +114,7 @@ class CompileCache:
         """Extracts the missing files, each atomically and after verifying its checksum."""
         if not self._archive.exists():
             return
-        with zipfile.ZipFile(self._archive) as archive:
+        with open(self._archive, "rb", opener=open_shared) as file, zipfile.ZipFile(file) as archive:
             for entry in archive.infolist():
                 target = Path(os.path.normpath(self.folder / entry.filename))
                 if target.is_relative_to(self.folder) and not target.exists():

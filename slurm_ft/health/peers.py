@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from slurm_ft.health import fabric
+from slurm_ft.util.coherence import read_shared, refreshed
 
 VISIBILITY_TIMEOUT = 10.0
 """Seconds for a new file to become visible on other nodes. NFS caches directories for 3 s or more."""
@@ -85,9 +86,9 @@ def wait_for_endpoints(
     endpoints: dict[str, dict[str, object]] = {}
     while len(endpoints) < len(hosts):
         with contextlib.suppress(OSError):
-            for path in folder.iterdir():  # listing refreshes the NFS cache
+            for path in refreshed(folder).iterdir():
                 if path.name in hosts and path.name not in endpoints:
-                    endpoints[path.name] = json.loads(path.read_text(encoding="utf-8"))
+                    endpoints[path.name] = json.loads(read_shared(path))
         if len(endpoints) == len(hosts) or time.monotonic() > deadline:
             break
         time.sleep(0.05)

@@ -16,7 +16,7 @@ from pathlib import Path
 from slurm_ft.observe import logs
 from slurm_ft.observe.omissions import Omissions
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util.coherence import current_stat
+from slurm_ft.util.coherence import current_stat, open_shared
 
 MAX_LINE_BYTES = 1 << 14
 BAR_INTERVAL = 30.0
@@ -56,7 +56,7 @@ class _Lines:
 
     def poll(self, last: bool) -> Iterator[bytes]:
         """Yields the new lines. With `last`, also an unterminated one."""
-        with contextlib.suppress(OSError), open(self._path, "rb") as file:
+        with contextlib.suppress(OSError), open(self._path, "rb", opener=open_shared) as file:
             file.seek(self._position)
             while part := file.readline(logs.BLOCK):
                 self._position += len(part)

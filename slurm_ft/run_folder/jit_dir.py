@@ -14,6 +14,7 @@ from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder import jit_files, lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import private
+from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.storage import retry
 
 
@@ -51,7 +52,7 @@ def _places(directory: Path) -> list[Path]:
     places = [folder for folder in directory.glob("*/*") if folder.is_dir()]
     for notes in directory.glob(f"*/*/{jit_files.TRAINING_NOTES}"):
         with contextlib.suppress(OSError, ValueError):
-            places += map(Path, json.loads(notes.read_bytes()).get("spare_places", ()))
+            places += map(Path, json.loads(read_shared(notes)).get("spare_places", ()))
     return places
 
 

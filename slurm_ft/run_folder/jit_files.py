@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft.util import durable, private
-from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
@@ -150,7 +150,7 @@ def read_manifests(places: Iterable[Path]) -> dict[str, Manifest]:
         for file in (*place.glob(f"step-*/{COMPLETE}"), *place.glob(f"step-*/{MANIFEST}")):
             # Other errors propagate, because training would start over.
             with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-                fields = json.loads(retry(file.read_bytes))
+                fields = json.loads(retry(read_shared, file))
                 manifests[file.parent.name] = Manifest.from_json({**fields, "name": file.parent.name})
     return manifests
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from slurm_ft.errors import UsageError
 from slurm_ft.util import procfs
-from slurm_ft.util.coherence import clock_offset, current_stat, refreshed
+from slurm_ft.util.coherence import clock_offset, current_stat, read_shared, refreshed
 
 RENEW = 1.0
 """Seconds between renewals."""
@@ -107,7 +107,7 @@ def read(folder: Path, epoch: int) -> Claim:
     """Returns an epoch's claim, which is empty if the claimant died before writing it. Raises OSError."""
     field_names = {field.name for field in dataclasses.fields(Claim)}
     try:
-        value = json.loads((folder / str(epoch)).read_bytes())
+        value = json.loads(read_shared(folder / str(epoch)))
         return Claim(**{name: item for name, item in value.items() if name in field_names})
     except (ValueError, TypeError, AttributeError):
         return Claim(epoch)

@@ -4,8 +4,9 @@
 2. Opening a file fetches its current attributes. `stat` may return those of a minute ago, unlike `current_stat`.
 3. A node remembers a name, or its absence, for up to a minute, unless it opens the directory. See `refreshed`.
 4. The server's clock sets a file's times. Compare them with each other, or correct them by `clock_offset`.
-5. With NFSv4, a node that opens a file may get a delegation for it. If that node dies, nobody can change, replace or
-   delete the file for 90 s. A successor writes a new file, or has called `reserve_for_writing` in time.
+5. With NFSv4, a node that opens a file for reading may get a delegation for it. If that node dies, nobody can change,
+   replace or delete the file for 90 s. So a file that can change is read with `read_shared` or `open_shared`. That
+   needs NFS 4.1. With 4.0, a successor has to write a new file, or to have called `reserve_for_writing` in time.
 
 By Lustre's manual, its caches are coherent, so rules 2 and 3 are merely cautious there. It differs in two ways that
 nothing here makes up for: the writer's clock sets a file's times, and a dead node's locks block others until the
@@ -17,6 +18,7 @@ storage.py handles errors, and durable.py the loss of a writer. Standard library
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import time
 from pathlib import Path
@@ -49,6 +51,27 @@ def refresh_directory(directory: AnyPath) -> None:
     os.scandir(refreshed(directory)).close()  # a rank's hooks would take os.open for a read by the program
 
 
+def open_shared(path: str | os.PathLike[str], flags: int) -> int:
+    """Like `os.open`, for reading without a delegation. It can be the `opener` of `open`.
+
+    Linux's NFS client declines the delegation if a file is opened with O_DIRECT. The reads do not need that flag.
+    """
+    with contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
+        descriptor = os.open(path, flags | os.O_DIRECT)
+        on_error.callback(os.close, descriptor)
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+        os.pread(descriptor, 1, 0)  # a FUSE file system may have passed the flag on, and then refuses unaligned reads
+        on_error.pop_all()
+        return descriptor
+    return os.open(path, flags)
+
+
+def read_shared(path: str | Path) -> bytes:
+    """Returns the current content of a file that another node may write. Raises OSError."""
+    with open(refreshed(os.fspath(path)), "rb", opener=open_shared) as file:
+        return file.read()
+
+
 def reserve_for_writing(path: Path) -> None:
     """Keeps an existing file open for writing until this process exits, so that no other node gets a delegation."""
     with contextlib.suppress(OSError):  # the cost is only a slower takeover
@@ -57,7 +80,7 @@ def reserve_for_writing(path: Path) -> None:
 
 def current_stat(path: str | Path) -> os.stat_result:
     """Like `os.stat`, but asks the server. Needs permission to read. Raises OSError."""
-    descriptor = os.open(refreshed(os.fspath(path)), os.O_RDONLY | os.O_NONBLOCK)
+    descriptor = open_shared(refreshed(os.fspath(path)), os.O_RDONLY | os.O_NONBLOCK)
     try:
         return os.fstat(descriptor)
     finally:

@@ -14,6 +14,8 @@ import stat
 from collections import deque
 from collections.abc import Iterator
 
+from slurm_ft.util.coherence import open_shared
+
 MAX_ENTRIES = 20_000
 """The most entries of a folder's tree that are flushed. A user's path may also contain a data set."""
 OUT_OF_REACH = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE, errno.ELOOP, errno.EACCES, errno.EPERM})
@@ -31,7 +33,7 @@ def flush(path: str | os.PathLike[str]) -> None:
         mode = os.stat(path).st_mode
         if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # opening a pipe would block
             return
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = open_shared(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         if error.errno in OUT_OF_REACH:
             return

@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.util import durable
-from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.coherence import open_shared, read_shared, refreshed
 from slurm_ft.util.storage import is_transient
 
 
@@ -48,7 +48,7 @@ def write_json(
 def read_json(path: Path) -> dict[str, Any]:
     """Returns the object in a JSON file. Raises RunFolderError if the file is missing, unreadable or invalid."""
     try:
-        value = json.loads(refreshed(path).read_text(encoding="utf-8"))
+        value = json.loads(read_shared(path).decode())
     except FileNotFoundError:
         raise RunFolderError(f"there is no `{path}`", "is this the folder of a run? see `slurm-ft list`") from None
     except (OSError, ValueError) as error:
@@ -62,14 +62,14 @@ def read_json(path: Path) -> dict[str, Any]:
 def read_number(path: Path) -> float | None:
     """Returns the number in a file, or None if the file is missing, unreadable or has no number."""
     try:
-        return float(refreshed(path).read_text())
+        return float(read_shared(path))
     except (OSError, ValueError):
         return None
 
 
 def read_log(path: Path, start: int) -> str:
     """Returns a log from byte `start` on, or '' if it is unreadable. A negative `start` counts from the end."""
-    with contextlib.suppress(OSError), open(refreshed(path), "rb") as file:
+    with contextlib.suppress(OSError), open(refreshed(path), "rb", opener=open_shared) as file:
         file.seek(start if start >= 0 else max(0, os.fstat(file.fileno()).st_size + start))
         return file.read().decode(errors="replace")
     return ""

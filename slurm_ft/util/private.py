@@ -15,6 +15,7 @@ import stat
 import tempfile
 from pathlib import Path
 
+from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.files import write_atomic
 
 FILE_MODE = 0o600
@@ -52,7 +53,7 @@ def forbid_foreign_writes(path: Path) -> None:
 def open_checked(path: Path) -> io.BufferedReader:
     """Opens a file for reading. Raises NotPrivate if another user could have written it."""
     with contextlib.ExitStack() as on_error:
-        file = on_error.enter_context(open(path, "rb"))
+        file = on_error.enter_context(open(path, "rb", opener=open_shared))
         _check(path, os.fstat(file.fileno()))
         on_error.pop_all()
         return file

@@ -6,6 +6,7 @@ It has these behaviours of Linux's client and server, which slurm_ft/util/cohere
 - A node sees a file's cached size and times until it opens the file, or its cache expires.
 - Written data stays on its node until close, fsync, stat or the periodic write-back, and is lost with that node.
 - A file for which a dead node has a delegation cannot be changed until that node's lease has expired.
+  A node declines the delegation by opening the file with O_DIRECT.
 - The server can pause, and has its own clock.
 
 It lacks cached names of replaced or deleted files, ESTALE, cached data, permissions, and locks between nodes. Appends

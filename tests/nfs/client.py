@@ -247,15 +247,15 @@ class Client:
         self._revalidate(file)
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self.server.recall(file, self.name)
-        handle = os.open(file.path, flags & ~os.O_NOFOLLOW)
+        handle = os.open(file.path, flags & ~(os.O_NOFOLLOW | os.O_DIRECT))
         return self._opened(file, handle, flags)
 
     def _opened(self, file, handle, flags):
-        if flags & os.O_ACCMODE == os.O_RDONLY:
-            self.server.offer_delegation(file, self.name)
-        else:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
             self.write_handles.add(handle)
             file.writers[self.name] += 1
+        elif not flags & os.O_DIRECT:
+            self.server.offer_delegation(file, self.name)
         return fuse.open_reply(handle)
 
     def read(self, file, request):

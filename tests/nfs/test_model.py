@@ -137,6 +137,15 @@ def test_no_delegation_is_granted_while_another_node_has_the_file_open_for_writi
     assert not nfs.delegation_waits()
 
 
+def test_no_delegation_is_granted_for_direct_io(mount):
+    nfs, a, b = mount(lease=5)
+    b("write('file', 'old')")
+    assert a("os.read(os.open('file', os.O_RDONLY | os.O_DIRECT), 3).decode()") == "old"
+    nfs.power_off("a")
+    b("write('file', 'new')")
+    assert not nfs.delegation_waits()
+
+
 def test_rename_onto_a_symbolic_link_does_not_follow_it(mount):
     nfs, a, b = mount(lease=5)
     b("write('file', 'old'), os.symlink('file', 'link'), os.symlink('elsewhere', 'new')")

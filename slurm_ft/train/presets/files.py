@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import shutil
+import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Checkpoint, Journal
 from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncated, is_zip
 from slurm_ft.train.runtime.own_saves import is_checkpoint_name
 from slurm_ft.util import kept_files, private
+from slurm_ft.util.coherence import current_stat, open_shared, read_shared
 
 SET_ASIDE = kept_files.HIDDEN_SET_ASIDE
 TEMPORARY = ".incomplete"
@@ -30,13 +32,12 @@ DCP_SHARD = ".distcp"
 
 
 def stamp(path: str) -> list[int] | None:
-    """Returns None if there is no such file. Opening it makes NFS fetch the attributes that another node has set."""
+    """Returns None if there is no such file."""
     try:
-        with open(path, "rb") as file:
-            status = os.fstat(file.fileno())
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        status = current_stat(path)
+    except (FileNotFoundError, NotADirectoryError):
         return None
-    return [status.st_size, status.st_mtime_ns]
+    return None if stat.S_ISDIR(status.st_mode) else [status.st_size, status.st_mtime_ns]
 
 
 def set_aside(path: str) -> str:
@@ -143,7 +144,7 @@ class CheckpointFiles:
     def _read_tracker(self) -> str | None:
         with contextlib.suppress(FileNotFoundError):
             is_link = os.path.islink(self._tracker)
-            return os.readlink(self._tracker) if is_link else Path(self._tracker).read_text(errors="replace")
+            return os.readlink(self._tracker) if is_link else read_shared(self._tracker).decode(errors="replace")
         return None
 
     def _tracker_stamp(self) -> list[int]:
@@ -211,7 +212,7 @@ class CheckpointFiles:
     def sync(self) -> None:
         """Writes the files to disk. Only then does it let go of the older checkpoints."""
         for path in self.kept_files().values():
-            with open(path, "rb") as file:
+            with open(path, "rb", opener=open_shared) as file:
                 os.fsync(file.fileno())
         self.checkpoint.state = SYNCED
         self._journal.write(self.checkpoint)

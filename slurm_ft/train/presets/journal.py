@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.util import private
+from slurm_ft.util.coherence import open_shared, read_shared, refreshed
 from slurm_ft.util.storage import retry
 
 FOLDER = "preset"
@@ -113,6 +114,7 @@ class Journal:
         self.folder = Path(run, FOLDER, replica)
         self.starts: dict[str, Start] = {}
         self.checkpoints: dict[str, Checkpoint] = {}  # in the order in which they were begun
+        self._file = self.folder / "journal"
         self._offset = 0
 
     def refresh(self) -> None:
@@ -123,16 +125,14 @@ class Journal:
                 self._remember(Start(**fields) if "program" in fields else Checkpoint(**fields))
 
     def _read_new_lines(self) -> list[bytes]:
-        with open(self._open(), "rb") as file:
-            file.seek(self._offset)
-            whole, newline, _ = file.read().rpartition(b"\n")
+        try:
+            with open(refreshed(self._file), "rb", opener=open_shared) as file:
+                file.seek(self._offset)
+                whole, newline, _ = file.read().rpartition(b"\n")
+        except FileNotFoundError:
+            return []
         self._offset += len(whole + newline)
         return whole.splitlines()
-
-    def _open(self) -> int:
-        """Readers create the file too, because NFS would remember for a while that it was missing."""
-        private.make_folder(self.folder)
-        return os.open(self.folder / "journal", os.O_RDWR | os.O_APPEND | os.O_CREAT, private.FILE_MODE)
 
     def _remember(self, record: Start | Checkpoint) -> None:
         if isinstance(record, Start):
@@ -142,7 +142,8 @@ class Journal:
 
     def write(self, record: Start | Checkpoint) -> None:
         def append() -> None:
-            with open(self._open(), "wb") as file:
+            private.make_folder(self.folder)
+            with open(os.open(self._file, os.O_WRONLY | os.O_APPEND | os.O_CREAT, private.FILE_MODE), "wb") as file:
                 file.write(f"\n{json.dumps(asdict(record))}\n".encode())  # the first break ends a cut-off line
                 file.flush()
                 os.fsync(file.fileno())
@@ -159,7 +160,7 @@ class Journal:
 
     def files(self, checkpoint: Checkpoint) -> dict[str, list[int]]:
         """Returns the stamp of each file of a complete checkpoint."""
-        stamps: dict[str, Any] = json.loads(retry((self.folder / "files" / f"{checkpoint.id}.json").read_bytes))
+        stamps: dict[str, Any] = json.loads(retry(read_shared, self.folder / "files" / f"{checkpoint.id}.json"))
         return stamps
 
     def write_state(self, checkpoint: Checkpoint, parts: list[dict[str, Any]]) -> None:
@@ -172,7 +173,7 @@ class Journal:
     def state(self, checkpoint: Checkpoint) -> list[dict[str, Any]]:
         """Returns [] if the checkpoint has no fingerprints, such as one of an earlier release."""
         with contextlib.suppress(FileNotFoundError, ValueError):
-            return list(json.loads(retry(self._state_file(checkpoint).read_bytes)))
+            return list(json.loads(retry(read_shared, self._state_file(checkpoint))))
         return []
 
     def _state_file(self, checkpoint: Checkpoint) -> Path:
@@ -183,8 +184,9 @@ class Journal:
         retry((self.folder / "exits" / f"{start.id}.{rank}").touch)
 
     def count_exits(self, start: Start) -> int:
-        return len(list(self.folder.glob(f"exits/{start.id}.*")))
+        return len(list(refreshed(self.folder / "exits").glob(f"{start.id}.*")))
 
     def other_replicas(self) -> list[Journal]:
         run = str(self.folder.parents[1])
-        return [Journal(run, folder.name) for folder in self.folder.parent.iterdir() if folder != self.folder]
+        folders = refreshed(self.folder.parent).glob("*")
+        return [Journal(run, folder.name) for folder in folders if folder != self.folder]

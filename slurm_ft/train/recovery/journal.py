@@ -26,7 +26,7 @@ from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.world.identity import Identity, is_longer
 from slurm_ft.util import private
-from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
@@ -138,7 +138,7 @@ class Entry:
     def read(folder: Path) -> Entry | None:
         """Returns None for a missing or corrupt file. Other errors propagate, because training would start over."""
         try:
-            stored = dict(json.loads(retry(refreshed(folder / TRAINING_NOTES).read_bytes)))
+            stored = dict(json.loads(retry(read_shared, folder / TRAINING_NOTES)))
         except (FileNotFoundError, NotADirectoryError, ValueError):
             return None
         if "format" not in stored:

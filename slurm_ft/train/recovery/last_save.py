@@ -18,7 +18,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress, protection
-from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 
 TORCH_SUFFIXES = (".pt", ".pth", ".safetensors")
@@ -99,7 +99,7 @@ def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
 
 def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
-        saves = json.loads(retry(refreshed(Path(folder, "saved.json")).read_text, "utf-8"))["saves"]
+        saves = json.loads(retry(read_shared, Path(folder, "saved.json")))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")
         return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):

@@ -21,6 +21,7 @@ from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.observer import audit_event
 from slurm_ft.train.runtime import volatile
 from slurm_ft.util import private
+from slurm_ft.util.coherence import read_shared
 
 
 def watch() -> None:
@@ -54,7 +55,7 @@ def claim(settings: Any) -> str:
     folder = Path(os.environ[env.RUN], "secret", "wandb", assigned)
     private.make_folder(folder)
     digest = hashlib.sha256(volatile.mask(repr([sys.argv, settings])).encode(errors="replace")).hexdigest()
-    known = {int(file.name): file.read_text() for file in folder.iterdir() if file.name.isdecimal()}
+    known = {int(file.name): read_shared(file).decode() for file in folder.iterdir() if file.name.isdecimal()}
     earlier = sorted(number for number in known if known[number] == digest or len(known) == 1)
     for number in itertools.chain(earlier, itertools.count(max(known, default=0) + 1)):
         with contextlib.suppress(FileExistsError):

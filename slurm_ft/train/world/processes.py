@@ -19,6 +19,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.train.runtime import volatile
 from slurm_ft.train.world.identity import Identity, Known, digest, recognize
+from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.storage import retry
 
 STORAGE_TIMEOUT = 60.0
@@ -118,13 +119,9 @@ class ProcessLog:
         finally:
             os.close(descriptor)
 
-    def _read_lines(self) -> list[bytes]:
-        with open(self._path, "rb") as file:
-            return file.readlines()
-
     def _read_until_this(self) -> Iterator[Process]:
         processes: dict[str, Process] = {}
-        for line in retry(self._read_lines, timeout=STORAGE_TIMEOUT):
+        for line in retry(read_shared, self._path, timeout=STORAGE_TIMEOUT).splitlines():
             with contextlib.suppress(ValueError, KeyError, TypeError):  # a damaged record
                 record = json.loads(line)
                 if "program" in record:

@@ -10,12 +10,14 @@ import pytest
 
 from slurm_ft.controller.checkpoints.retention import _without_metadata, delete
 from slurm_ft.core.checkpoints import Checkpoint
+from slurm_ft.health.peers import wait_for_endpoints
 from slurm_ft.observe import liveness
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import EventLog, Follower
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
 from slurm_ft.train.adapters.checkpoint_files import is_written, written_step
+from slurm_ft.train.presets.journal import Journal, Start
 from slurm_ft.util import coherence, storage
 from slurm_ft.util.files import read_json, write_json
 from tests.histories import History, write_run
@@ -60,12 +62,22 @@ def test_follower_finds_a_new_event_log(tmp_path, hide):
     assert len(Follower(paths.events).poll()) == len(events)
 
 
+def test_preset_finds_another_nodes_journal(tmp_path, hide):
+    start = Start("1", "train.py", 2)
+    Journal(str(tmp_path), "0").write(start)
+    hide(tmp_path)
+    journal = Journal(str(tmp_path), "0")
+    journal.refresh()
+    assert journal.starts == {start.id: start}
+
+
 @pytest.mark.parametrize(
     ("name", "finds"),
     [
         ("state.json", lambda folder: read_json(folder / "state.json")),
         ("trainer_state.json", written_step),
         ("meta.pt", is_written),
+        ("node1", lambda folder: wait_for_endpoints(folder, ["node1"], 0.0)),
         (".metadata", lambda folder: not _without_metadata([Checkpoint(1, "", 0.0, files=(str(folder),))])),
     ],
 )

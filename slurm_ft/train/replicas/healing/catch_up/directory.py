@@ -16,6 +16,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.files import write_atomic
 
 logger = logging.getLogger(__name__)
@@ -90,7 +91,7 @@ class Directory:
             logger.warning("restarted replicas cannot prefetch this rank's state: %s", error)
 
     def _read_address(self, replica: int, rank: int) -> str:
-        address, _, session = self._file(replica, rank).read_text().partition(" ")
+        address, _, session = read_shared(self._file(replica, rank)).decode().partition(" ")
         if session != self._session:  # that node may now belong to another job
             raise FileNotFoundError(f"replica {replica} has not started in this job")
         return address

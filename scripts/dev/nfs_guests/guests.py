@@ -12,6 +12,7 @@ import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 from nfs_guests import initrd, network
@@ -50,7 +51,7 @@ class GuestCluster:
             self._boot(guest, archive)
             self._cleanup.callback(self.power_off, guest)
         for guest in self._guests:
-            wait_for(f"{guest} to boot", lambda guest=guest: self._has_booted(guest), BOOT_SECONDS)
+            wait_for(f"{guest} to boot", partial(self._has_booted, guest), BOOT_SECONDS)
 
         self._run_as_root(SERVER, f"/guest/start_server {network.SUBNET}.0/24")
         with ThreadPoolExecutor() as pool:

@@ -47,11 +47,13 @@ class Job:
         cluster.run(f"printf %s {shlex.quote(program)} >training.py")
         self.id = cluster.run(f"printf %s {shlex.quote(script)} | sbatch --parsable").strip()
 
-    def trace(self, attempt: int) -> list[Step]:
-        """Returns the steps that ranks on live nodes have finished in an attempt. Each rank's are in order."""
+    def all_steps(self) -> list[Step]:
+        """Returns the steps that ranks on live nodes have finished. Each rank's are in order."""
         texts = [self.cluster.read_local(host, f"{host}.trace") for host in self.live_hosts]
-        steps = [Step(*record) for text in texts for record in _records(text)]
-        return [step for step in steps if step.attempt == attempt]
+        return [Step(*record) for text in texts for record in _records(text)]
+
+    def trace(self, attempt: int) -> list[Step]:
+        return [step for step in self.all_steps() if step.attempt == attempt]
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         return [event for event in _records(self.cluster.read_stored("run/events.jsonl")) if event["event"] == kind]
@@ -88,6 +90,9 @@ class Job:
             return reached if len(reached) == self.ranks else None
 
         return self.wait_for(f"step {number} of attempt {attempt}" if number else f"attempt {attempt}", latest)
+
+    def wait_for_checkpoint(self, step: int) -> None:
+        self.wait_for(f"the checkpoint of step {step}", lambda: self.newest_checkpoint() >= step)
 
     def wait_for_end(self) -> dict[str, Any]:
         """Waits until the run has ended and Slurm has no job left, and returns the last `run_ended` event."""

@@ -52,7 +52,7 @@ def kill_after_checkpoint(cluster: Cluster, verdict: Verdict) -> None:
     for attempt in range(1, KILLS + 1):
         checkpoint = attempt * SAVE_EVERY
         victim = job.wait_for_step(attempt, checkpoint + 1)[1]
-        job.wait_for(f"the checkpoint of step {checkpoint}", lambda step=checkpoint: job.newest_checkpoint() >= step)
+        job.wait_for_checkpoint(checkpoint)
         cluster.run(f"kill -KILL {victim.pid}", victim.host)
         judge_resume(job, verdict, attempt + 1, checkpoint)
     judge_result(job, verdict)
@@ -70,9 +70,12 @@ def lost_head(cluster: Cluster, verdict: Verdict) -> None:
     job.power_off(head)
     powered_off = time.monotonic()
 
-    job.wait_for("a step after the power-off", lambda: any(job.trace(attempt) for attempt in (2, 3, 4)))
+    # The restart of the ranks mostly measures the guests' slow CPUs, so the time until the takeover is noted too.
+    job.wait_for("a new controller", lambda: len(job.events("controller_started")) > 1)
+    verdict.notes.append(f"new controller after {time.monotonic() - powered_off:.1f} s")
+    resumed = job.wait_for("a step after the power-off", lambda: [step for step in job.all_steps() if step.attempt > 1])
     verdict.failover_seconds = time.monotonic() - powered_off
-    judge_resume(job, verdict, 2, SAVE_EVERY)
+    judge_resume(job, verdict, resumed[0].attempt, SAVE_EVERY)
     judge_result(job, verdict)
 
     replacements = [(event["bad"], event["spare"]) for event in job.events("host_replaced")]

@@ -41,7 +41,7 @@ from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.controller.lighthouse.held_back import HeldBack
 from slurm_ft.controller.lighthouse.join_timeout import uses_sync_intervals
-from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.loop import PAUSE_THRESHOLD, Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.preemption import PreemptionCheck
 from slurm_ft.controller.protection import ProtectionTracker
@@ -81,8 +81,8 @@ from slurm_ft.util.storage import retry
 from slurm_ft.wire.channel import AgentServer
 
 TICK = 0.25
-PAUSE_THRESHOLD = 2.0
-"""A gap of this many seconds between ticks means that this process was stopped or blocked."""
+CATCH_UP = 1.0
+"""Seconds for which a controller that was blocked reads the agents' queued messages before it decides again."""
 FINAL_WRITE_TIMEOUT = 5.0
 
 log = logging.getLogger("slurm_ft.controller")
@@ -114,6 +114,7 @@ class Controller:
         self._agent_count = spec.replicas * spec.replica.hosts
         self._is_one_machine = backend_of(spec.cluster).is_one_machine
         self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
+        self._ticked_at = 0.0
 
         self.tasks = Tasks(crash)
         self.files = IOThread("files")
@@ -311,6 +312,7 @@ class Controller:
         self.liveness.head_host = host
         self.tasks.spawn(self.lease.keep_renewed(self.liveness.is_connected, wakeup.set))
         await self.startup.run(hosts, job_id, host, self.server.endpoint)
+        self._ticked_at = decided_at = time.monotonic()
         self.stopper.install_signal_handlers()
         for service in self.services:
             self.tasks.spawn(service())
@@ -323,6 +325,12 @@ class Controller:
             if not self.lease.may_act():
                 await self._detach()
                 return EXIT_DEPOSED
+            may_miss_answers = not self._steady and time.monotonic() - decided_at > PAUSE_THRESHOLD
+            if may_miss_answers:
+                await asyncio.sleep(CATCH_UP)
+                decided_at = time.monotonic()
+                continue
+            decided_at = time.monotonic()
             self.supervisor.act()
             self.survivors.notify()  # after act(), because the restart takes longer and should begin first
             self.state_writer.log_changes()
@@ -342,16 +350,16 @@ class Controller:
 
     async def _run_ticks(self) -> None:
         """Checks all timeouts, and wakes the decision loop, whose own timeouts cause no event."""
-        ticked_at = scanned_at = time.monotonic()
+        scanned_at = time.monotonic()
         while True:
             await asyncio.sleep(TICK)
             self.recorder.report_backlog(self.supervisor.note)
             self.supervisor.flush_phases()
             self.dispatcher.send_acks()
             now = time.monotonic()
-            if now - ticked_at > PAUSE_THRESHOLD:  # the silence was this process's, and not the agents'
+            if now - self._ticked_at > PAUSE_THRESHOLD:  # the silence was this process's, and not the agents'
                 self.failures.reset_timers(now)
-            ticked_at = now
+            self._ticked_at = now
             self.check_timers(now)
             if now - scanned_at >= self.peers.heartbeat_interval / 2:
                 scanned_at = now

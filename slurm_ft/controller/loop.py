@@ -31,6 +31,8 @@ REPLICA_LOCAL = frozenset({
 
 MAX_ROUNDS = 50
 """Limits the decision rounds per wakeup. Only restarts that fail instantly and have no backoff reach it."""
+PAUSE_THRESHOLD = 2.0
+"""A gap of this many seconds between ticks or decisions means that this process was stopped or blocked."""
 
 
 Record = Callable[..., object]
@@ -152,12 +154,13 @@ class Supervisor:
         self.effects.start_ranks(self.state.replicas[replica])
 
     def act(self) -> None:
-        """Performs all actions that are due. After MAX_ROUNDS, the rest waits for the next tick."""
+        """Performs all actions that are due. After MAX_ROUNDS or a blocked action, the rest waits for the next call."""
+        began = self._clock()
         for _ in range(MAX_ROUNDS):
             due, reasons = decide.decide(self._clock(), self.state, self._policy)
             if self.state.ended is None:  # otherwise the last reasons stay, for the final state.json
                 self.reasons = reasons
-            if not self._perform_unless_held(due):
+            if not self._perform_unless_held(due) or self._clock() - began > PAUSE_THRESHOLD:
                 return
 
     def _perform_unless_held(self, due: list[actions.Action]) -> bool:

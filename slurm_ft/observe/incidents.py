@@ -233,6 +233,7 @@ class IncidentTracker:
         self.latest: dict[int, Incident] = {}
         """The incident of each replica's last failure in the latest job."""
         self._open: dict[int, Incident] = {}
+        self._failover: Incident | None = None  # the latest
         self._recent: deque[Vote] = deque(maxlen=MAX_RECENT_VOTES)
         self._uses_torchft = False
         self._injected_at: dict[int, float] = {}
@@ -276,7 +277,7 @@ class IncidentTracker:
         if event.kind is Kind.PROGRESSED or current.state is State.DONE:
             self._recover_inherited(event.replica)
         if current.failure is not None and current.failure is not previous.failure:
-            self._track_failure(event, current, after)
+            self._track_failure(event, current, after, previous.since)
         if current.state in FINAL and previous.state not in FINAL:
             if incident is not None:
                 incident.lacked_nodes = current.is_given_up and current.reason_code is Reason.NODES_LOST
@@ -313,6 +314,7 @@ class IncidentTracker:
             incident.record_stage("detected", t)
             incident.record_stage("head", t + (get_number(data, "up") or 0.0))
             incident.record_stage("controller", event.t)
+            self._failover = incident
             self._open_incident(incident)
         failover = self._open.get(HEAD)
         if failover is None:
@@ -373,8 +375,8 @@ class IncidentTracker:
                 incident.needs_job = False
                 incident.recovered_in = self._job_id
 
-    def _track_failure(self, event: Event, replica: Replica, state: RunState) -> None:
-        """Opens an incident for a new failure, or updates that of a revised one."""
+    def _track_failure(self, event: Event, replica: Replica, state: RunState, since: float) -> None:
+        """Opens an incident for a new failure, or updates that of a revised one. It is not older than `since`."""
         failure = replica.failure
         assert failure is not None
         known = self.latest.get(replica.id)
@@ -386,11 +388,19 @@ class IncidentTracker:
             return
         self._close(replica.id, "failed again", "")
         injected = event.t - self._injected_at.pop(replica.id, -math.inf) < INJECTION_WINDOW
-        incident = Incident(replica.id, replica.attempt, failure.t, "", "", injected=injected)
+        incident = Incident(replica.id, replica.attempt, self._time_of(failure, since), "", "", injected=injected)
         _set_cause(incident, event, replica, state)
         incident.record_stage("detected", event.t)
         self.latest[replica.id] = incident
         self._open_incident(incident)
+
+    def _time_of(self, failure: Failure, since: float) -> float:
+        """A new controller counts an agent's silence from its own start. On the head's node, it began much earlier."""
+        failover = self._failover
+        if failover is None or failure.lost_node != failover.host:
+            return failure.t
+        has_reconnected = failure.t > failover.failed + failover.stages["controller"]
+        return failure.t if has_reconnected else min(failure.t, max(failover.failed, since))
 
     def _withdraw_effects_of_stop(self, t: float) -> None:
         """Slurm's SIGTERM may end job steps and ranks before the head has got its own."""

@@ -7,6 +7,7 @@ import logging
 
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.files import write_json
 
 logger = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ def is_finished(info: RankInfo, steps: int) -> bool:
     if info.run is None or not info.fault_tolerant:
         return False
     try:
-        marker = json.loads((info.titan_folder / "finished.json").read_text(encoding="utf-8"))
+        marker = json.loads(read_shared(info.titan_folder / "finished.json"))
         return bool(marker["steps"] >= steps and marker["session"] == session_id(info.run))
     except (OSError, ValueError, KeyError, TypeError):
         return False

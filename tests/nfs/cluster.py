@@ -6,6 +6,7 @@ from pathlib import Path
 
 from slurm_ft.testing.devcluster import DevCluster
 from tests.nfs.model import Nfs
+from tests.waiting import STARTUP
 
 LOGIN = "login"
 
@@ -52,7 +53,7 @@ class NfsCluster(DevCluster):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=STARTUP,
         )
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout

@@ -5,7 +5,6 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +14,7 @@ from slurm_ft.head import requeue
 from slurm_ft.run_folder.event_log import EventLog, read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
-from slurm_ft.util import storage
+from slurm_ft.util import coherence, storage
 
 EVENTS = [Event(float(number), Kind.NOTE, None, {"text": "x"}) for number in range(4)]
 
@@ -72,18 +71,18 @@ def test_an_unreadable_file_is_not_taken_for_a_missing_one(tmp_path, monkeypatch
     paths.saved.write_text(json.dumps({"saves": [{"step": 7, "path": str(tmp_path), "t": 1.0}]}))
     paths.chain.write_text('{"links": ["1", "2"]}')
     (paths.control / "a.json").write_text('{"id": "a", "kind": "controller"}')
-    fail_once(monkeypatch, Path, "read_text", code)
+    fail_once(monkeypatch, coherence, "open_shared", code)
     fail_once(monkeypatch, os, "stat", code)
     assert last_save(tmp_path).step == 7
-    fail_once(monkeypatch, Path, "read_text", code)
+    fail_once(monkeypatch, coherence, "open_shared", code)
     assert requeue.links(paths) == ("1", "2")
-    fail_once(monkeypatch, Path, "read_text", code)
+    fail_once(monkeypatch, coherence, "open_shared", code)
     assert [len(list(requests.consume_injections(paths, pytest.fail))) for _ in range(2)] == [0, 1]
 
 
 BROKEN_STDOUT = """
 import os, sys
-from slurm_ft.util import storage
+from slurm_ft.util import coherence, storage
 storage.protect_output()
 print("before", flush=True)
 os.dup2(os.open(sys.argv[1], os.O_RDONLY), 1)  # every write fails, as on a stale handle

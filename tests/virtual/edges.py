@@ -34,7 +34,7 @@ from slurm_ft.agent import leftovers, network, rank_logs, rank_socket, stacks, s
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.keeper import client as keeper_client
-from slurm_ft.keeper import copies
+from slurm_ft.keeper import copies, remote
 from slurm_ft.keeper import network as keeper_network
 from slurm_ft.keeper import server as keeper_server
 from slurm_ft.launch import detached, process
@@ -54,7 +54,7 @@ from tests.virtual.network import Client, Network, Server
 from tests.virtual.slurm import Slurm
 from tests.virtual.sockets import Sockets
 
-SOCKET_USERS = (rank_socket, progress, keeper_client, keeper_server, keeper_network, copies, socketserver)
+SOCKET_USERS = (rank_socket, progress, keeper_client, keeper_server, keeper_network, copies, remote, socketserver)
 """The modules that run unchanged on virtual sockets."""
 
 Attributes = list[tuple[object, str, Callable]]

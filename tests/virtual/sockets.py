@@ -226,11 +226,16 @@ class Socket:
 
 
 class Poll:
-    """Checks one socket without waiting."""
+    """Watches one socket."""
 
     def register(self, watched: Socket, events: int) -> None:
         self._watched = watched
         self._events = events
 
-    def poll(self, timeout: int) -> bool:
+    def poll(self, milliseconds: float) -> bool:
+        if milliseconds:
+            wait_until(self._is_ready, self._watched.wakers, milliseconds / 1000)
+        return self._is_ready()
+
+    def _is_ready(self) -> bool:
         return self._watched.has_hung_up if self._events == select.POLLRDHUP else bool(self._watched.inbox)

@@ -29,6 +29,7 @@ def nfs_cluster(request, short_folder, slurm_root, tmp_path):
 @pytest.fixture
 def job(nfs_cluster, tmp_path):
     shutil.copy(PROGRAMS / "loop.py", nfs_cluster.shared)
+    (nfs_cluster.shared / "output").mkdir()  # if it were the missing name, any import would refresh it
     return GatedJob(nfs_cluster, tmp_path / "gate")
 
 

@@ -77,16 +77,23 @@ class Client:
     def _revalidate(self, file):
         self._reach_server()
         status = os.fstat(file.descriptor)
+        if self._has_changed(file, status):
+            self.missing_names.pop(file, None)
         self.statuses[file] = CachedStatus(status, time.monotonic(), self._lifetime(file, status))
-        self.missing_names.pop(file, None)
+
+    def _has_changed(self, file, status):
+        if file not in self.statuses or self.statuses[file].status.st_ctime_ns != status.st_ctime_ns:
+            return True
+        # The disk's clock may be too coarse to show a change.
+        return any(os.path.lexists(file.child(name)) for name in self.missing_names.get(file, ()))
 
     def _lifetime(self, file, status):
         """Linux trusts a file's attributes twice as long whenever they have outlasted their time in the cache."""
         if stat.S_ISDIR(status.st_mode):
             return self.options.directory_cache
-        cached = self.statuses.get(file)
-        if cached is None or cached.status.st_ctime_ns != status.st_ctime_ns:
+        if self._has_changed(file, status):
             return self.options.min_file_cache
+        cached = self.statuses[file]
         if cached.has_expired():
             return min(2 * cached.lifetime, self.options.max_file_cache)
         return cached.lifetime
@@ -131,7 +138,7 @@ class Client:
 
     def lookup(self, directory, request):
         (name,) = request.names()
-        self._status(directory)  # its expiry ends that of the missing names
+        self._status(directory)  # once that has expired, a change of the directory is noticed
         if name in self.missing_names[directory]:
             raise OSError(errno.ENOENT, "cached as missing")
         self._reach_server()

@@ -71,6 +71,7 @@ def mount(tmp_path):
 def test_missing_name_stays_missing_until_its_directory_is_opened(mount):
     _, a, b = mount()
     assert not b("os.path.exists('file')")
+    b("os.scandir().close()")  # too early, because the directory has not changed yet
     a("write('file', 'text')")
     assert not b("os.path.exists('file')")
     b("os.scandir().close()")

@@ -17,10 +17,9 @@ RANK = int(os.environ["RANK"])
 def save(step):
     path = Path(f"output/step-{step}")
     if RANK == 0:
-        # By then slurm-ft has looked for the file in rank 1, whose node remembers that it is missing.
+        # Waits until rank 1 has looked for the file.
         while step % SAVE_EVERY == 0 and step not in gate.recorded("steps-1"):
             time.sleep(0.05)
-        path.parent.mkdir(exist_ok=True)
         path.write_text(str(weight))
     return path
 
@@ -41,5 +40,7 @@ for step in range(start + 1, STEPS + 1):
     weight = 2 * weight + step
     print(f"rank {RANK} has made step {step}", flush=True)
     report(step=step)
+    if step % SAVE_EVERY == 0:
+        os.path.exists(f"output/step-{step}")  # makes the node of rank 1 remember the checkpoint as missing
     gate.record(f"steps-{RANK}", step)
 Path(f"weight-{RANK}").write_text(str(weight))

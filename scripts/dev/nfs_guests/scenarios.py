@@ -34,6 +34,10 @@ class Verdict:
     notes: list[str] = field(default_factory=list)
     failover_seconds: float = 0.0
 
+    @property
+    def outcome(self) -> str:
+        return "FAILED" if self.problems else "passed"
+
     def expect(self, holds: bool, problem: str) -> None:
         if not holds:
             self.problems.append(problem)

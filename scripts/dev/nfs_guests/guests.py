@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -57,6 +58,8 @@ class GuestCluster:
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._start_client, (LOGIN, *self.hosts)))
         wait_for("Slurm's nodes", self._are_nodes_idle, BOOT_SECONDS)
+        if self._version.startswith("4"):
+            wait_for("the server to grant delegations", self._grants_delegations, BOOT_SECONDS)
 
     def down(self) -> None:
         self._cleanup.close()
@@ -146,6 +149,13 @@ class GuestCluster:
     def _are_nodes_idle(self) -> bool:
         idle = self._run_as_root(LOGIN, "sinfo --noheader --Node --states idle --format %N")
         return set(idle.split()) == set(self.hosts)
+
+    def _grants_delegations(self) -> bool:
+        """Without them, a lost head would hold nothing that its successor could wait for."""
+        name = f"probe-{time.monotonic_ns()}"  # a client may open a known file without asking the server
+        self._run_as_root(SERVER, f": >/export/{name}")
+        self.run(f": <{name}")
+        return "type: deleg" in self._run_as_root(SERVER, "cat /proc/fs/nfsd/clients/*/states")
 
     def _run_as_root(self, guest: str, command: str) -> str:
         return self._request(guest, command=command, user=0, environment=ENVIRONMENT)

@@ -120,6 +120,16 @@ class RankLog:
         """Lets the log close when its last process has exited."""
         os.close(self._writing_end)
 
+    @property
+    def has_writers(self) -> bool:
+        """Whether a process still has the pipe open. This one does until `release`."""
+        with self._changed:
+            if self._has_ended:
+                return False
+            poller = select.poll()
+            poller.register(self._reading_end, select.POLLHUP)
+            return not poller.poll(0)
+
     def add(self, line: str) -> None:
         """Appends a line after all that has been printed so far."""
         with self._changed:
@@ -212,12 +222,13 @@ class RankLogs:
             self._current[path] = RankLog(path)
         return self._current[path]
 
-    def release(self) -> None:
-        """Says that no further process will be started with the logs so far."""
-        for log in self._current.values():
+    def release(self, path: Path | None = None) -> None:
+        """Says that no further process will be started with this log, or by default with any so far."""
+        self._released = [log for log in self._released if not log.closed.done()]
+        for each in [path] if path else list(self._current):
+            log = self._current.pop(each)
             log.release()
-        self._released = [log for log in (*self._released, *self._current.values()) if not log.closed.done()]
-        self._current = {}
+            self._released.append(log)
 
     async def flush(self) -> None:
         await asyncio.gather(*(log.flush() for log in (*self._released, *self._current.values())))

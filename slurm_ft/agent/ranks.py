@@ -98,6 +98,9 @@ class _Rank:
 NOT_STARTED = 127
 """The exit code of a rank whose program was not found, as in a shell."""
 NOT_EXECUTABLE = 126
+FILTER_TIMEOUT = 5.0
+"""Seconds that a successful command's remaining processes get to finish its output, as in `exec > >(tee log)`."""
+FILTER_POLL_INTERVAL = 0.02
 
 
 def create_logs(plans: Sequence[RankPlan]) -> None:
@@ -114,6 +117,12 @@ def record_start_failure(plan: RankPlan, log: RankLog, message: str) -> None:
     if error_file := plan.environment.get(env.ERROR_FILE):
         with contextlib.suppress(OSError):
             write_json(Path(error_file), {"message": {"message": message, "extraInfo": {}}})
+
+
+def _has_succeeded(pid: int) -> bool:
+    """Returns whether a child has exited with code 0. It is not reaped."""
+    status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    return status is not None and status.si_status == 0
 
 
 class Ranks:
@@ -244,12 +253,23 @@ class Ranks:
 
     def _on_task_exit(self, task: _Rank, process: subprocess.Popen[bytes]) -> None:
         has_program = bool(self._children(task)) or self.attached_pid(task.plan.rank) not in (None, task.pid)
-        if self.defer_exit is None or self._clearing or not has_program:
-            self._on_spawned_exit(task, process)
-            return
         asyncio.get_running_loop().remove_reader(task)
+        if self.defer_exit is None or self._clearing or not has_program:
+            log = self.logs.of(task.plan.log)
+            self.logs.release(log.path)
+            self._wait_for_filters(task, process, log, time.monotonic() + FILTER_TIMEOUT)
+            return
         task.deferred_exit = partial(self._on_spawned_exit, task, process)
         self.defer_exit(partial(self._resume_exit, task))
+
+    def _wait_for_filters(self, task: _Rank, process: subprocess.Popen[bytes], log: RankLog, deadline: float) -> None:
+        """Handles a task's exit once its log has ended. A failure does not wait, or its effects would precede it."""
+        may_wait = not self._clearing and not self._children(task) and time.monotonic() < deadline
+        if may_wait and log.has_writers and _has_succeeded(process.pid):
+            again = partial(self._wait_for_filters, task, process, log, deadline)
+            asyncio.get_running_loop().call_later(FILTER_POLL_INTERVAL, again)
+        else:
+            self._on_spawned_exit(task, process)
 
     def _resume_exit(self, task: _Rank) -> None:
         if handler := task.deferred_exit:

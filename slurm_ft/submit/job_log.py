@@ -147,6 +147,14 @@ class _JobLog:
             if not any(thread.is_alive() for thread in threads):
                 self._events.close()
                 self._output.close()
+            elif self._settings.ranks and threads[-1].is_alive():
+                notice = threading.Thread(target=self._say_output_is_incomplete, name="job log", daemon=True)
+                notice.start()
+                notice.join(POLL_INTERVAL)  # stderr may be stuck too
+
+    def _say_output_is_incomplete(self) -> None:
+        with contextlib.suppress(OSError):
+            self._events.write(f"\nslurm-ft: the output here is incomplete: see `slurm-ft logs {self._paths.root}`\n")
 
     def _retry(self, work: Callable[[], None]) -> None:
         while True:

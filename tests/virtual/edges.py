@@ -123,6 +123,8 @@ def _standard_library(net: Network, popen: Callable[..., Process]) -> Attributes
 class DirectLog:
     """A rank's log without the pipe and its threads. Virtual ranks append to the file themselves."""
 
+    has_writers = False
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self.closed = SimpleNamespace(done=lambda: True)

@@ -165,6 +165,29 @@ def test_process_group_of_a_dead_rank_is_killed(tmp_path: Path) -> None:
     on_a_host(tmp_path, scenario)
 
 
+def test_filter_of_a_successful_command_finishes_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("slurm_ft.agent.ranks.FILTER_TIMEOUT", 60.0)
+    after_exit = "until grep -q zombie /proc/$$/status; do sleep 0.01; done; sleep 0.2"
+
+    async def scenario(host: Host) -> None:
+        host.ranks.start([host.plan(0, "bash", "-c", f"exec > >({after_exit}; tee {tmp_path}/copy); echo result")])
+        await until(lambda: host.exits)
+
+    assert on_a_host(tmp_path, scenario).log(0) == (tmp_path / "copy").read_text() == "result\n"
+
+
+def test_background_process_of_a_successful_command_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("slurm_ft.agent.ranks.FILTER_TIMEOUT", 0.1)
+
+    async def scenario(host: Host) -> None:
+        host.start(f"sleep 60 & echo $! > {tmp_path}/monitor")
+        await until(lambda: host.exits)
+        monitor = await host.read_pid("monitor")
+        await until(lambda: not lives(monitor))
+
+    assert [each.code for each in on_a_host(tmp_path, scenario).exits] == [0]
+
+
 def test_rank_leads_its_own_process_group(tmp_path: Path) -> None:
     async def scenario(host: Host) -> None:
         host.start(f"echo $$ > {tmp_path}/0; {SLEEP}", f"echo $$ > {tmp_path}/1; {SLEEP}")

@@ -1,6 +1,7 @@
 """Tests how successive heads share one job log."""
 
 import contextlib
+import os
 import threading
 
 import pytest
@@ -41,6 +42,24 @@ def test_each_line_appears_once_across_a_failover_and_a_requeue(paths, tmp_path)
     with first_head(paths, log, session="b"):
         write(paths, "three\n", attempt=3)
     assert log.read_text() == "one\nwithout a head\ntwo\nthree\n"
+
+
+def test_output_that_could_not_be_copied_in_time_is_pointed_out(paths, tmp_path, monkeypatch):
+    monkeypatch.setattr(job_log, "FLUSH_TIMEOUT", 0.1)
+    is_read = threading.Event()
+    monkeypatch.setattr(job_log._JobLog, "_write", lambda self, line: is_read.wait())
+    log = tmp_path / "slurm-1.out"
+    with open(log, "a") as file:
+        settings = job_log.Settings("0/0", False, False, False, "", "")
+        copy = job_log._JobLog(paths, settings, job_log.Position(), os.dup(1), os.dup(file.fileno()), False)
+    before = set(threading.enumerate())
+    with copy.streaming():
+        write(paths, "nobody reads this\n")
+    wait_until(lambda: "the output here is incomplete: see `slurm-ft logs" in log.read_text(), 60)
+    is_read.set()
+    wait_until(lambda: not any(thread.name == "job log" for thread in set(threading.enumerate()) - before), 60)
+    copy._events.close()
+    copy._output.close()
 
 
 def test_deposed_head_stops_writing(paths, tmp_path):

@@ -109,6 +109,8 @@ class RankLog:
         self._stalled_until = 0.0
         self.closed = _running_future()
         """Done when the pipe has ended and everything is written."""
+
+    def start(self) -> None:
         for loop in (self._read_loop, self._write_loop):
             threading.Thread(target=loop, name="log", daemon=True).start()
 
@@ -215,11 +217,16 @@ class RankLogs:
         self._current: dict[Path, RankLog] = {}
         self._released: list[RankLog] = []
 
+    def create(self, path: Path) -> RankLog:
+        """Returns a new log, which the caller must start."""
+        raise_open_file_limit(len(self._current) + 1)
+        self._current[path] = RankLog(path)
+        return self._current[path]
+
     def of(self, path: Path) -> RankLog:
-        """Returns the log of this file, which is opened at the first call."""
+        """Returns the log of this file, which is created if necessary."""
         if path not in self._current:
-            raise_open_file_limit(len(self._current) + 1)
-            self._current[path] = RankLog(path)
+            self.create(path).start()
         return self._current[path]
 
     def release(self, path: Path | None = None) -> None:

@@ -217,8 +217,8 @@ class Ranks:
         self._clearing = False
         self._zygote = self._zygote or self._start_zygote()
         self.logs.release()
-        for plan in plans:
-            log = self.logs.of(plan.log)
+        logs = [self.logs.create(plan.log) for plan in plans]
+        for plan, log in zip(plans, logs, strict=True):
             try:
                 if self._zygote is not None:
                     self._add(_Rank(plan))
@@ -230,6 +230,8 @@ class Ranks:
                 code = NOT_STARTED if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
                 record_start_failure(plan, log, f"cannot start `{plan.argv[0]}`: {error.strerror}")
                 self.on_exit(Exit(plan.rank, code, time.monotonic()))
+        for log in logs:  # only now, because each thread makes a fork slower
+            log.start()
 
     def _spawn(self, plan: RankPlan, log: RankLog) -> None:
         process = subprocess.Popen(

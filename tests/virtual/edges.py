@@ -129,6 +129,9 @@ class DirectLog:
         self.path = path
         self.closed = SimpleNamespace(done=lambda: True)
 
+    def start(self) -> None:
+        pass
+
     def fileno(self) -> Path:
         return self.path
 

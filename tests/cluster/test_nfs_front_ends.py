@@ -3,6 +3,7 @@
 import shlex
 import shutil
 
+import numpy
 import pytest
 
 from slurm_ft.cli.templates import text
@@ -13,8 +14,10 @@ from tests.nfs.job import PROGRAMS, GatedJob
 pytestmark = pytest.mark.tier("long")
 
 STEPS = 30
-TITAN = f"--config titan_at_gate:config --mode per-step --constant-batch --min-replicas 2 --steps {STEPS}"
-"""Both replicas take part in every step, so that not even the order of summation depends on the faults."""
+TITAN = f"--config titan_at_gate:config --mode per-step --constant-batch --steps {STEPS}"
+"""Runs with a minimum of two replicas: one that was alone at the gate would keep the other out of the quorum."""
+ROUNDING = 1e-6
+"""The mean error of a weight that the order of summation may cause. One step changes it by about 1e-4."""
 
 
 @pytest.fixture
@@ -30,8 +33,9 @@ def train_undisturbed(cluster, folder, *command):
 
 
 def undisturbed_titan_weights(cluster, folder):
-    train_undisturbed(cluster, folder, *shlex.split(f"slurm-ft run --cluster local --replicas 2 -- titan {TITAN}"))
-    return (folder / "weights-0-0").read_text()
+    command = f"slurm-ft run --cluster local --replicas 2 --min-replicas 2 -- titan {TITAN}"
+    train_undisturbed(cluster, folder, *shlex.split(command))
+    return numpy.load(folder / "weights-0.npy")
 
 
 def train_through_faults(job):
@@ -55,10 +59,13 @@ def requeue_within(job, steps):
     job.wait_until(lambda: job.events(Kind.RUN_ENDED), "the run stops for the requeue")
 
 
-def assert_no_training_started_over(job):
-    """That would end with the right weights too. A replica may try step 1 again before a peer heals it."""
-    for worker in (0, 1):
-        steps = job.recorded(f"steps-{worker}")
+def assert_replicas_trained(job, expected):
+    for replica in (0, 1):
+        error = numpy.abs(numpy.load(job.gate_folder / f"weights-{replica}.npy") - expected).mean()
+        print(f"the weights of replica {replica} are off by {error:g}")
+        assert error < ROUNDING
+        # Starting over would give the right weights too. A replica may try step 1 again before a peer heals it.
+        steps = job.recorded(f"steps-{replica}")
         assert steps.count(2) == 1, steps
 
 
@@ -66,18 +73,18 @@ def test_titan(job, nfs_cluster, tmp_path):  # noqa: F811
     expected = undisturbed_titan_weights(nfs_cluster, tmp_path / "undisturbed")
     job.submit(3, f"--replicas 2 --min-replicas 2 --spares 1 --save-every 4 -- titan {TITAN}")
     train_through_faults(job)
-    assert [(job.gate_folder / f"weights-{replica}-0").read_text() for replica in (0, 1)] == [expected] * 2
-    assert_no_training_started_over(job)
+    assert_replicas_trained(job, expected)
 
 
 def test_training_mesh(job, nfs_cluster, tmp_path):  # noqa: F811
     expected = undisturbed_titan_weights(nfs_cluster, tmp_path / "undisturbed")
-    (job.shared / "mesh_diloco.py").write_text(text("mesh_diloco.py"))
+    template = text("mesh_diloco.py").replace("import Allocation,", "import Policy, Allocation,")
+    template = template.replace('restart="replica",', 'restart="replica", policy=Policy(min_replicas=2),')
+    (job.shared / "mesh_diloco.py").write_text(template)
     options = f"--detach --shared --replicas 2 --spares 1 --time 60 --run-dir run {TITAN}"
     job.call("python", "mesh_diloco.py", *shlex.split(options))
     train_through_faults(job)
-    assert [(job.gate_folder / f"weights-{replica}-0").read_text() for replica in (0, 1)] == [expected] * 2
-    assert_no_training_started_over(job)
+    assert_replicas_trained(job, expected)
 
 
 def test_trainer(job, nfs_cluster, tmp_path):  # noqa: F811

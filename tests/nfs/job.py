@@ -9,7 +9,6 @@ from tests.event_logs import logged
 from tests.waiting import STARTUP, wait_until
 
 PROGRAMS = Path(__file__).with_name("programs")
-CLUSTER_PROGRAMS = Path(__file__).parents[1] / "cluster" / "programs"
 REQUEUE_CODE = 75
 SCRIPT = """#!/bin/bash
 #SBATCH --nodes={nodes} --ntasks-per-node=1 --exclusive --time=60 --output=job.log
@@ -31,7 +30,7 @@ class GatedJob:
 
     def call(self, *command):
         """Runs a command on the login node, with the variables that the programs need."""
-        directories = [PROGRAMS, CLUSTER_PROGRAMS, os.environ.get("PYTHONPATH")]
+        directories = [PROGRAMS, os.environ.get("PYTHONPATH")]
         python_path = os.pathsep.join(str(directory) for directory in directories if directory)
         return self.cluster.call("env", f"GATE_FOLDER={self.gate_folder}", f"PYTHONPATH={python_path}", *command)
 

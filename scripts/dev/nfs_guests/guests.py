@@ -114,6 +114,9 @@ class GuestCluster:
             "con0=null,fd:1",
             "quiet",
             "mitigations=off",
+            # A guest's timers have stopped for good with a one-shot tick. A periodic tick needs no rearming.
+            "nohz=off",
+            "highres=off",
             f"GUEST={guest}",
             f"ADDRESS={self._addresses[guest]}",
         ]

@@ -50,15 +50,26 @@ class Experiment:
         self.folder.call(SLURM_FT, "stop", "run")
         wait_until(lambda: self.events(Kind.RUN_ENDED), 200)
 
-    def assert_equal_weights(self):
+    def output(self, rank):
+        """Returns what this rank has printed in all replicas and attempts."""
         attempts = [(start.replica, start.data["attempt"]) for start in self.events(Kind.RANKS_STARTED)]
+        return "".join(self.log(*attempt, rank) for attempt in attempts)
+
+    def weight_sums(self, rank):
+        """Returns the replicas' sums of weights, for each commit."""
+        sums = defaultdict(list)
+        for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", self.output(rank)):
+            sums[commit].append(float(total))
+        return sums.values()
+
+    def has_comparable_weights(self):
+        return all(any(len(totals) == 2 for totals in self.weight_sums(rank)) for rank in range(2))
+
+    def assert_equal_weights(self):
+        assert self.has_comparable_weights()
         for rank in range(2):
-            text = "".join(self.log(*attempt, rank) for attempt in attempts)
-            sums = defaultdict(list)
-            assert not re.findall(f"{VIOLATION}.*|without the keeper.*|grad_norm: +(?:0.0000|nan)", text)
-            for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", text):
-                sums[commit].append(float(total))
-            assert all(len(set(totals)) == 1 for totals in sums.values()) and max(map(len, sums.values())) == 2
+            assert not re.findall(f"{VIOLATION}.*|without the keeper.*|grad_norm: +(?:0.0000|nan)", self.output(rank))
+            assert all(len(set(totals)) == 1 for totals in self.weight_sums(rank))
 
     def report(self):
         """The run gives its --on-event command only 10 s at the end, which a loaded machine can exceed."""
@@ -90,6 +101,8 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
     experiment.wait_until(
         lambda: any(map(has_returned_to_a_peer_that_went_on, experiment.events(Kind.RANK_FAILED))), "a replica returns"
     )
+    # The next fault may strike between a commit and the line with its weights.
+    experiment.wait_until(experiment.has_comparable_weights, "both replicas print their weights")
     experiment.stop()
     assert {event.data["kind"] for event in experiment.events(Kind.INJECTED)} == {"replica-abort"}
     assert len(experiment.events(Kind.RANKS_STARTED)) <= 2 + len(experiment.events(Kind.INJECTED))

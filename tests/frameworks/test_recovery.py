@@ -77,7 +77,7 @@ VARIANTS = {
 @pytest.mark.parametrize(
     "program",
     [
-        "keep",
+        pytest.param("keep", marks=pytest.mark.tier("long")),
         pytest.param("trainer", marks=pytest.mark.tier("quick")),
         "lightning",
         pytest.param("trl", marks=pytest.mark.tier("long")),

@@ -115,6 +115,7 @@ def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends with the run")
 
 
+@pytest.mark.tier("long")
 def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit: Callable[..., Job]) -> None:
     job = submit("--replicas=2", "--min-replicas=1", "--gpus-per-node=3")  # one on each node
     for replica in range(2):

@@ -39,7 +39,6 @@ LOST_JOB = {
     "lightning": "everything",
     "loop": "everything that the script does not save and load itself",
 }
-IN_CI = {("trainer", "bash")}
 
 
 @pytest.fixture(scope="module")
@@ -68,14 +67,8 @@ def write_project(folder, program):
     (folder / "conda" / "conda-meta").mkdir(parents=True)  # an empty environment, so `python` stays this one
 
 
-@pytest.mark.parametrize(
-    ("program", "way"),
-    [
-        pytest.param(program, way, marks=pytest.mark.tier("ci" if (program, way) in IN_CI else "long"))
-        for program in LOST_JOB
-        for way in WAYS
-    ],
-)
+@pytest.mark.tier("long")
+@pytest.mark.parametrize(("program", "way"), [(program, way) for program in LOST_JOB for way in WAYS])
 def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, way):
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "1"}
     environ["OMP_NUM_THREADS"] = "1"  # as under torchrun with two ranks; the thread count affects rounding

@@ -3,7 +3,6 @@ The job is submitted under Environment Modules and inspected under Lmod."""
 
 from __future__ import annotations
 
-import shutil
 import sys
 from pathlib import Path
 
@@ -18,6 +17,12 @@ from tests.waiting import wait_until
 
 __all__ = ["devcluster", "slurm_programs", "slurm_root"]
 
+VICTIM_NEVER_FINISHES = """\
+import os, sys
+if (os.environ["SLURM_FT_REPLICA"], os.environ["SLURM_FT_ATTEMPT"]) == ("1", "1"):
+    sys.argv[1] = "1000000"
+"""
+
 
 @pytest.fixture(scope="module")
 def module_systems() -> tuple[ModuleSystem, ModuleSystem]:
@@ -27,7 +32,8 @@ def module_systems() -> tuple[ModuleSystem, ModuleSystem]:
 def test_install_submit_lose_a_node_and_read_the_report(
     centre: Path, module_systems: tuple[ModuleSystem, ModuleSystem], devcluster: DevCluster, tmp_path: Path
 ) -> None:
-    shutil.copy(ROOT / "tests" / "cluster" / "programs" / "steps.py", tmp_path / "train.py")
+    steps = (ROOT / "tests" / "cluster" / "programs" / "steps.py").read_text()
+    (tmp_path / "train.py").write_text(VICTIM_NEVER_FINISHES + steps)
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "python").symlink_to(sys.base_exec_prefix + "/bin/python3")
     settings = {**devcluster.settings, "PATH": f"{tmp_path}/bin:/usr/bin:/bin"}

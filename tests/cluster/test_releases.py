@@ -100,6 +100,7 @@ def test_stepmgr_job_steps_are_listed_and_the_run_warns(
         end = tmp_path / "end"
         job = Job(cluster, tmp_path, "--replicas", "2", "--", "python", str(PROGRAMS / "until.py"), str(end))
         job.until(Kind.PROGRESSED, 0)
+        job.until(Kind.PROGRESSED, 1)
         job_id = job.events(Kind.RUN_STARTED)[0].data["job_id"]
         steps = SlurmClient(environ=cluster.environ).steps(job_id)
         job.kill_agent(1)

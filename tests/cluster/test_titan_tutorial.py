@@ -44,7 +44,9 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     saved = last_save(job.run).step
 
     steps = str(saved + 12)
-    output = submit(*documented_command(), "--training.steps", steps, "--validator.freq", steps).finish(0)
+    # With a minimum of one, a replica can finish these few steps before the other has started.
+    resumed = submit("--min-replicas=2", *documented_command(), "--training.steps", steps, "--validator.freq", steps)
+    output = resumed.finish(0)
     model = str(job.run / "titan" / "final" / f"step-{steps}")
     assert model in output and model in job.slurm_ft("report", str(job.run))
     logs = "".join(path.read_text() for path in job.run.glob("replicas/*/attempt_*/0.log"))

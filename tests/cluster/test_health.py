@@ -25,10 +25,15 @@ def test_unhealthy_nodes_are_replaced_by_healthy_spares(submit, tmp_path: Path, 
     markers.mkdir()
     for host in ("node2", "node3"):
         (markers / host).touch()
-    check = f"test ! -e {markers}/$SLURMD_NODENAME || {{ echo ERROR: $SLURMD_NODENAME is ill; exit 1; }}"
+    # Replica 1 would get node3 if its own check failed before that of the spare.
+    spare_checked = tmp_path / "spare-checked"
+    gate = f"until test $SLURMD_NODENAME != node2 || test -e {spare_checked}; do sleep 0.2; done"
+    check = f"{gate}; test ! -e {markers}/$SLURMD_NODENAME || {{ echo ERROR: $SLURMD_NODENAME is ill; exit 1; }}"
     monkeypatch.setenv("SLURM_FT_SPARE_CHECK", "1")
     job = submit("--replicas", "2", "--spares", "2", "--health-check", check, "--",
                  "python", str(PROGRAMS / "steps.py"), "4000")  # fmt: skip
+    job.until(Kind.HOST_UNFIT, None, lambda e: e.data["host"] == "node3")
+    spare_checked.touch()
     unhealthy = job.until(Kind.HOST_UNFIT, 1)
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)

@@ -244,7 +244,8 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
     )
     notified = job.until(Kind.SURVIVORS_TOLD, 2)
     assert notified.data["told"] == [0, 1]
-    assert commits(job, 0)[-1].t < lost.t - 1, "the survivors block until they are notified"
+    earlier = [commit for commit in commits(job, 0) if commit.t < notified.t]  # they may have gone on by now
+    assert earlier[-1].t < lost.t - 1, "the survivors block until they are notified"
     for replica in (0, 1):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.t > notified.t, 30)
     replaced = job.until(Kind.HOST_REPLACED, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -21,6 +22,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job, _job_ids, _processes_with, _queue, submit  # noqa: F401
+from tests.processes import lives
 from tests.waiting import wait_until
 
 SECONDS = 60.0
@@ -149,13 +151,15 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
     clients = job.processes("--job-name=sft-r1-s1 ")
     for pid in sorted(clients, reverse=True):  # srun's guard process first, or it would cancel the job step
         os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not any(map(lives, clients)), SECONDS, "the srun client is gone")
 
     old = job.processes(*HEAD, "srun --jobid")
     for pid in old:
         os.kill(pid, signal.SIGSTOP)
     job.adopted(2)
     for pid in old:
-        os.kill(pid, signal.SIGCONT)
+        with contextlib.suppress(ProcessLookupError):  # the deposed head kills its children as soon as it continues
+            os.kill(pid, signal.SIGCONT)
     job.wait_until(
         lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children exit"
     )

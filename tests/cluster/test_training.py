@@ -210,7 +210,11 @@ def test_a_killed_srun_client_does_not_leave_its_ranks_behind(submit) -> None:
 
 
 def _is_rank(pid: str) -> bool:
-    return "steps.py" in Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")[2:3].__str__()
+    try:
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
+    except OSError:  # a helper, such as squeue, has exited since it was listed
+        return False
+    return "steps.py" in str(argv[2:3])
 
 
 @pytest.mark.tier("quick")

@@ -169,10 +169,14 @@ def test_call_after_restart_waits_for_the_new_processes(make_mesh: MakeMesh) -> 
 
 def test_call_without_wait_fails_during_restart(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 1)
-    pids(mesh)
-    mesh.restart()
-    with pytest.raises(SupervisionError, match="restarted on request"):
-        mesh.options(wait=False).call_one(os.getpid).get(TIMEOUT)
+    host = host_process(pids(mesh)[0])
+    os.kill(host, signal.SIGSTOP)  # or the restart may be over before the call
+    try:
+        mesh.restart()
+        with pytest.raises(SupervisionError, match="restarted on request"):
+            mesh.options(wait=False).call_one(os.getpid).get(TIMEOUT)
+    finally:
+        os.kill(host, signal.SIGCONT)
 
 
 def test_propagated_failure_raises_only_in_affected_slices(make_mesh: MakeMesh) -> None:

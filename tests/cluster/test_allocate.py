@@ -14,7 +14,7 @@ from slurm_ft import Cluster, LaunchError, Policy, Run
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import jobs
 from tests.processes import parent
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 CLIENT = """
 import os, sys, time
@@ -156,14 +156,14 @@ def launched(allocation, seconds):
 def test_launched_client_runs_once_and_can_be_cancelled(slurm, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))  # for this module
     job = cluster().launch(launched, 0, nodes=2, name="client")
-    wait_until(lambda: not slurm())
+    wait_until(lambda: not slurm(), STARTUP)
     assert len(set(job.result())) == 2
     assert job.stdout().count("started on") == 1
     assert Run.attach(job.job_id).exit_code == 0
     assert len(list(Path("runs").glob("[!.]*"))) == 1
 
     job = cluster().launch(launched, 600, nodes=2, name="client")
-    wait_until(lambda: "started on" in (job.stdout() or ""))
+    wait_until(lambda: "started on" in (job.stdout() or ""), STARTUP)
     job.cancel()
     assert Run.attach(job.job_id).wait(60) in (75, 143)  # Slurm signals the job steps and the client
 
@@ -213,7 +213,8 @@ def test_node_that_slurm_has_removed_is_given_up(slurm, devcluster):
 def test_training_meshes_share_an_allocation_and_leave_it_running(slurm):
     Path("slurm-ft.toml").write_text('[network]\nNCCL_DEBUG = "WARN"\n')
     with cluster(setup=("export FROM_SETUP=yes",), gpus_per_node=2).allocate(1, "client") as allocation:
-        first, second = (allocation.processes(restart="replica", policy=Policy(agent_timeout=3)) for _ in range(2))
+        first = allocation.processes(restart="replica", policy=Policy(agent_timeout=3))
+        second = allocation.processes(restart="replica")
         assert first.call_one(where).get(60) == (allocation.hosts[0], "yes", "0,1")
         assert first.call_one(os.getenv, "NCCL_DEBUG").get(60) == "WARN"
         survivor = second.call_one(os.getpid).get(60)

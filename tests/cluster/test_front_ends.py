@@ -30,10 +30,9 @@ PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF
 SETTINGS = """
 health_check = "test ! -e bad-$SLURMD_NODENAME"
 [timeouts]
-hang = "8s"
-agent = "5s"
 drain = "1s"
 """
+FAST_DETECTION = 'hang = "8s"\nagent = "5s"\n'
 TIMEOUT = 180
 
 
@@ -49,8 +48,12 @@ class Training(Folder):
         self.cluster = cluster
         self.front_end = front_end
         self.stack = stack
-        (place / "site.toml").write_text(SETTINGS)
+        (place / "site.toml").write_text(SETTINGS + FAST_DETECTION)
         self.environ["SLURM_FT_SITE"] = str(place / "site.toml")
+
+    def use_default_detection(self):
+        """With the short timeouts, a process that a loaded machine stalls passes for a hung or lost one."""
+        (self.place / "site.toml").write_text(SETTINGS)
 
     def start(self, spares=0, save_every=10**6):
         self.environ["SAVE_EVERY"] = str(save_every)
@@ -247,6 +250,7 @@ SITUATIONS = (
     save_and_stop, head_node_lost, node_lost_without_spare, supervisor_killed, supervisor_paused, node_cut_off,
     node_drained, health_check,
 )  # fmt: skip
+NEED_NO_DETECTION = (resume_by_last_save, time_limit, save_and_stop, supervisor_killed, node_drained, health_check)
 IN_CI = {
     "run": (resume_by_last_save,),
     "launch": (resume_by_last_save, save_and_stop, supervisor_killed, node_drained, health_check),
@@ -274,7 +278,10 @@ def start_cluster(short_folder, slurm_root, tmp_path):
 
 @pytest.mark.parametrize(("front_end", "situation"), CASES)
 def test_situation(start_cluster, front_end, situation):
-    situation(start_cluster(front_end, netns=situation is node_cut_off))
+    training = start_cluster(front_end, netns=situation is node_cut_off)
+    if situation in NEED_NO_DETECTION:
+        training.use_default_detection()
+    situation(training)
 
 
 def test_job_of_a_dead_client_ends_after_its_run_has_saved(start_cluster):

@@ -35,7 +35,7 @@ def _keeper(job: Job, replica: int, attempt: int) -> tuple[int, int]:
 
 
 def _trains(job: Job, replica: int, attempt: int) -> None:
-    job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt, 30)
+    job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt)
 
 
 @pytest.mark.tier("quick")

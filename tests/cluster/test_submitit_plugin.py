@@ -17,7 +17,7 @@ import submitit
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 
 def train(folder: str, fail_first: bool) -> tuple[int, int, str]:
@@ -50,8 +50,8 @@ def test_failed_tasks_restart_and_return_the_last_result(executor: Any, tmp_path
     executor.update_parameters(nodes=2, timeout_min=5, slurm_partition="dev", slurm_ft_min_replicas=2)
     job = executor.submit(train, str(tmp_path), True)
     pid = tmp_path / "pid-0-1"
-    wait_until(lambda: pid.exists() and pid.read_text(), 30, "task 0 runs")
-    wait_until(lambda: len(_events(job, Kind.RANKS_STARTED)) >= 3, 30, "task 1 restarts")
+    wait_until(lambda: pid.exists() and pid.read_text(), STARTUP, "task 0 runs")
+    wait_until(lambda: len(_events(job, Kind.RANKS_STARTED)) >= 3, STARTUP, "task 1 restarts")
     assert not job.done()
     os.kill(int(pid.read_text()), signal.SIGKILL)
     assert job.results() == [(0, 2, "2"), (1, 2, "2")]
@@ -110,7 +110,7 @@ class Counts:
 def test_checkpointed_function_resumes_after_preemption(executor: Any, devcluster: DevCluster, tmp_path: Path) -> None:
     executor.update_parameters(nodes=1, timeout_min=60)
     job = executor.submit(Counts(str(tmp_path)))
-    wait_until(lambda: (tmp_path / "counts").exists(), 30, "the first session runs")
+    wait_until(lambda: (tmp_path / "counts").exists(), STARTUP, "the first session runs")
     subprocess.run(["scancel", "--batch", "--signal=USR2", job.job_id], env=devcluster.environ, check=True, timeout=30)
     assert job.result() == 10
     assert len(_events(job, Kind.RUN_STARTED)) == 2
@@ -123,7 +123,7 @@ def test_timed_out_function_is_not_requeued_without_checkpoint_or_budget(
     executor.update_parameters(timeout_min=5)  # submitit treats any warning in so short a job as a timeout
     executor._executor.max_num_timeout = 0 if checkpointed else 3
     job = executor.submit(Counts(str(tmp_path))) if checkpointed else executor.submit(waits_for_requeue, str(tmp_path))
-    wait_until(lambda: list(tmp_path.glob("[cb]*")), 30, "it runs")
+    wait_until(lambda: list(tmp_path.glob("[cb]*")), STARTUP, "it runs")
     job._interrupt()
     text = "timed-out too many times" if checkpointed else "timed-out and not checkpointable"
     assert f"Job not requeued because: {text}" in str(job.exception())
@@ -214,7 +214,7 @@ def waits_for_requeue(folder: str) -> str:
 
 def test_result_waits_across_a_requeue(executor: Any, devcluster: DevCluster, tmp_path: Path) -> None:
     job = executor.submit(waits_for_requeue, str(tmp_path))
-    wait_until((tmp_path / "began").exists, 30, "it runs")
+    wait_until((tmp_path / "began").exists, STARTUP, "it runs")
     subprocess.run(["scontrol", "requeue", job.job_id], env=devcluster.environ, check=True, timeout=30)
     assert job.result() == "1"
 
@@ -226,7 +226,7 @@ def test_job_is_requeued_without_its_dead_node(
     """Node 0 runs the batch script."""
     executor.update_parameters(nodes=2, timeout_min=30)
     job = executor.submit(waits_for_requeue, str(tmp_path))
-    wait_until((tmp_path / "began").exists, 30, "it runs")
+    wait_until((tmp_path / "began").exists, STARTUP, "it runs")
     dead = _events(job, Kind.RUN_STARTED)[0].data["replicas"][0][which]
     devcluster.kill_host(dead)
     try:
@@ -238,7 +238,7 @@ def test_job_is_requeued_without_its_dead_node(
 
 def test_a_cancelled_job_raises_what_submitit_raises(executor: Any, tmp_path: Path) -> None:
     job = executor.submit(waits_for_requeue, str(tmp_path))
-    wait_until((tmp_path / "began").exists, 30, "it runs")
+    wait_until((tmp_path / "began").exists, STARTUP, "it runs")
     assert job.state == "RUNNING"
     job.cancel()
     job._results_timeout_s = 0

@@ -20,7 +20,8 @@ from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
-SMALL = ("--replicas", "2", "--min-replicas", "1", "--time", "5", "--local-run-dir")
+# With a minimum of one, the first replica can finish these few steps before the other has started.
+SMALL = ("--replicas", "2", "--min-replicas", "2", "--time", "5", "--local-run-dir")
 GPU = ("--gpus-per-node", "1")
 OPTIONS = {
     "any_script": GPU,

@@ -14,7 +14,7 @@ from slurm_ft.controller.loop import Record
 from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, judge
 from slurm_ft.core.checkpoints import MAX_OPEN
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.state import RunState
+from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import CheckpointReport, Heartbeat, Packet
 
 
@@ -54,6 +54,10 @@ class Collector:
         else:
             self._unable[replica, host] = message.get("attempt", 0)
             self._end_finished(replica)
+
+    def lacks_saver(self, replica: Replica) -> bool:
+        """Whether the replica's first node has told this controller that its ranks accept no save requests."""
+        return self._unable.get((replica.id, 0)) == replica.attempt
 
     def report(self, replica: int, host: int, message: CheckpointReport, torchft: bool, now: float) -> None:
         state = self._state()

@@ -30,7 +30,13 @@ class CheckpointManager:
         self._collector = Collector(self._state, supervisor.record)
         flush_events = partial(events.flush, FLUSH_TIMEOUT)
         self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note, flush_events)
-        self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)
+        self._schedule = Schedule(
+            spec,
+            self.catalog.index,
+            send=peers.send_to_replica,
+            note=supervisor.note,
+            lacks_saver=self._collector.lacks_saver,
+        )
 
     @property
     def program_defaults(self) -> Mapping[str, Any]:

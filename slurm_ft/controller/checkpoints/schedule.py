@@ -26,12 +26,18 @@ class Schedule:
     """Decides when to request a periodic checkpoint. `send` sends a command to the agents of a replica."""
 
     def __init__(
-        self, spec: RunSpec, index: Index, send: Callable[[Replica, Command], object], note: Callable[[str], None]
+        self,
+        spec: RunSpec,
+        index: Index,
+        send: Callable[[Replica, Command], object],
+        note: Callable[[str], None],
+        lacks_saver: Callable[[Replica], bool],
     ) -> None:
         self._spec = spec
         self._index = index
         self._send = send
         self._note = note
+        self._lacks_saver = lacks_saver
         # By owner (core/checkpoints.py):
         self._tried: dict[int, float] = {}  # the time of the last request or failed write
         self._failures: dict[int, int] = {}  # since the last complete checkpoint
@@ -84,7 +90,9 @@ class Schedule:
             State.TRAINING: min(RETRY_INTERVAL, max(2.0, interval.seconds)),
             State.RUNNING: ASSUME_PROGRESS_AFTER,
         }
-        if not self._warned and any(now - r.since > timeouts.get(r.state, math.inf) for r in state.replicas):
+        late = [replica for replica in state.replicas if now - replica.since > timeouts.get(replica.state, math.inf)]
+        # A new controller knows of no saver either, until the agents have reconnected.
+        if not self._warned and any(map(self._lacks_saver, late)):
             self._warned = True
             self._note(
                 "--save-every has no effect so far: the program has not called slurm_ft.train.on_save "

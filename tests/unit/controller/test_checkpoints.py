@@ -53,7 +53,7 @@ def test_step_count_as_a_number_in_settings_and_submitit():
 class Cluster:
     """The controller's checkpoint handling for replicas of two hosts, on a manual clock."""
 
-    def __init__(self, replicas=2):
+    def __init__(self, replicas=2, save_every="", note=pytest.fail):
         running = tuple(Replica(n, ("a", "b"), state=State.TRAINING, attempt=1) for n in range(replicas))
         self.state = RunState(running, uses_torchft=True)
         self.now = 0
@@ -61,8 +61,10 @@ class Cluster:
         self.asked = []
         self.index = Index()
         self.collector = Collector(lambda: self.state, self.record)
-        spec = RunSpec("x", ReplicaSpec(("x",)))
-        self.schedule = Schedule(spec, self.index, lambda *_: self.asked.append(self.now), pytest.fail)
+        spec = RunSpec("x", ReplicaSpec(("x",)), policy=Policy(save_every=save_every))
+        self.schedule = Schedule(
+            spec, self.index, lambda *_: self.asked.append(self.now), note, self.collector.lacks_saver
+        )
 
     def record(self, kind, replica, **data):
         event = Event(self.now, kind, replica, data)
@@ -138,6 +140,17 @@ def test_schedule_waits_for_a_slow_write_and_backs_off_after_errors():
     assert cluster.first_request(9000) == 3060
     cluster.report(id="c")
     assert cluster.first_request(9000) == 3060 + 1800
+
+
+def test_new_controller_warns_of_a_missing_saver_only_after_a_heartbeat():
+    notes = []
+    cluster = Cluster(save_every="30m", note=notes.append)
+    cluster.schedule.tick(cluster.state, cluster.collector.defaults, 9000)
+    assert not notes
+    cluster.collector.heartbeat(0, 0, {"attempt": 1})
+    cluster.schedule.tick(cluster.state, cluster.collector.defaults, 9001)
+    [note] = notes
+    assert note.startswith("--save-every has no effect")
 
 
 def test_periodic_request_neither_hides_a_stop_nor_causes_a_second_checkpoint():

@@ -225,5 +225,5 @@ class Attempt:
         if self.startup is not None and self.startup.status:
             heartbeat["startup"] = self.startup.status
         if self.is_between_trainings or self._has_succeeded:  # it is no hang to wait for the logs
-            heartbeat["between_trainings"] = True
+            heartbeat["outside_training"] = True
         self.pauses.add_status(heartbeat)  # reads "jit"

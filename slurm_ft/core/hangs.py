@@ -213,7 +213,7 @@ class HangDetector:
         `wall` is the time on the event log's clock."""
         if self._hang_after <= 0:
             return
-        for replica in filter(progress.is_between_trainings, state.replicas):
+        for replica in filter(progress.is_outside_training, state.replicas):
             self.excuse(replica.id, now)
             self._idle_until[replica.id] = wall
             state = state.with_replica(replica.to(State.DONE, wall))  # its peers are judged as if it had exited

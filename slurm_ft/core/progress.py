@@ -196,7 +196,7 @@ class RunProgress:
         monitored for hangs."""
         if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
             return decided
-        if self.is_between_trainings(replica) and not replica.unreachable:
+        if self.is_outside_training(replica) and not replica.unreachable:
             return "its processes have finished, or are outside of as_rank(): not watched for hangs"
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"
@@ -218,7 +218,7 @@ class RunProgress:
         entry.step_facts.clear()
         entry.idle_nodes.clear()
 
-    def is_between_trainings(self, replica: Replica) -> bool:
+    def is_outside_training(self, replica: Replica) -> bool:
         return len(self.of(replica.id).idle_nodes) == len(replica.hosts) and replica.state in RANKS_RUN
 
     @property

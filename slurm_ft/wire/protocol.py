@@ -416,7 +416,7 @@ class RankActivity(_Message):
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
-    between_trainings: NotRequired[bool]  # they have succeeded, or are workers of a mesh outside of `as_rank`
+    outside_training: NotRequired[bool]  # they have succeeded, or are workers of a mesh outside of `as_rank`
 
 
 class Heartbeat(RankActivity):

@@ -80,7 +80,7 @@ class Alerts:
     def _skip_finished(self, state: RunState, training: RunProgress, now: float) -> None:
         """Restarts the timers of scripts that continue after their training."""
         finished: set[int | None] = {r.id for r in state.replicas if AFTER_TRAINING in r.phases.values()}
-        finished.update(r.id for r in state.replicas if training.is_between_trainings(r))
+        finished.update(r.id for r in state.replicas if training.is_outside_training(r))
         if finished and all(r.id in finished or r.state in FINAL for r in state.replicas):
             finished.add(None)
         for replica in finished & self._timers.keys():

@@ -76,7 +76,7 @@ class FailureDetector:
         replica = self._supervisor.state.replicas[peer.replica]
         idle_nodes = self._training.progress.of(replica.id).idle_nodes
         idle_nodes.discard(peer.index)
-        if message.get("attempt") == replica.attempt and message.get("between_trainings"):
+        if message.get("attempt") == replica.attempt and message.get("outside_training"):
             idle_nodes.add(peer.index)
         if message.get("attempt") == replica.attempt and replica.state is State.RUNNING:
             self._on_startup(replica, peer.index, message.get("startup"))

@@ -11,6 +11,7 @@ import gc
 import json
 import multiprocessing
 import os
+import select
 import signal
 import socket
 import threading
@@ -50,6 +51,7 @@ class Agent:
         self._changed = threading.Condition()
         self._servers: list[socket.socket] = []
         self._connections: dict[int, socket.socket] = {}
+        self._open: dict[socket.socket, dict[str, int]] = {}
 
     def listen(self, **identity: int) -> str:
         """Opens a socket for one rank, and returns the value for SLURM_FT_SOCKET."""
@@ -66,14 +68,40 @@ class Agent:
             while True:
                 connection, _ = server.accept()
                 self._connections[identity["replica"]] = connection
-                threading.Thread(target=self._receive, args=(connection, identity), daemon=True).start()
-
-    def _receive(self, connection: socket.socket, identity: dict[str, int]) -> None:
-        with contextlib.suppress(OSError), connection:
-            while packet := connection.recv(65536):
                 with self._changed:
-                    self.events.append({**json.loads(packet), **identity})
-                    self._changed.notify_all()
+                    self._open[connection] = identity
+                threading.Thread(target=self._receive, args=(connection,), daemon=True).start()
+
+    def _receive(self, connection: socket.socket) -> None:
+        poller = select.poll()
+        poller.register(connection, select.POLLIN)
+        while True:
+            poller.poll()
+            with self._changed:
+                if not self._read(connection):
+                    del self._open[connection]
+                    connection.close()
+                    return
+
+    def _read(self, connection: socket.socket) -> bool:
+        """Adds the packets that have arrived, and returns whether more can follow. The caller holds the lock."""
+        while True:
+            try:
+                packet = connection.recv(65536, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return True
+            except ConnectionResetError:  # The rank has left a command unread. Its last packets come after this error.
+                continue
+            if not packet:
+                return False
+            self.events.append({**json.loads(packet), **self._open[connection]})
+            self._changed.notify_all()
+
+    def catch_up(self) -> None:
+        """Adds the packets that the receiving threads have not read yet."""
+        with self._changed:
+            for connection in self._open:
+                self._read(connection)
 
     def send(self, replica: int, **command: object) -> None:
         """Sends a command to the newest rank of a replica."""
@@ -161,6 +189,7 @@ class Run:
         processes = self.processes if processes is None else processes
         for process in processes:
             process.join(max(deadline - time.monotonic(), 0))
+        self.agent.catch_up()  # tests read `events` next
         return [process.exitcode for process in processes]
 
     def close(self) -> None:

@@ -110,8 +110,8 @@ def test_diloco_killed_between_sync_steps(start_run, undisturbed):
 
 
 def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
-    run = start_run(3)
-    options = (*DILOCO, *SMALL)
+    run = start_run(3, join_timeout_ms=60_000)  # a victim that is left out may skip the sync step of its death
+    options = (*DILOCO, *SMALL, "--fault_tolerance.gather_s", "120")
     survivors = [run.start(workers.titan, *options, replica=replica)[0] for replica in range(2)]
     [victim] = run.start(workers.titan_that_dies, 1, *options, replica=2)
     [death] = run.agent.wait(lambda event: event["type"] == "dying")
@@ -182,7 +182,7 @@ def test_local_sgd_and_fragments_heal(start_run, mode):
     options = ("--steps", "16", "--sync-steps", "4", "--seq-len", "16", *mode)
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
     [surviving] = run.start(workers.titan, *options, replica=0)
-    [victim] = run.start(workers.titan, *options, replica=1)
+    [victim] = run.start(workers.titan_that_waits, 7, *options, replica=1)
     run.agent.wait(step_of(1, 5))
     victim.kill()
     victim.join()

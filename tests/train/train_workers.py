@@ -66,6 +66,21 @@ def titan(*arguments: str) -> None:
     sys.exit(command.main(list(arguments)))
 
 
+def titan_that_waits(step: int, *arguments: str) -> None:
+    """`titan`, which stops before this training step until it is killed."""
+    from slurm_ft.train.titan.trainer import Trainer
+
+    train_step = Trainer.train_step
+
+    def held(trainer: Any, batches: Any) -> None:
+        if trainer.step == step:
+            threading.Event().wait()
+        train_step(trainer, batches)
+
+    Trainer.train_step = held  # type: ignore[method-assign]
+    titan(*arguments)
+
+
 def titan_that_dies(manager_step: int, *arguments: str) -> None:
     """`titan`, killed in the middle of the synchronisation at this Manager step."""
     from slurm_ft.train import ft

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import signal
 from typing import Any
 
 STEPS = 400
@@ -52,7 +53,9 @@ def train(folder: str, environment: dict[str, str], mode: str, options: dict[str
     kept = keep(model, optimizer, extra={"schedule": schedule}, mode=mode, every=options.get("every"))
     restored = kept.restore()
     write_report(folder, source=restored.source, step=restored.step, why=restored.why)
-    for _ in range(restored.step, options.get("steps", STEPS)):
+    for step in range(restored.step, options.get("steps", STEPS)):
+        if step == options.get("dies_at"):
+            os.kill(os.getpid(), signal.SIGKILL)
         inputs = torch.randn(32, 16) + torch.from_numpy(numpy.random.rand(32, 16)).float() * random.random()
         loss = model(inputs).square().mean()
         optimizer.zero_grad()

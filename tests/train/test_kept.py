@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -50,8 +51,12 @@ class Trial:
         return self.reports[-2] | self.reports[-1]
 
     def run_with_kills(self, mode: str, seed: int, max_kills: int, **options: Any) -> dict[str, Any]:
+        """The first kill is at a fixed step. On a busy machine, the timed ones may all miss the training."""
+        first = self.start(mode, dies_at=11, **options)
+        first.join(SECONDS)
+        assert first.exitcode == -signal.SIGKILL, self.reports
         rng = random.Random(seed)
-        for _ in range(max_kills):
+        for _ in range(max_kills - 1):
             before = len(self.reports)
             process = self.start(mode, **options)
             wait_until(lambda before=before: len(self.reports) > before, SECONDS)

@@ -22,10 +22,12 @@ from pathlib import Path
 from slurm_ft.train import report
 
 folder, step = Path(os.environ["RUN_TEST"]), 0
+alive = folder / f"alive-{os.environ['SLURM_FT_REPLICA']}"
 while not (folder / "finish").exists():
     step += 1
+    alive.with_suffix(".new").write_text(str(step))
+    alive.with_suffix(".new").replace(alive)
     report(step=step)
-    (folder / f"alive-{os.environ['SLURM_FT_REPLICA']}").write_text(str(step))
     time.sleep(0.02)
 """
 
@@ -49,7 +51,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def step_of(run: Run, replica: int) -> int:
-    return int((run.folder / f"alive-{replica}").read_text() or 0)
+    return int((run.folder / f"alive-{replica}").read_text())
 
 
 def test_full_disk_delays_events_but_not_training_or_restarts(tmp_path: Path, small_disk: Path) -> None:
@@ -73,9 +75,9 @@ def test_full_disk_delays_events_but_not_training_or_restarts(tmp_path: Path, sm
         before = len(run.paths.events.read_bytes())
         rank = _rank_of(run, agent)
         os.kill(rank, signal.SIGKILL)
-        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), 10.0, "the rank restarts on a full disk")
+        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), SECONDS, "the rank restarts on a full disk")
         earlier = step_of(run, 0), step_of(run, 1)
-        run.wait_until(lambda: step_of(run, 0) > earlier[0] and step_of(run, 1) != earlier[1], 10.0, "both train")
+        run.wait_until(lambda: step_of(run, 0) > earlier[0] and step_of(run, 1) != earlier[1], SECONDS, "both train")
         assert len(run.paths.events.read_bytes()) == before
         fill.unlink()
         run.noted("No space left on device")
@@ -157,7 +159,7 @@ def test_frozen_file_system_delays_restarts_but_not_training(tmp_path: Path, fro
         finally:
             frozen.thaw()
         run.noted("is not responding")
-        run.wait_until(lambda: run.attempts(1) == [(1, ""), (2, "in place")], 10.0)
+        run.wait_until(lambda: run.attempts(1) == [(1, ""), (2, "in place")])
         assert not run.events(Kind.AGENT_LOST)
         assert len(run.events(Kind.STEP_LAUNCHED)) == 2
         assert run.finished() == 0

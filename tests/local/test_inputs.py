@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
+from slurm_ft.util.files import write_json
 from tests.local.running import CRASHES, PYTHON, SECONDS, Run
 
 SHOW = "import os, sys; print(sys.argv[1:]); print(os.environ['NOTE'])"
@@ -228,7 +229,7 @@ def test_damaged_state_json_is_ignored_and_replaced(run: Run, damage: bytes) -> 
     assert out.returncode == 0, out.stderr
     assert json.loads(out.stdout)
     run.wait_until(lambda: run.paths.state.read_bytes() != damage)
-    assert run.state()["replicas"][0]["state"] == "TRAINING"
+    run.wait_until(lambda: run.state()["replicas"][0]["state"] == "TRAINING")
     assert run.finished() == 0
 
 
@@ -244,8 +245,8 @@ def test_malformed_requests_are_logged_and_removed(run: Run) -> None:
         return sum("waited in memory" not in event.data["text"] for event in run.events(Kind.NOTE))
 
     run.wait_until(lambda: complaints() == len(requests))
-    assert list(run.paths.control.iterdir()) == []
-    (run.paths.control / "e.json").write_text('{"id":"x","replica":9,"kind":"kill"}')
+    run.wait_until(lambda: not list(run.paths.control.iterdir()), what="the requests are removed")
+    write_json(run.paths.control / "e.json", {"id": "x", "replica": 9, "kind": "kill"})  # never visible while empty
     assert run.until(Kind.INJECTED).data["error"] == "there is no replica 9"
     assert run.finished() == 0
 

@@ -13,6 +13,7 @@ from slurm_ft.agent.shared_memory import SharedMemory
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON, Run
 from tests.processes import lives
+from tests.waiting import wait_until
 
 LEAVES = """
 import mmap, os, sys, time
@@ -108,6 +109,8 @@ def test_only_older_attempts_of_this_run_on_this_host_are_found(tmp_path: Path) 
         subprocess.Popen(["sleep", "60"], env={**os.environ, **marker, **change}) for change in (*matching, *unrelated)
     ]
     try:
+        # Popen returns during the exec, before the kernel shows the new environment.
+        wait_until(lambda: all(b"SLURM_FT_RUN=" in Path(f"/proc/{c.pid}/environ").read_bytes() for c in started))
         older = leftovers.find_older(AttemptId(str(tmp_path), "n1", 0, 3))
         assert {process.pid for process in older} == {child.pid for child in started[: len(matching)]}
         reused = [Leftover(process.pid, process.started + 1) for process in older]

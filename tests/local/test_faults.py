@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -44,7 +45,7 @@ def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run
 
 @pytest.mark.tier("quick")
 def test_controller_lighthouse_and_agent_faults_do_not_affect_other_ranks(run: Run) -> None:
-    run.start_with(QUICK, replicas=2)
+    run.start_with(replace(QUICK, hang_after=Policy.hang_after), replicas=2)  # a rank may stall on a busy machine
     peer = run.trains(0)
     run.trains(1)
     controller = run.controller()

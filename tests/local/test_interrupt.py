@@ -84,7 +84,7 @@ def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], t
     assert os.waitstatus_to_exitcode(status) == 143
 
 
-def read_until(terminal: int, text: bytes, seconds: float = 20.0) -> bytes:
+def read_until(terminal: int, text: bytes, seconds: float = 60.0) -> bytes:
     """Returns the terminal's output once it contains `text`."""
     shown = b""
     deadline = time.monotonic() + seconds

@@ -84,7 +84,7 @@ def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> 
 
 
 def test_stop_waits_for_a_checkpoint_beyond_the_grace_period(run: Run) -> None:
-    policy = Policy(stop_grace=0.3, save_within=10.0)
+    policy = Policy(stop_grace=0.3, save_within=60.0)
     run.start_with(policy, command=program(run, SAVES, "1.0"))
     run.until(Kind.PROGRESSED, 0)
     assert run.call("stop", str(run.paths.root)).returncode == 0

@@ -453,6 +453,8 @@ class Agent:
             self._has_donor = bool(message.get("has_donor"))
             if message.get("layout_settled"):
                 self._layout.settle()
+            if message.get("finishing") == self._attempt.number:
+                self._watch_finishing(self._attempt)
         elif message["type"] == "start":
             self._start_attempt(message)
         elif message["type"] == "clear":
@@ -585,6 +587,12 @@ class Agent:
             is_between_trainings=lambda: attempt.is_between_trainings,
         )
         self._spawn(attempt.startup.run())
+
+    def _watch_finishing(self, attempt: Attempt) -> None:
+        if not attempt.finishing.is_started:
+            attempt.finishing.is_started = True
+            timeout = self._spec.policy.hang_after or HANG_AFTER
+            self._spawn(attempt.finishing.run(timeout, is_current=lambda: attempt is self._attempt))
 
     async def _clear(self, attempt: int, grace: float, hangs: bool) -> None:
         """Stops an attempt's ranks, or cancels their start, and prepares the node for the next attempt.

@@ -12,6 +12,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.agent.controller_link import ControllerLink
 from slurm_ft.agent.exit_reports import ExitReports
+from slurm_ft.agent.finishing import FinishWatch
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.protection_reports import ProtectionReports
@@ -83,6 +84,7 @@ class Attempt:
         self._link_down_until = -math.inf
         self._serves_mesh = is_mesh_worker(spec.replica.command)  # until its client closes the mesh
         self._waiting_for_calls: set[int] = set()
+        self.finishing = FinishWatch(socket, ranks, sends_heartbeats=self._serves_mesh)
         self.set_ranks_per_host(spec.replica.ranks_per_host)
 
     @property
@@ -143,6 +145,8 @@ class Attempt:
             self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
         elif kind == "mesh_request":
             self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
+        elif kind == "in_collective":
+            self.finishing.in_collective.add(rank)
         elif kind == "resume_arguments":
             self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":
@@ -152,6 +156,8 @@ class Attempt:
             self._link.send(cast(AgentMessage, {**packet, "attempt": self.number}))
         else:
             self.aggregator.handle_packet(rank, packet)
+        if kind == "member":
+            self.finishing.sends_heartbeats = True
         if kind == "member" and self._link_down_until > time.monotonic():
             self._socket.send(rank, {"type": "link", "seconds": self._link_down_until - time.monotonic()})
         if kind in URGENT_PACKETS:
@@ -224,6 +230,8 @@ class Attempt:
             heartbeat["protection"] = self.protection.descriptions
         if self.startup is not None and self.startup.status:
             heartbeat["startup"] = self.startup.status
+        if self.finishing.works:
+            heartbeat["works"] = True
         if self.is_between_trainings or self._has_succeeded:  # it is no hang to wait for the logs
             heartbeat["outside_training"] = True
         self.pauses.add_status(heartbeat)  # reads "jit"

@@ -44,22 +44,33 @@ def sample(roots: Collection[int]) -> Sample:
     return Sample(time.monotonic(), processes)
 
 
-def has_worked(before: Sample, after: Sample) -> bool:
-    """Returns whether any process has computed, read or written between two samples."""
+def sampling_interval(timeout: float) -> float:
+    return min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
+
+
+def has_worked(before: Sample, after: Sample, spinning: Collection[int] = (), idle_write_rate: float = 0) -> bool:
+    """Returns whether any process has computed, read or written between two samples.
+
+    The CPU time of the processes in `spinning` does not count, nor do writes up to `idle_write_rate` bytes per second.
+    """
     seconds = after.at - before.at
-    return any(_has_worked(before.processes.get(pid), usage, seconds) for pid, usage in after.processes.items())
+    for pid, usage in after.processes.items():
+        earlier = before.processes.get(pid)
+        if earlier is None or usage is None:
+            return True
+        computes = usage.cpu_seconds - earlier.cpu_seconds > MIN_CPU_SHARE * seconds or usage.name in BUILD_TOOLS
+        if (computes and pid not in spinning) or _has_done_io(earlier, usage, idle_write_rate * seconds):
+            return True
+    return False
 
 
-def _has_worked(before: procfs.Usage | None, after: procfs.Usage | None, seconds: float) -> bool:
-    if before is None or after is None:
-        return True
+def _has_done_io(before: procfs.Usage, after: procfs.Usage, idle_bytes: float) -> bool:
     bytes_read = after.bytes_read - before.bytes_read
-    computes = after.cpu_seconds - before.cpu_seconds > MIN_CPU_SHARE * seconds or after.name in BUILD_TOOLS
     reads = bytes_read > 0 and bytes_read >= MIN_BYTES_PER_READ * (after.reads - before.reads)
-    writes = after.bytes_written > before.bytes_written
+    writes = after.bytes_written - before.bytes_written > idle_bytes
     # The kernel counts neither recv() nor mapped files as reads, but both fill memory.
     receives = after.resident_pages > before.resident_pages or after.major_faults > before.major_faults
-    return computes or reads or writes or receives or after.waits_for_storage
+    return reads or writes or receives or after.waits_for_storage
 
 
 class StartupWatch:
@@ -85,7 +96,7 @@ class StartupWatch:
         is_between_trainings: Callable[[], bool] = lambda: False,
     ) -> None:
         self._timeout = timeout
-        self._interval = min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
+        self._interval = sampling_interval(timeout)
         self._pids = pids
         self._is_starting = is_starting
         self._has_trained = has_trained

@@ -32,6 +32,7 @@ from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.survivors import SurvivorNotifier
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
+from slurm_ft.core.hangs import is_finishing
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, Replica, State
 from slurm_ft.run_folder.lease import LeaseHolder
@@ -218,6 +219,8 @@ class Dispatcher:
                 self._acks[name]["layout_settled"] = True
             if replica.state is not State.TRAINING and self.supervisor.state.has_donor:
                 self._acks[name]["has_donor"] = True
+            if is_finishing(replica, self.supervisor.state):
+                self._acks[name]["finishing"] = replica.attempt
 
     def _update_on_disk(self, peer: Peer, received: int) -> None:
         """Advances what may be acknowledged. The agent must keep the other reports, in case this process crashes."""

@@ -19,6 +19,8 @@ it is restarted only if the user has set `hang_after`; controller/detect/alerts.
 Without torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its
 training never hangs, and neither does a replica of a mesh outside of `as_rank`.
 
+Ranks whose peers have succeeded may still export the model. Their work renews the timeout (agent/finishing.py).
+
 A replica that has not started to train hangs only once no rank has worked for the startup timeout (startups.py). A
 first attempt may be meant to wait, such as for its data. So it needs peers that train, or a timeout from the user.
 
@@ -45,6 +47,13 @@ GRACE_FACTOR = 10.0
 """Multiplies `hang_after` if no peer moves or the step time is unknown: the replica may be saving a checkpoint."""
 LAST_CALL = 1 / 3
 """With this share of `save_within` left, a stop is out of time: it would have been extended at one half."""
+FINISHING_HINT = f'; if the script has more to do after its training, call report_phase("{AFTER_TRAINING}") first'
+
+
+def is_finishing(replica: Replica, state: RunState) -> bool:
+    """Returns whether peers of the replica's ranks have succeeded, so that no more training steps can follow."""
+    training_is_over = state.uses_torchft and state.first_done is not None
+    return replica.state in RANKS_RUN and (bool(replica.done_ranks) or training_is_over)
 
 
 def hang_timeout(times: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
@@ -197,6 +206,13 @@ class HangDetector:
             times.moved_at = now
             times.pauses.append((now, math.inf))
 
+    def worked(self, replica: int, now: float) -> None:
+        """Restarts the timers of a finishing replica."""
+        self.excuse(replica, now)
+        if replica in self._exited:
+            known_exits, _ = self._exited[replica]
+            self._exited[replica] = known_exits, now
+
     def came_back(self, replica: int, now: float) -> None:
         """Ends the stall of a replica whose ranks have all joined a quorum, before it can report a commit."""
         times = self._step_times.get(replica)
@@ -223,9 +239,11 @@ class HangDetector:
         hung = self._find_stalled(state, now) or self._find_blocking_stop(state, now, wall)
         for number, seconds in self._find_stuck_at_exit(state, now):
             if number not in hung and number not in exempt:
-                yield number, seconds, f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
+                message = f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
+                yield number, seconds, message + FINISHING_HINT
         for number, seconds in hung.items():
-            yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}"
+            hint = FINISHING_HINT if is_finishing(state.replicas[number], state) else ""
+            yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}{hint}"
         yield from self._find_stuck_at_start(state, progress, now, wall)
 
     def _find_stuck_at_start(
@@ -260,9 +278,8 @@ class HangDetector:
 
     def _exempt(self, state: RunState) -> set[int]:
         """Returns the replicas whose current phase may take any time."""
-        if state.uses_torchft:
-            return set()
-        phases = {AFTER_TRAINING, *(() if self._restarts_unreported else STEPLESS_PHASES)}
+        stepless_is_timed = state.uses_torchft or self._restarts_unreported
+        phases = {AFTER_TRAINING, *(() if stepless_is_timed else STEPLESS_PHASES)}
         return {r.id for r in state.replicas if not phases.isdisjoint(r.phases.values())}
 
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:

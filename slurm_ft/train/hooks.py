@@ -26,6 +26,7 @@ from slurm_ft.train.runtime import (
     attachment,
     checkpoint_guard,
     ending,
+    frames,
     holdings,
     nccl_errors,
     progress,
@@ -52,6 +53,7 @@ def install(channel: progress.Channel) -> None:
     holdings.watch()
     wandb_runs.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
+    progress.COMMANDS["check_collective"] = _check_collective
     _substitute_torchft_classes()
     adapters.install()
 
@@ -60,6 +62,11 @@ def _show_stacks(command: Any) -> None:
     """Writes the stacks of a rank that may be healthy. Unlike with STACKS_SIGNAL, the GIL keeps them from changing."""
     os.write(2, b"slurm-ft: the training has not started yet; the stacks of this rank follow\n")
     faulthandler.dump_traceback(2, all_threads=True)
+
+
+def _check_collective(command: Any) -> None:
+    if frames.is_in_collective():
+        progress.send("in_collective")
 
 
 def _announce(channel: progress.Channel) -> None:

@@ -416,6 +416,7 @@ class RankActivity(_Message):
     protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.relaunch.Use`, until an `Ack` has `layout_settled`
     startup: NotRequired[Startup]
+    works: NotRequired[bool]  # since an `Ack` with `finishing`: a rank does I/O, or computes outside of a collective
     outside_training: NotRequired[bool]  # they have succeeded, or are workers of a mesh outside of `as_rank`
 
 
@@ -553,6 +554,7 @@ class Ack(_Message):
     got: NotRequired[int]  # reports up to this sequence number are on disk
     layout_settled: NotRequired[bool]  # the run will not be relaunched
     has_donor: NotRequired[bool]  # only while the replica does not train: another one could heal it
+    finishing: NotRequired[int]  # the attempt, once peers of its ranks have succeeded
 
 
 class Identify(_Message):
@@ -595,6 +597,12 @@ class ShowStacks(TypedDict):
     """Makes a rank that is slow to start write its stacks to its log."""
 
     type: Literal["show_stacks"]
+
+
+class CheckCollective(TypedDict):
+    """Asks a rank that has outlived its peers for an `InCollective`."""
+
+    type: Literal["check_collective"]
 
 
 class WriteJit(_Message):
@@ -813,6 +821,7 @@ RankCommand = (
     | RankPause
     | RankProceed
     | ShowStacks
+    | CheckCollective
     | RankDie
 )
 

@@ -251,6 +251,12 @@ class Waits(_Packet):
     type: Literal["waits"]
 
 
+class InCollective(_Packet):
+    """The answer to a `CheckCollective`. A rank that is not in a collective sends none."""
+
+    type: Literal["in_collective"]
+
+
 class WaitEnded(_Packet):
     type: Literal["wait_ended"]
 

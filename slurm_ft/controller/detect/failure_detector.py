@@ -78,6 +78,8 @@ class FailureDetector:
         idle_nodes.discard(peer.index)
         if message.get("attempt") == replica.attempt and message.get("outside_training"):
             idle_nodes.add(peer.index)
+        if message.get("attempt") == replica.attempt and message.get("works"):
+            self._hangs.worked(replica.id, now)
         if message.get("attempt") == replica.attempt and replica.state is State.RUNNING:
             self._on_startup(replica, peer.index, message.get("startup"))
         if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:

@@ -5,14 +5,12 @@ CPU time would not do: a thread that waits for a hung GPU spins.
 
 from __future__ import annotations
 
-import gc
-import sys
 import threading
 import time
 from collections.abc import Callable
-from types import FrameType
 
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.frames import frame_of
 
 PAUSE_SECONDS = 10.0
 PAUSE_STEPS = 3
@@ -89,20 +87,8 @@ class Activity:
 def position_of(thread: int) -> list[tuple[int, int]]:
     """Returns the function and the instruction of each of a thread's frames."""
     position = []
-    frame = _frame_of(thread)
+    frame = frame_of(thread)
     while frame is not None:
         position.append((id(frame.f_code), frame.f_lasti))
         frame = frame.f_back
     return position
-
-
-def _frame_of(thread: int) -> FrameType | None:
-    # Early releases of Python 3.11 collect garbage in this call while they hold the lock of the list of threads.
-    # Freeing a `threading.local` needs that lock, and so the whole process would deadlock.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return sys._current_frames().get(thread)
-    finally:
-        if was_enabled:
-            gc.enable()

@@ -36,6 +36,20 @@ def test_what_counts_as_work(change, works):
     assert has_worked(before, Sample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)})) == works
 
 
+@pytest.mark.parametrize(
+    ("change", "works"),
+    [
+        ({"cpu_seconds": 35.0}, False),
+        ({"bytes_written": 30_000}, False),
+        ({"bytes_written": 30_001}, True),
+        ({"cpu_seconds": 35.0, "reads": 1, "bytes_read": 4096}, True),
+    ],
+)
+def test_spinning_and_heartbeats_are_no_work(change, works):
+    after = Sample(30.0, {1: AT_REST._replace(**change)})
+    assert has_worked(Sample(0.0, {1: AT_REST}), after, spinning=[1], idle_write_rate=1000) == works
+
+
 def test_the_work_of_a_grandchild_counts():
     script = "(echo; read -r line; echo done; read -r line); true"
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as rank:

@@ -286,6 +286,32 @@ def test_rank_that_outlives_the_others_times_out() -> None:
     assert list(detector.find(two, RunProgress(), 20.0 + late, 20.0 + late)) == []
 
 
+@pytest.mark.parametrize("reports", [False, True])
+def test_work_renews_the_timeout_of_a_finishing_rank(reports):
+    detector = HangDetector(HANG_AFTER, 1)
+    limit = GRACE_FACTOR * HANG_AFTER
+    if reports:
+        detector.moved(0, 0.0)
+    phase = State.TRAINING if reports else State.RUNNING
+    state = RunState(replicas=(Replica(0, ("h0",), ranks_per_host=2, state=phase, done_ranks=frozenset({1})),))
+    assert not list(detector.find(state, RunProgress(), 0.0, 0.0))
+    detector.worked(0, limit)
+    assert not list(detector.find(state, RunProgress(), 2 * limit, 2 * limit))
+    ((_, seconds, message),) = detector.find(state, RunProgress(), 2 * limit + 1, 2 * limit + 1)
+    assert seconds == limit + 1
+    assert 'report_phase("finished")' in message
+
+
+@pytest.mark.parametrize("uses_torchft", [False, True])
+def test_phase_that_the_hint_names_is_never_a_hang(uses_torchft):
+    detector = HangDetector(HANG_AFTER, 1)
+    detector.moved(0, 0.0)
+    replica = Replica(0, ("h0",), 2, State.TRAINING, done_ranks=frozenset({1}), phases={0: "finished"})
+    state = RunState(replicas=(replica,), uses_torchft=uses_torchft)
+    for now in (0.0, 1e6):
+        assert not list(detector.find(state, RunProgress(), now, now))
+
+
 def test_replica_that_waits_for_the_next_quorum_does_not_hang() -> None:
     times = {0: step_times(*STEADY), 1: step_times(*STEADY, *range(11, 50))}
     assert hanging(times, frozenset({0, 1}), NOBODY, False, 50.0, hang_after=30.0, waiting=frozenset({0})) == {}

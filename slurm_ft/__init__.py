@@ -4,6 +4,11 @@ The public names are imported on first use. Importing this package needs neither
 only the base install.
 """
 
+from slurm_ft.util import own_python
+
+if own_python.is_own_process():  # before any import that PYTHONPATH could answer
+    own_python.demote_pythonpath()
+
 from typing import TYPE_CHECKING
 
 from slurm_ft.util.lazy import lazy_names

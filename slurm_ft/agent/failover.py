@@ -34,6 +34,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp, log_size
 from slurm_ft.run_folder.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.own_python import own_python
 
 STAGGER = 0.5
 MAX_STAGGER = 10.0
@@ -202,7 +203,7 @@ class HeadFailover:
         address = self._address()
         options = [f"--run-dir={self._paths.root}", f"--epoch={epoch}", f"--host={self._host}", f"--address={address}"]
         python = shared_path(sys.executable, os.environ)  # other nodes may lack the staged environment
-        argv = [python, "-m", "slurm_ft.submit.takeover", *options]
+        argv = [*own_python(python), "-m", "slurm_ft.submit.takeover", *options]
         return HeadRequest(self._paths, self._spec, self._host, epoch, argv)
 
     async def _is_up(self, claim: Claim, process: subprocess.Popen[bytes]) -> bool:

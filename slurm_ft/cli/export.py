@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import sys
 from pathlib import Path
 
 import click
@@ -12,6 +13,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.observe import runs
 from slurm_ft.train.patches.versions import titan_conflict
 from slurm_ft.util.installation import install_hint
+from slurm_ft.util.own_python import user_path
 
 EXAMPLES = ("slurm-ft export runs/8b model", "slurm-ft export runs/8b/titan/saves/step-2000 model --dtype bfloat16")
 
@@ -39,6 +41,7 @@ def export_command(source: str, output: Path, dtype: str | None, runs_folder: st
         raise UsageError(f"there is no checkpoint {folder}", hint)
     is_checkpoint = folder.is_dir() and not runs.is_run(folder)
     run = None if is_checkpoint else runs.find(source, runs_folder).root
+    sys.path[:] = user_path()  # from here on, this process needs the libraries and the config that the ranks had
     if not all(map(importlib.util.find_spec, ("torchft", "torchtitan"))):
         raise UsageError("an export needs torchtitan and torchft", install_hint("torchtitan"))
     if conflict := titan_conflict():

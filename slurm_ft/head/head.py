@@ -29,6 +29,7 @@ from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.storage import retry
 
 LIGHTHOUSE_BACKOFF = 30.0
@@ -290,7 +291,7 @@ def print_status(message: str) -> None:
 def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result_fd: int) -> list[str]:
     run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={result_fd}"]
     node = [f"--host={location.host}", f"--address={location.address}"]
-    return [sys.executable, "-m", "slurm_ft.controller.main", *run, *node]
+    return [*own_python(), "-m", "slurm_ft.controller.main", *run, *node]
 
 
 def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, last_port: int) -> list[str]:
@@ -298,7 +299,7 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, las
     max_timeout_ms = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
     address = f"[{location.address}]" if ":" in location.address else location.address
     return [
-        sys.executable,
+        *own_python(),
         "-m",
         "slurm_ft.controller.lighthouse.server",
         f"--host={address}",

@@ -8,7 +8,6 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -28,6 +27,7 @@ from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus, release_holder
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.util.capacity import nearest_existing
+from slurm_ft.util.own_python import own_python
 
 TOTAL_TIMEOUT = 45.0
 """Seconds for the whole job step: srun's startup, the checks, the shared directory test and the peer probes."""
@@ -132,7 +132,7 @@ def search_folders(environ: Mapping[str, str]) -> dict[str, str]:
 def worker_command(
     hosts: Sequence[str], request: Mapping[str, Any], environ: Mapping[str, str]
 ) -> tuple[list[str], dict[str, str]]:
-    argv = [sys.executable, "-m", "slurm_ft.health.worker"]
+    argv = [*own_python(), "-m", "slurm_ft.health.worker"]
     worker_environ = {**step_environment(environ, ""), env.CHECK: json.dumps(request)}
     allocation = site_allocation(environ)
     return helper_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), worker_environ

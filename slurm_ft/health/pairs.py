@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import math
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv
 from slurm_ft.slurm.rate_limit import SRUN_RPCS, RpcBudget
 from slurm_ft.util.aio import wait_for
+from slurm_ft.util.own_python import own_python
 
 MAX_CONCURRENT_PAIRS = 64
 EXIT_TIMEOUT = 2.0
@@ -56,7 +56,7 @@ class PairTester:
     def _argv(self, pair: Pair) -> list[str]:
         allocation = self._allocation
         medium = "gpu" if allocation.gpus_per_host else "tcp"
-        argv = [sys.executable, "-m", "slurm_ft.health.pair_task", medium, f"{2 * self._timeout:g}"]
+        argv = [*own_python(), "-m", "slurm_ft.health.pair_task", medium, f"{2 * self._timeout:g}"]
         minutes = math.ceil(2 * self._timeout / 60)  # ends the job step even if this process dies
         options = [*allocation.gpus, f"--ntasks={2 * self._tasks}", f"--ntasks-per-node={self._tasks}"]
         options += ["--distribution=block", "--input=all", f"--time={minutes}", *INDEPENDENT_TASKS]

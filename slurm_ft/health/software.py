@@ -59,6 +59,7 @@ def probe(python: str, timeout: float) -> SoftwareReport:
     """Runs health/probe.py in the interpreter `python`. Raises UsageError if it cannot be started."""
     # Inside a job, the probe must not join the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_FT_", "TORCHFT_"))}
+    environ["PYTHONSAFEPATH"] = "1"  # keeps the working directory out. Python 3.10 would reject -P
     with tempfile.NamedTemporaryFile(prefix="slurm-ft-check-") as output:
         try:
             result = subprocess.run(

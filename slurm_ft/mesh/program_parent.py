@@ -20,15 +20,20 @@ from slurm_ft.mesh.own_job import OwnJob
 from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.run_folder.job_record import incarnation
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.submit.slurm_job import batch_argv
+from slurm_ft.submit.slurm_job import JOB_ENTRY
 from slurm_ft.submit.submitit_results import write_missing_result
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
+def program_argv(folder: Path) -> list[str]:
+    """The program is the user's, so it imports from the working directory and PYTHONPATH as usual."""
+    return [sys.executable, "-u", "-m", JOB_ENTRY, str(folder)]
+
+
 def run_program(folder: Path) -> int:
     """Runs the function that submitit has pickled in `folder`. Returns its exit code, as a shell would."""
-    program = subprocess.Popen(batch_argv(folder))
+    program = subprocess.Popen(program_argv(folder))
     for number in FORWARDED_SIGNALS:
         signal.signal(number, lambda received, _: program.send_signal(received))
     code = program.wait()

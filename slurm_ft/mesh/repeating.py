@@ -33,6 +33,7 @@ from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, request_stop
 from slurm_ft.mesh.tether import PULSE_INTERVAL, Tether
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.takeover import end_job, release_dependents
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import redirect_output
 
 SUCCESSORS = 3
@@ -113,7 +114,7 @@ def _start_successors(allocation: Allocation, client: Client, succession: Path) 
     unusable = {own, *OwnJob(os.environ).lost(allocation.hosts)}
     job = srun_command.site_allocation(os.environ)
     arguments = map(str, (*client, own, succession))
-    program = with_job_variables([sys.executable, "-u", "-m", __name__, *arguments], os.environ)
+    program = with_job_variables([*own_python(), "-u", "-m", __name__, *arguments], os.environ)
     options = ("--gres=none", srun_command.NO_FABRIC, "--exact", *srun_command.INDEPENDENT_TASKS)
     log = Path(client.pulse).with_name(f"{allocation.job_id}_holder.log")
     for host in [host for host in allocation.hosts if host not in unusable][-SUCCESSORS:]:

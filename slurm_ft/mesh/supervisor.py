@@ -11,7 +11,6 @@ import concurrent.futures
 import contextlib
 import json
 import signal
-import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -38,6 +37,7 @@ from slurm_ft.mesh.values import log
 from slurm_ft.util.aio import wait_for
 from slurm_ft.util.files import read_log
 from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import signal_name
 
 CHECK_INTERVAL = 0.5
@@ -458,7 +458,7 @@ class Supervisor:
         name = f"sft-m{self._id}-h{number}-i{incarnation}"
         log_file = paths.root / "hosts" / f"{number}-{incarnation}.log"
         options = [f"--folder={paths.root}", f"--slot={number}", f"--incarnation={incarnation}"]
-        argv = [sys.executable, "-m", "slurm_ft.mesh.host", *options, f"--client={json.dumps(self.tether.client)}"]
+        argv = [*own_python(), "-m", "slurm_ft.mesh.host", *options, f"--client={json.dumps(self.tether.client)}"]
         slot.last_seen = time.monotonic()
         slot.state = ProcessState.STARTING
         self._history.launched(slot)

@@ -8,7 +8,6 @@ import secrets
 import selectors
 import socket
 import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -26,6 +25,7 @@ from slurm_ft.launch.slurm.srun_command import (
 )
 from slurm_ft.mesh import holder
 from slurm_ft.util.files import write_atomic
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import open_log
 
 PULSE_INTERVAL = 30.0
@@ -119,7 +119,7 @@ class Tether:
         threading.Thread(target=shell.wait, name="slurm-ft-holder", daemon=True).start()
 
     def _holder_argv(self, host: str, environ: Mapping[str, str], *arguments: str) -> list[str]:
-        program = [sys.executable, "-m", holder.__name__, *map(str, self.client), *arguments]
+        program = [*own_python(), "-m", holder.__name__, *map(str, self.client), *arguments]
         options = ("--gres=none", NO_FABRIC, "--exact", *INDEPENDENT_TASKS)
         return helper_argv(site_allocation(environ), "sft-holder", [host], program, *options)
 

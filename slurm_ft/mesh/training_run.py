@@ -31,6 +31,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.util.files import read_log, write_json
+from slurm_ft.util.own_python import own_python
 from slurm_ft.wire.channel import make_keys
 
 POLL_INTERVAL = 0.05
@@ -102,7 +103,7 @@ class TrainingRun:
         return offset
 
     def _head_command(self) -> tuple[list[str], dict[str, str]]:
-        argv = [sys.executable, "-m", "slurm_ft.mesh.run_head", str(self.paths.root)]
+        argv = [*own_python(), "-m", "slurm_ft.mesh.run_head", str(self.paths.root)]
         if not self._uses_slurm:
             return argv, self._environ
         host = self.hosts[0]

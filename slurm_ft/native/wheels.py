@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import sys
 from pathlib import Path
+
+from slurm_ft.util.own_python import user_path
 
 PATTERNS = {
     "cuda": ("nvidia/*/lib/libnccl.so.2", "torch/lib/libnccl.so*"),
@@ -15,7 +16,7 @@ PATTERNS = {
 
 def load_collectives(platform: str) -> bool:
     """Loads the library, with the HIP runtime that RCCL links to. Returns whether there is one."""
-    for directory in sys.path:
+    for directory in user_path():
         for pattern in PATTERNS.get(platform, ()):
             for path in sorted(Path(directory).glob(pattern)):
                 with contextlib.suppress(OSError):

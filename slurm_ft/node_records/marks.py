@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from slurm_ft.core.spec import HostSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.util.own_python import own_python
 
 READ_SECONDS = 2.0
 """After this long, the records that were read so far decide. Each user's newest come first."""
@@ -41,7 +42,7 @@ def load(host: HostSpec) -> Marks:
     """Returns this user's marks. Blocks for TIMEOUT at most, and never raises."""
     if not host.node_records or host.bad_nodes == "use":
         return NO_MARKS
-    argv = [sys.executable, "-P", "-m", __name__, host.node_records, str(host.bad_nodes_for)]
+    argv = [*own_python(), "-m", __name__, host.node_records, str(host.bad_nodes_for)]
     try:
         process = subprocess.Popen(
             argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace"

@@ -31,6 +31,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
 from slurm_ft.submit.slurm_job import Submitted
 from slurm_ft.util.files import read_json
+from slurm_ft.util.own_python import own_python
 
 START_TIMEOUT = 120.0
 
@@ -49,7 +50,7 @@ def start(spec: RunSpec, submission: Submitted) -> Submitted:
         request.seek(0)
         log_offset = log.tell()
         head = subprocess.Popen(
-            [sys.executable, "-m", "slurm_ft.submit.local_run", str(paths.root), submission.job_id],
+            [*own_python(), "-m", "slurm_ft.submit.local_run", str(paths.root), submission.job_id],
             stdin=request,
             stdout=log,
             stderr=log,

@@ -11,7 +11,6 @@ import errno
 import os
 import re
 import shlex
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.resources import files
@@ -50,6 +49,7 @@ from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.util import private
 from slurm_ft.util.files import write_json
+from slurm_ft.util.own_python import own_python
 
 JOB_ENTRY = "slurm_ft.submit.job_entry"
 
@@ -124,7 +124,7 @@ def render(request: JobRequest, command: str) -> str:
 
 def batch_argv(folder: Path, module: str = JOB_ENTRY) -> list[str]:
     """Returns the script's last command, in which submitit unpickles and calls the job's function."""
-    return [sys.executable, "-u", "-m", module, str(folder)]
+    return [*own_python(), "-u", "-m", module, str(folder)]
 
 
 def submit(request: JobRequest) -> SubmittedJob:

@@ -20,6 +20,7 @@ from submitit.slurm.slurm import SlurmExecutor, _make_sbatch_string
 from slurm_ft.submitit_plugin.auto_executor import SLURM_FT_PARAMETERS, patch_auto_executor
 from slurm_ft.submitit_plugin.environment import NAME
 from slurm_ft.submitit_plugin.job import WARNING_SIGNAL, JobState, SlurmFTJob
+from slurm_ft.util.own_python import own_python
 
 if TYPE_CHECKING:
     from slurm_ft.core.spec import RunSpec
@@ -70,7 +71,9 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         check_nodes(self.parameters)
         layouts = [self.parameters, *filter(None, [per_node_parameters(self.parameters)])]
         specs = [json.dumps(build_spec(layout, self.python, self.folder).to_json()) for layout in layouts]
-        return f"{self.python} {shlex.join(['-u', '-m', 'slurm_ft.submitit_plugin.batch', str(self.folder), *specs])}"
+        _, *options = own_python()
+        arguments = [*options, "-u", "-m", "slurm_ft.submitit_plugin.batch", str(self.folder), *specs]
+        return f"{self.python} {shlex.join(arguments)}"
 
     def _make_submission_file_text(self, command: str, uid: str) -> str:
         from slurm_ft.submitit_plugin.parameters import signal_delay

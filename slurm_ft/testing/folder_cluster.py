@@ -11,7 +11,6 @@ import fcntl
 import os
 import select
 import subprocess
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,6 +25,7 @@ from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, WATCHER, Process
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.syscalls import ProcessHandle, start_time
 
 ATTEMPTS = 3  # `up` retries if another process binds a port before the daemon does
@@ -172,7 +172,7 @@ class FolderCluster(ABC):
             started = start_time(self.owner)
         except OSError as error:
             raise UsageError(f"no process {self.owner} for --die-with: {error.strerror}") from None
-        command = [sys.executable, "-m", self.MODULE, "watch", "--folder", str(self.folder)]
+        command = [*own_python(), "-m", self.MODULE, "watch", "--folder", str(self.folder)]
         with open(self.folder / "log" / "watcher.out", "ab") as out:
             environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: WATCHER}
             detach([*command, "--owner", str(self.owner), str(started)], environment, out)

@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +18,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import die_with_parent
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -28,7 +28,7 @@ NOTICE = re.compile(r"^slurm-ft(?:: warning| zygote| agent)?: (?!resuming from )
 """Ranks, zygotes and agents write such a line when they take a fallback."""
 STOP_TIMEOUT = 120.0
 
-RUN = (sys.executable, "-P", "-c", "from slurm_ft.cli import main; main()", "run")
+RUN = (*own_python(), "-c", "from slurm_ft.cli import main; main()", "run")
 # These runs must not requeue the user's job, send the user's notifications, or copy the environment to each node.
 OPTIONS = ("--name=check", "--no-requeue", "--on-event=", "--stage=", "--save-every=off", "--save-within=10s")
 PLAIN = ("--no-hooks", "--no-zygote", "--keeper=off", "--restarts-in-place=0", "--restarts-by-step=0")

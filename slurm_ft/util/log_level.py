@@ -12,6 +12,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.util.own_python import own_python
 
 LEVELS = ("debug", "info", "warning", "error")
 SLURM_COMMANDS = frozenset({"sacct", "salloc", "sbatch", "sbcast", "scancel", "scontrol", "sinfo", "squeue", "srun"})
@@ -56,5 +57,8 @@ def _describe(argv: list[str]) -> str:
     Both may contain tokens.
     """
     if os.path.basename(argv[0]) not in SLURM_COMMANDS:
-        return shlex.join(argv[:3] if argv[1:2] == ["-m"] else argv[:1])
+        own = own_python(argv[0])
+        arguments = argv[len(own) :] if argv[: len(own)] == own else argv[1:]
+        module = arguments[:2] if arguments[:1] == ["-m"] else []
+        return shlex.join([argv[0], *module])
     return shlex.join(re.sub(r"\b([A-Z][A-Z0-9_]*)=.*", r"\1=...", argument, flags=re.DOTALL) for argument in argv)

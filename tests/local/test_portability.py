@@ -42,8 +42,7 @@ def test_kill_and_recover_on_conda_python(run):
 
 
 def test_ranks_survive_head_failover_without_torchft(run):
-    (run.folder / "torchft").mkdir()  # hides the installed package
-    (run.folder / "torchft/__init__.py").touch()
+    (run.folder / "sitecustomize.py").write_text("import sys; sys.modules['torchft'] = None")  # hides the package
     run.environment["PYTHONPATH"] = str(run.folder)
     run.start_with(QUICK).trains(0)
     assert not run.paths.lighthouse.exists()

@@ -19,6 +19,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.head.session import open_run
 from slurm_ft.run_folder.event_log import log_size, read
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.own_python import own_python
 from tests.virtual import invariants, programs
 from tests.virtual.edges import virtual_edges
 from tests.virtual.kernel import UNIX_TIME, Kernel, Process, this_process
@@ -73,6 +74,9 @@ class Cluster:
         self.submit()
 
     def _spawn(self, host: str, argv: Sequence[str], environ: dict[str, str]) -> Process:
+        own = own_python(argv[0])
+        if list(argv[: len(own)]) == own:  # the interpreter's options mean nothing here
+            argv = [argv[0], *argv[len(own) :]]
         role = programs.role_of(list(argv))
         process = Process(self.kernel, role, host, argv, dict(environ))
         models = {"rank": self.training.rank, "srun": self.slurm.srun}

@@ -13,7 +13,9 @@ if __name__ == "__main__":
 
 import argparse
 import contextlib
+import importlib.machinery
 import importlib.util
+import itertools
 import os
 import signal
 import threading
@@ -29,6 +31,7 @@ from slurm_ft.node.rank_command import is_python
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Follower, log_size
 from slurm_ft.util.installation import install_hint
+from slurm_ft.util.own_python import find_user_package
 from slurm_ft.util.processes import raise_open_file_limit
 from slurm_ft.util.stdio import ignore_stdio_errors
 
@@ -42,11 +45,16 @@ MAX_REPLICAS = 8192
 
 
 def extension_path() -> Path | None:
-    """Returns the path of torchft's extension module without importing it, or None if torchft is not installed."""
-    spec = importlib.util.find_spec("torchft")
-    for directory in (spec.submodule_search_locations or []) if spec else []:
-        for path in sorted(Path(directory).glob(f"{EXTENSION}.*.so")):
-            return path
+    """Returns the path of torchft's extension module without importing it, or None if torchft is not installed.
+
+    A torchft on PYTHONPATH is that of the ranks, whose protocol must match. It is used if this Python can load it.
+    """
+    for spec in (find_user_package("torchft"), importlib.util.find_spec("torchft")):
+        directories = (spec.submodule_search_locations or []) if spec else []
+        for directory, suffix in itertools.product(directories, importlib.machinery.EXTENSION_SUFFIXES):
+            path = Path(directory, f"{EXTENSION}{suffix}")
+            if path.exists():
+                return path
     return None
 
 

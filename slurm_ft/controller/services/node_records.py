@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 
@@ -12,6 +11,7 @@ from slurm_ft.core.spec import HostSpec
 from slurm_ft.launch.base import Allocation
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import aio
+from slurm_ft.util.own_python import own_python
 
 WRITER = "slurm_ft.node_records.writer"
 RETRY_INTERVAL = 300.0
@@ -43,7 +43,7 @@ class NodeRecords:
 
     async def _run_writer(self, gpus: int) -> str:
         """Returns why the writer has exited."""
-        argv = [sys.executable, "-P", "-m", WRITER, str(self._paths.root), self._session, self._directory, str(gpus)]
+        argv = [*own_python(), "-m", WRITER, str(self._paths.root), self._session, self._directory, str(gpus)]
         try:
             process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=DEVNULL, stderr=PIPE)
         except OSError as error:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Callable, Mapping
 
 from slurm_ft import env
@@ -22,6 +21,7 @@ from slurm_ft.run_folder.event_log import Clock
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import expand
+from slurm_ft.util.own_python import own_python
 
 CHECK_SECONDS = 50.0
 """Timeout of one health check. Slurm kills its job step after a minute."""
@@ -181,7 +181,7 @@ def _next_probe_time(since: float, probes: tuple[int, float] | None, max_backoff
 
 def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
     """Returns a command that succeeds if the node's slurmd responds and the node can import slurm-ft."""
-    argv = [sys.executable, "-c", "import slurm_ft.agent.main"]
+    argv = [*own_python(), "-c", "import slurm_ft.agent.main"]
     if allocation is None:
         return argv
     return helper_argv(allocation, f"sft-probe-{host}", [host], argv, NO_FABRIC, *PROBE_OPTIONS, IMMEDIATE)

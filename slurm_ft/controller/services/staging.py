@@ -34,6 +34,7 @@ from slurm_ft.launch.staging.pack import Archive
 from slurm_ft.node.rank_command import expand_titan, is_python
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_log
+from slurm_ft.util.own_python import own_python
 
 log = logging.getLogger("slurm_ft.controller")
 
@@ -71,7 +72,7 @@ class HoldersRequest:
         options = [f"--run-dir={self.paths.root}", f"--copy={self.copy}", f"--sha256={self.archive.sha256}"]
         options += [f"--sent={self.sent}"] if self.sent else []
         options += [f"--orphan-timeout={self.orphan_timeout:g}"]
-        return [sys.executable, "-m", "slurm_ft.launch.staging.host", *options, self.archive.path]
+        return [*own_python(), "-m", "slurm_ft.launch.staging.host", *options, self.archive.path]
 
 
 class Staging:
@@ -136,7 +137,7 @@ class Staging:
             raise LaunchError(f"--stage is `{self._spec.host.stage}`, which has no value on this node")
         environ = {**os.environ, **self._spec.replica.environment}
         directory = self._paths.root.parent / ARCHIVE_DIRECTORY
-        argv = [sys.executable, "-m", "slurm_ft.launch.staging.pack", f"--into={directory}"]
+        argv = [*own_python(), "-m", "slurm_ft.launch.staging.pack", f"--into={directory}"]
         argv += pythons(self._spec.replica.command, environ)
         code, out, stderr = await _run(argv, environ)
         if code:

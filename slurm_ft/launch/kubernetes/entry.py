@@ -1,9 +1,8 @@
-"""The init process of a pod: `python entry.py LOG -- ARGV [-- BACKGROUND-ARGV]`.
+"""The init process of a pod: `python -m slurm_ft.launch.kubernetes.entry LOG -- ARGV [-- BACKGROUND-ARGV]`.
 
 It exits when the first command does, which ends the pod. In an agent pod, output goes to both the pod log and LOG in
 the run folder, and SIGTERM is forwarded to the first command. In a head pod LOG is empty, and SIGTERM ends the pod
 without stopping the run, so that a new head takes over. In both, termination.py runs first and may delay the signal.
-This file imports only the standard library.
 """
 
 from __future__ import annotations
@@ -15,7 +14,9 @@ import subprocess
 import sys
 import threading
 
-ENTRY = os.path.abspath(__file__)
+from slurm_ft.util.own_python import own_python
+
+ENTRY = "slurm_ft.launch.kubernetes.entry"
 SECRET_DIR = "/etc/slurm-ft"
 """The mount point of the run's Secret in every pod."""
 KEYS_DIR = "/dev/shm/slurm-ft-keys"
@@ -81,7 +82,7 @@ def main() -> int:
 
     def on_term(number: int, _: object) -> None:
         if not hooks:
-            hooks.append(subprocess.Popen([sys.executable, "-m", "slurm_ft.launch.kubernetes.termination"]))
+            hooks.append(subprocess.Popen([*own_python(), "-m", "slurm_ft.launch.kubernetes.termination"]))
 
     signal.signal(signal.SIGTERM, on_term)
     while True:  # as PID 1, this process also reaps the pod's orphans

@@ -33,12 +33,13 @@ from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
+from slurm_ft.util.own_python import own_python
 
 POLL_INTERVAL = 2.0
 
 
 def head_argv(paths: RunPaths, epoch: int) -> list[str]:
-    return [sys.executable, "-m", __name__, str(paths.root), str(epoch)]
+    return [*own_python(), "-m", __name__, str(paths.root), str(epoch)]
 
 
 def finish_job(api: Api, run: str, wait: bool) -> None:
@@ -66,7 +67,7 @@ def job_result(heads: Iterable[Manifest]) -> tuple[int, str] | None:
 
 def replacement_pod(template: Manifest, claim: leases.Claim, environ: Mapping[str, str]) -> Manifest:
     """Returns the head pod for an agent's claim. The template's `args` are those of the Job's head."""
-    argv = [sys.executable, ENTRY, "", "--", sys.executable, "-m", "slurm_ft.submit.kubernetes"]
+    argv = [*own_python(), "-m", ENTRY, "", "--", *own_python(), "-m", "slurm_ft.submit.kubernetes"]
     argv += [*container(template)["args"], str(claim.epoch)]
     pod = step_pod(template, f"{claim.job_id}-head-{claim.epoch}", HEAD, claim.host, argv, environ)
     pod["metadata"]["labels"][EPOCH] = str(claim.epoch)

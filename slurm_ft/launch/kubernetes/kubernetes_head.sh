@@ -13,23 +13,24 @@ python=$(command -v python3 || command -v python) || {
   echo "error: the image has $("$python" --version 2>&1), and slurm-ft needs 3.11 or later" >&2
   exit 2
 }
+# The options -P and -X are those of util/own_python.py.
 has_slurm_ft() {
-  "$1" -c 'import kubernetes, slurm_ft, sys; sys.exit(slurm_ft.__version__ != sys.argv[1])' "$version" 2>/dev/null
+  "$1" -P -X slurm_ft -c 'import slurm_ft, kubernetes, sys; sys.exit(slurm_ft.__version__ != sys.argv[1])' "$version" 2>/dev/null
 }
 if ! has_slurm_ft "$python"; then
   if ! has_slurm_ft "$install_dir/bin/python"; then
     echo "the image has no slurm-ft $version: installing it into $install_dir"
     new=$install_dir.$(uname -n) # the hostname is unique per pod, but PIDs are not
-    if ! "$python" -m venv --system-site-packages --without-pip "$new" ||
-      ! "$python" -c '
+    if ! "$python" -P -m venv --system-site-packages --without-pip "$new" ||
+      ! "$python" -P -c '
 import site, subprocess, sys
 ask = "import sysconfig; print(sysconfig.get_path(\"purelib\"))"
-purelib = subprocess.check_output([sys.argv[1], "-c", ask], text=True).strip()
+purelib = subprocess.check_output([sys.argv[1], "-P", "-c", ask], text=True).strip()
 # If the image uses a virtual environment, --system-site-packages does not include its packages.
 lines = [f"import site; site.addsitedir({each!r})" for each in site.getsitepackages()]
 print(*lines, sep="\n", file=open(f"{purelib}/image.pth", "w"))' "$new/bin/python" ||
-      ! "$new/bin/python" -m pip install --quiet --disable-pip-version-check -r /etc/slurm-ft/requirements.txt ||
-      ! cat /etc/slurm-ft-package/slurm_ft.tar.bz2.* | "$new/bin/python" -c '
+      ! "$new/bin/python" -P -m pip install --quiet --disable-pip-version-check -r /etc/slurm-ft/requirements.txt ||
+      ! cat /etc/slurm-ft-package/slurm_ft.tar.bz2.* | "$new/bin/python" -P -c '
 import io, sys, sysconfig, tarfile
 safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # since 3.11.4
 archive = tarfile.open(fileobj=io.BytesIO(sys.stdin.buffer.read()))
@@ -39,7 +40,7 @@ archive.extractall(sysconfig.get_path("purelib"), **safely)'; then
     fi
     cat >"$new/bin/slurm-ft" <<'END'
 #!/bin/sh
-exec "${0%/*}/python" -c 'import sys; from slurm_ft.cli import main; sys.argv[0] = "slurm-ft"; main()' "$@"
+exec "${0%/*}/python" -P -X slurm_ft -c 'import sys; from slurm_ft.cli import main; sys.argv[0] = "slurm-ft"; main()' "$@"
 END
     chmod +x "$new/bin/slurm-ft"
     if has_slurm_ft "$install_dir/bin/python"; then # another run installed it first and may be using it
@@ -51,5 +52,5 @@ END
   fi
   python=$install_dir/bin/python
 fi
-entry=$("$python" -c 'import slurm_ft; print(slurm_ft.__path__[0])')/launch/kubernetes/entry.py
-exec "$python" "$entry" "" -- "$python" -m slurm_ft.submit.kubernetes "$@"
+exec "$python" -P -X slurm_ft -m slurm_ft.launch.kubernetes.entry "" -- \
+  "$python" -P -X slurm_ft -m slurm_ft.submit.kubernetes "$@"

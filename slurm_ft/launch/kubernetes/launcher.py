@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -28,6 +27,7 @@ from slurm_ft.launch.kubernetes.step import KubernetesStep
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
+from slurm_ft.util.own_python import own_python
 
 
 def hosts(count: int) -> list[str]:
@@ -89,4 +89,4 @@ class KubernetesLauncher(Launcher):
         if self._spec.replica.keeper != "off":
             keeper = KeeperRequest(request.paths, (host,), 1, self._spec.policy.orphan_timeout)
             keeper_argv = ["--", *keeper.agent_argv(), f"--host={host}"]
-        return [sys.executable, ENTRY, str(request.log), "--", *agent, *keeper_argv]
+        return [*own_python(), "-m", ENTRY, str(request.log), "--", *agent, *keeper_argv]

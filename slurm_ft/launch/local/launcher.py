@@ -11,7 +11,6 @@ import contextlib
 import os
 import re
 import signal
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,9 +23,10 @@ from slurm_ft.launch.keeper import LocalKeeper, start_local_keeper, start_servic
 from slurm_ft.launch.process import WatchedProcess, describe_exit, watch_if_same
 from slurm_ft.launch.staging.mirror import start_argv
 from slurm_ft.util import procfs
+from slurm_ft.util.own_python import own_python
 from slurm_ft.util.syscalls import ProcessHandle
 
-STEP_SCRIPT = str(Path(__file__).with_name("step.py"))
+STEP_MODULE = "slurm_ft.launch.local.step"
 AGENT_DIED = re.compile(r"the agent on (\S+) exited with code ")
 
 
@@ -50,7 +50,7 @@ class LocalLauncher(Launcher):
 
     def launch(self, request: Request) -> LocalStep:
         agent = start_argv(self._staging_dir, request.agent_argv())
-        argv = start_argv(self._staging_dir, [sys.executable, STEP_SCRIPT, *request.hosts, "--", *agent])
+        argv = start_argv(self._staging_dir, [*own_python(), "-m", STEP_MODULE, *request.hosts, "--", *agent])
         return LocalStep(request, start_service(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log))
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:

@@ -1,7 +1,7 @@
-"""A local substitute for srun that starts one agent per node name: `python step.py HOST... -- AGENT-ARGV`.
+"""A local substitute for srun, with one agent per node name: `python -m slurm_ft.launch.local.step HOST... -- ARGV`.
 
 Like srun, it logs an agent that fails, and kills all on SIGQUIT (see coupling.py). The agents die with this process,
-and their ranks die with them. To start quickly, this file is run by path and imports only the standard library.
+and their ranks die with them. To start quickly, this file imports only the standard library.
 """
 
 from __future__ import annotations

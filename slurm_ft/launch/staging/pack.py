@@ -40,7 +40,9 @@ BYTECODE = "/__pycache__/"
 """Python writes bytecode at any time, so changes under this directory do not invalidate the archive."""
 QUERY_TIMEOUT = 120.0
 QUERY_SCRIPT = """
-import json, os, sys
+import sys
+sys.path[:] = filter(None, sys.path)  # without the working directory. Python 3.10 has no -P
+import json, os
 more = [entry.rstrip("/") for entry in os.environ.get("PYTHONPATH", "").split(":")]
 print(json.dumps({"prefixes": [sys.prefix, sys.base_prefix], "path": sys.path, "more": more}))
 """

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import glob
-import importlib.util
 import os
 import re
 import sys
+
+from slurm_ft.util.own_python import find_user_package
 
 SUPPORTED_VERSIONS = {
     "torch": tuple(f"2.{minor}" for minor in range(6, 17)),
@@ -48,7 +49,7 @@ def find_version(package: str) -> str | None:
     module = sys.modules.get(package)
     if version := getattr(module, "__version__", None):
         return str(version)
-    spec = importlib.util.find_spec(package) if module is None else None
+    spec = find_user_package(package) if module is None else None
     file = spec.origin if spec else getattr(module, "__file__", None)
     if file is None:
         return None if module is None else UNKNOWN

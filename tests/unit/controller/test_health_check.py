@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -155,4 +156,4 @@ def test_site_srun_options_come_last(tmp_path: Path) -> None:
 
     argv = step_argv(StepRequest(RunPaths(tmp_path), 0, 1, ("a",)), ALLOCATION)
     assert argv[argv.index("--gpu-bind=none") - 1] == "--unbuffered"
-    assert argv[argv.index("--gpu-bind=none") + 2] == "-m"
+    assert argv[argv.index("--gpu-bind=none") + 1] == sys.executable

@@ -64,4 +64,4 @@ def test_reachable_node_with_repeated_failures_stays_lost() -> None:
 def test_probe_names_the_job_and_node_and_has_a_time_limit() -> None:
     argv = probe_argv(Allocation("7", 4), "node3")
     assert argv[0] == "srun" and {"--jobid=7", "--nodelist=node3", "--time=1", "--overlap"} < set(argv)
-    assert probe_argv(None, "node3")[1] == "-c"
+    assert probe_argv(None, "node3")[-2] == "-c"

@@ -45,7 +45,7 @@ def test_lighthouse_restart_clears_the_address_and_reuses_the_port(
     subject._lighthouse_address = ADDRESS
     paths.lighthouse.write_text(ADDRESS)
     subject._start_lighthouse()
-    assert [argv[4] for argv in started] == ["--port=0", "--port=4567"]
+    assert [word for argv in started for word in argv if word.startswith("--port=")] == ["--port=0", "--port=4567"]
     assert (paths.lighthouse.read_text(), subject._lighthouse_address) == ("", "")
 
 

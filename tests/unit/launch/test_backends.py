@@ -41,7 +41,7 @@ def test_a_local_head_does_not_belong_to_the_job_step_of_its_agent(tmp_path, mon
 
 def test_a_kubernetes_head_gets_a_pod(tmp_path, monkeypatch):
     argv, _ = start_head("kubernetes", tmp_path, monkeypatch)
-    assert argv[1:] == ["-m", "slurm_ft.launch.kubernetes.head_pod", str(tmp_path / "run"), "3"]
+    assert argv[-4:] == ["-m", "slurm_ft.launch.kubernetes.head_pod", str(tmp_path / "run"), "3"]
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)

@@ -22,7 +22,7 @@ def test_a_job_has_a_result_unless_it_may_run_again(tmp_path, monkeypatch, comma
     monkeypatch.setenv("SLURMD_NODENAME", "node1")
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(SlurmClient, "is_ending", lambda *_: is_ending)
-    monkeypatch.setattr(program_parent, "batch_argv", lambda _: ["env", "--default-signal", "sh", "-c", command])
+    monkeypatch.setattr(program_parent, "program_argv", lambda _: ["env", "--default-signal", "sh", "-c", command])
     assert program_parent.run_program(tmp_path) == code
     result = tmp_path / "7_0_result.pkl"
     assert result.exists() is bool(words)

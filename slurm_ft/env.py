@@ -73,6 +73,7 @@ LINES = "SLURM_FT_LINES"
 OPTIONS = "SLURM_FT_OPTIONS"
 SIGNAL = "SLURM_FT_SIGNAL"
 SIGNALS_ALL = "SLURM_FT_SIGNALS_ALL"
+SRUN_MPI = "SLURM_FT_SRUN_MPI"
 CHAIN = "SLURM_FT_CHAIN"
 FIRST_JOB = "SLURM_FT_FIRST_JOB"
 QUEUE_FOLDER = "SLURM_FT_QUEUE_FOLDER"
@@ -140,6 +141,7 @@ VARIABLES = (
     Variable(JOB, "agent", "the run's job ID, so the srun wrapper can detect jobs that a rank submits"),
     Variable(JOB_NAME, "launcher", "the original SLURM_JOB_NAME, which srun overwrites with the job step's name"),
     Variable(SIGNALS_ALL, "launcher", "set if Slurm may preempt the job with a SIGTERM that also reaches the ranks"),
+    Variable(SRUN_MPI, "launcher", "set if the srun in your command would have connected its tasks through MPI"),
     Variable(STEP, "launcher", "identifies the processes of a local job step for cleanup"),
     Variable(SCRATCH, "agent", "the node-local scratch directory, if the site has one"),
     Variable(COPY, "launcher", "the node-local copy of the Python environment, with `--stage`"),

@@ -69,6 +69,8 @@ def apply_launch_options(
     _keep_world_size(options, environ, job_nodes or 1)
     if srun is not None:
         _apply_srun(options, srun, environ)
+        if options["ranks_per_node"] == tasks:  # otherwise the ranks are not that srun's tasks
+            options["srun_mpi"] = srun.get("mpi", "default")
 
 
 def _keep_world_size(options: dict[str, Any], environ: Mapping[str, str], job_nodes: int) -> None:

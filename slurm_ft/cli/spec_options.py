@@ -189,6 +189,7 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
         gpu_cpus=options["gpu_cpus"],
         srun_args=(*settings.get_list("srun_args"), *options.get("srun_args", ())),
         rank_cpus=options.get("rank_cpus", ""),
+        srun_mpi=options.get("srun_mpi", ""),
         container_args=tuple(options.get("container_args", ())),
         scratch=settings.single["scratch"].value if "scratch" in settings.single else "",
         health_check=options["health_check"],

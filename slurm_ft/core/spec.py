@@ -61,6 +61,7 @@ class HostSpec:
         bad_nodes: What to do with nodes that have a bad record: `spare` makes them the last spare nodes, `exclude` also
             passes them to sbatch's `--exclude`, and `use` ignores the records.
         bad_nodes_for: Seconds for which a failure counts against a node.
+        srun_mpi: The `--mpi` of the srun that slurm-ft replaces, or `default` if it has none. Empty without an srun.
     """
 
     gpu_cpus: str = ""
@@ -76,6 +77,7 @@ class HostSpec:
     share_records: bool = True
     bad_nodes: str = "spare"
     bad_nodes_for: float = 7 * 86_400.0
+    srun_mpi: str = ""
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""

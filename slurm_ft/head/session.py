@@ -89,6 +89,8 @@ def supervise_run(
         retry(session.write, paths)
         if session.signals_all:
             os.environ[env.SIGNALS_ALL] = "1"  # all job steps inherit it
+        if session.lacks_mpi:
+            os.environ[env.SRUN_MPI] = "1"
         if backend.can_requeue:  # the previous job of a chain may have been killed
             dependents.pass_on(links(paths), location.job_id, SlurmClient())
         create_jit_directory(paths, spec)

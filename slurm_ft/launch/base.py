@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import dataclasses
 import signal
-import sys
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +15,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
 from slurm_ft.slurm.rate_limit import RateLimit
 from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.own_python import own_python
 
 if TYPE_CHECKING:  # agents import this module, and start faster without these
     from slurm_ft.core.events import Kind
@@ -76,6 +76,7 @@ class Session:
         rate_limit: slurmctld's limit on the user's requests, if it has one.
         holds_cores: Whether an idle job step holds the job's cores (slurm/all_gpus.py).
         signals_all: Whether a preemption would signal the ranks too. Only the first head reads it.
+        lacks_mpi: Whether the user's srun would have given the ranks an MPI world. Only the first head reads it.
     """
 
     id: str
@@ -88,6 +89,7 @@ class Session:
     rate_limit: RateLimit | None = None
     holds_cores: bool = False
     signals_all: bool = False
+    lacks_mpi: bool = False
 
     @property
     def allocation(self) -> Allocation:
@@ -150,7 +152,7 @@ class StepRequest:
 
     def agent_argv(self) -> list[str]:
         step = (f"--replica={self.replica}", f"--step={self.step}", f"--hosts={compress(self.hosts)}")
-        return [sys.executable, "-m", "slurm_ft.agent.main", f"--run-dir={self.paths.root}", *step]
+        return [*own_python(), "-m", "slurm_ft.agent.main", f"--run-dir={self.paths.root}", *step]
 
 
 @dataclass(frozen=True)
@@ -176,7 +178,7 @@ class StandbyRequest:
 
     def agent_argv(self) -> list[str]:
         options = f"--run-dir={self.paths.root}", f"--hosts={self.host}", f"--standby={self.number}"
-        return [sys.executable, "-m", "slurm_ft.agent.main", *options]
+        return [*own_python(), "-m", "slurm_ft.agent.main", *options]
 
 
 @dataclass(frozen=True)
@@ -202,7 +204,7 @@ class KeeperRequest:
     def agent_argv(self) -> list[str]:
         options = (f"--run-dir={self.paths.root}", f"--orphan-timeout={self.orphan_timeout:g}")
         copies = (f"--copies={self.copies}",) if self.copies > 1 else ()
-        return [sys.executable, "-m", KEEPER_MODULE, *options, *copies]
+        return [*own_python(), "-m", KEEPER_MODULE, *options, *copies]
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     incidents = ledger.incidents.all
     started_over = [text for key, text in ledger.training.warnings.items() if key.startswith(STARTED_OVER)][:1]
     given_up = _given_up(ledger)
-    suggestions = [*started_over, _same_host(incidents, status), given_up, _how_to_resume(ledger, status)]
+    mpi_hint = story.mpi_hint(ledger) if given_up else ""
+    suggestions = [*started_over, mpi_hint, _same_host(incidents, status), given_up, _how_to_resume(ledger, status)]
     suggestions.append(_slow_imports(incidents))
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
     explained = given_up or any(each.replica == VOTES or each.cause == REFUSED for each in incidents)

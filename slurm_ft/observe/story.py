@@ -12,6 +12,7 @@ from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.incidents import STAGES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus, describe_queue
+from slurm_ft.train.notices import MPI_WARNING
 
 TRACEBACK_LINES = 40
 
@@ -106,6 +107,14 @@ def is_superseded(incident: Incident, ledger: Ledger) -> bool:
     """Returns whether the replica has recovered and then failed differently, so that this output would mislead."""
     failures = failures_of(incident.replica, ledger)
     return incident.outcome == "healed" and bool(failures) and cause(failures[-1]) != cause(incident)
+
+
+def mpi_hint(ledger: Ledger) -> str:
+    """Repeats the warning about mpi4py if the program has failed in this job, perhaps because of that."""
+    failures = [each for each in ledger.incidents.of_job if not each.injected]
+    if any(each.cause == REFUSED for each in failures):  # a refusal has its own hint
+        return ""
+    return ledger.training.warnings.get(MPI_WARNING, "") if failures else ""
 
 
 def given_up_lines(replica: int, ledger: Ledger) -> list[str]:

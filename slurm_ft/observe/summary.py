@@ -60,6 +60,8 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     last_failures = [r.failure.what for r in ledger.state.replicas if r.state in states and r.failure]
     if any(ADDED_ARGUMENTS in what for what in last_failures):
         lines += ["", f"hint: {ARGUMENTS_HINT}"]
+    if failed and (mpi_hint := story.mpi_hint(ledger)):
+        lines += ["", f"hint: {mpi_hint}"]
     if failed or code not in {EXIT_TRY_AGAIN, *STOP_CODES}:  # tracebacks must not push the outcome out of sight
         lines += [
             *([""] if failed else []),

@@ -28,6 +28,7 @@ from slurm_ft.train.runtime import (
     ending,
     frames,
     holdings,
+    mpi,
     nccl_errors,
     progress,
     protection,
@@ -51,6 +52,7 @@ def install(channel: progress.Channel) -> None:
     rendezvous.watch()
     protection.watch()
     holdings.watch()
+    mpi.watch(channel)
     wandb_runs.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
     progress.COMMANDS["check_collective"] = _check_collective

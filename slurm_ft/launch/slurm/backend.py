@@ -18,6 +18,7 @@ from slurm_ft.launch.base import Allocation, Launcher, Request, Session
 from slurm_ft.launch.detached import detach_srun, start_detached
 from slurm_ft.launch.slurm import srun_command
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.own_python import own_python
 
 CANCEL_RETRY_INTERVAL = 30.0
 
@@ -56,6 +57,7 @@ class SlurmBackend(Backend):
             task=_confirmed_array_task(allocation),
             rate_limit=client.rate_limit(response),
             signals_all=preemption_signals_all(settings),
+            lacks_mpi=srun_command.would_serve_mpi(spec.host.srun_mpi, os.environ, settings),
             holds_cores=ensure_all_gpus(allocation, session.hosts),
         )
 
@@ -93,7 +95,7 @@ class SlurmBackend(Backend):
             job_id = Session.read(paths).allocation.slurm_id  # the plain ID may mean a whole job array
         log(f"{reason}; releasing job {job_id}")
         with contextlib.suppress(OSError):  # whatever has kept the heads from starting may also break this program
-            subprocess.run([sys.executable, "-m", "slurm_ft.submit.takeover", f"--run-dir={paths.root}"], check=False)
+            subprocess.run([*own_python(), "-m", "slurm_ft.submit.takeover", f"--run-dir={paths.root}"], check=False)
         if env.MESH_ID in os.environ:  # the job belongs to the mesh's program
             return
         if SlurmClient().is_ending(job_id):  # scancel would undo a requeue

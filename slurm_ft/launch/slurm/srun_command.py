@@ -83,6 +83,16 @@ def srun_argv(
     ]
 
 
+def would_serve_mpi(option: str, environ: Mapping[str, str], settings: Mapping[str, str]) -> bool:
+    """Returns whether the user's srun is known to connect its tasks through MPI.
+
+    `option` is `HostSpec.srun_mpi`, and `settings` are those of `scontrol show config`.
+    """
+    if option == "default":
+        option = environ.get("SLURM_MPI_TYPE") or settings.get("MpiDefault", "")
+    return option.removeprefix("mpi/") not in ("", "none")
+
+
 def helper_argv(
     allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
 ) -> list[str]:

@@ -95,6 +95,12 @@ PATCHES = {
         reason="Reports an uncaught exception to the agent, and starts a just-in-time checkpoint.",
         without="a survivor may exit before it has saved",
     ),
+    "mpi_world": Patch(
+        package="mpi4py",
+        target="MPI.COMM_WORLD",
+        reason="Notices the first read of it, in a replica of several ranks.",
+        without="ranks that take their number from MPI train separate models, with only a warning",
+    ),
     "numpy_seeds": Patch(
         package="numpy",
         target="numpy.random.bit_generator.randbits",

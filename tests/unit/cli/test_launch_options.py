@@ -13,6 +13,7 @@ from slurm_ft.cli.run import run_command
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.cli.validation import _ranks_per_node
 from slurm_ft.errors import UsageError
+from slurm_ft.launch.slurm.srun_command import would_serve_mpi
 from slurm_ft.run_folder.paths import RunPaths
 
 
@@ -85,6 +86,26 @@ def test_srun_options_are_applied_or_named(spec_of, capsys):
     assert spec.host.srun_args == ("--network=x", "--site-plugin=2")
     named = [line.split()[3] for line in capsys.readouterr().err.splitlines()]
     assert named == ["--mpi=pmix", "--output=out", "--gpus-per-task=1"]
+
+
+@pytest.mark.parametrize(
+    ("line", "variable", "site", "expected"),
+    [
+        ("-- srun --mpi=pmix python a.py", "none", "none", True),
+        ("-- srun --mpi=none python a.py", "pmi2", "pmix", False),
+        ("-- srun python a.py", "pmi2", "none", True),
+        ("-- srun python a.py", "none", "pmix", False),
+        ("-- srun python a.py", "", "cray_shasta", True),
+        ("-- srun python a.py", "", "none", False),
+        ("-- srun python a.py", "", "", False),
+        ("--ranks-per-node 4 -- srun python a.py", "pmi2", "pmix", False),
+        ("-- python a.py", "pmi2", "pmix", False),
+        ("-- torchrun a.py", "pmi2", "pmix", False),
+    ],
+)
+def test_whether_srun_would_serve_mpi(spec_of, line, variable, site, expected):
+    option = spec_of(line).host.srun_mpi
+    assert would_serve_mpi(option, {"SLURM_MPI_TYPE": variable}, {"MpiDefault": site}) == expected
 
 
 @pytest.mark.parametrize(

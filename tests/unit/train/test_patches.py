@@ -33,7 +33,8 @@ def forget_warnings(monkeypatch):
 def test_registry_lists_exactly_the_applied_patches():
     keys = re.findall(r'(?<![.\w])(?:applying|wrap|replace)\("(\w+)"', PATCH_SOURCE)
     assert {*keys, *ADAPTERS.values()} == set(registry.PATCHES)
-    assert {patch.package for patch in registry.PATCHES.values()} == {*versions.SUPPORTED_VERSIONS, "python", "numpy"}
+    packages = {patch.package for patch in registry.PATCHES.values()}
+    assert packages == {*versions.SUPPORTED_VERSIONS, "python", "numpy", "mpi4py"}
 
 
 def test_registry_names_each_replaced_function():

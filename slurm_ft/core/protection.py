@@ -110,10 +110,14 @@ UNVERIFIED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified
 
 @dataclass(frozen=True)
 class Statement:
-    """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy."""
+    """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy.
+
+    `models` is None unless it was seen.
+    """
 
     ranks: int
     models: int | None
+    is_attached: bool
     rank: Cost
     node: Cost
     job: Cost
@@ -138,10 +142,15 @@ class Statement:
     def stores(self) -> list[str]:
         return list(dict.fromkeys(cost.store for cost in (self.rank, self.node, self.job) if cost.store))
 
-    def lines(self) -> list[str]:
+    def _training(self) -> str:
         subject = "1 rank trains" if self.ranks == 1 else f"{self.ranks} ranks train"
-        models = "one model" if self.models == 1 else f"{self.models} separate models"
-        training = f"{subject} {models}" if self.models else f"{subject} out of slurm-ft's sight"
+        if not self.is_attached:
+            return f"{subject} out of slurm-ft's sight"
+        if self.models is None:
+            return f"{subject} without a common process group, perhaps separate models"
+        return f"{subject} one model" if self.models == 1 else f"{subject} {self.models} separate models"
+
+    def lines(self) -> list[str]:
         if self.rank == self.job:
             costs = f"A failed rank, a failed node or a lost job costs {self.job.text}"
         elif self.rank.text == self.node.text:
@@ -152,7 +161,7 @@ class Statement:
             costs = f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}"
             costs += f"; a lost job, {self.job.text}"
         where = f" The state goes to {' and '.join(self.stores)}." if self.stores else ""
-        summary = f"protection: {training}. {costs}.{where}"
+        summary = f"protection: {self._training()}. {costs}.{where}"
         return [summary, f"to improve it: {'; '.join(self.advice)}"] if self.advice else [summary]
 
     def to_json(self) -> dict[str, Any]:
@@ -183,8 +192,9 @@ def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
     own_checkpoints = any(each.own_checkpoints for each in descriptions)
     mismatch = max(each.mismatch for each in descriptions)
     pattern = max(each.pattern for each in descriptions)
+    world = min(each.world for each in descriptions)
     completed = sorted(
-        replace(each, resumes=resumes, own_checkpoints=own_checkpoints, mismatch=mismatch, pattern=pattern)
+        replace(each, resumes=resumes, own_checkpoints=own_checkpoints, mismatch=mismatch, pattern=pattern, world=world)
         for each in descriptions
     )
     statements = [_assess(each, setup) for each in completed]
@@ -220,17 +230,23 @@ def _assess(state: Description, setup: Setup) -> Statement:
         after_node.append(peers)
     rank = min(after_rank)
     node = min(after_node)
-    models = 1 if state.peers or state.world > setup.ranks else setup.replicas
     causes = [state.mismatch] if state.mismatch else [_state_advice(state, setup, node), _checkpoint_advice(state, job)]
     return Statement(
         ranks=setup.replicas * setup.ranks,
-        models=models if state.world else None,
+        models=_count_models(state, setup),
+        is_attached=state.world > 0,
         rank=rank,
         node=node,
         job=job,
         causes=tuple(filter(None, causes)),
         delay=_spare_advice(state, setup),
     )
+
+
+def _count_models(state: Description, setup: Setup) -> int | None:
+    if state.world < setup.ranks:  # something other than torch may still connect them
+        return None
+    return 1 if state.peers or state.world > setup.ranks else setup.replicas
 
 
 def _snapshot_cost(state: Description) -> str:

@@ -58,7 +58,7 @@ def test_costs_and_advice(description, setup, costs, advice):
 
 
 def test_text():
-    assert assess([TRAINER], TWO_NODES).lines() == [
+    assert assess([replace(TRAINER, world=16)], TWO_NODES).lines() == [
         "protection: 16 ranks train one model. A failed rank or node costs no update; a lost job costs the steps since "
         "the last checkpoint (every 500 steps). The state goes to just-in-time checkpoints in the run folder and the "
         "program's checkpoints."
@@ -98,10 +98,32 @@ def test_one_rank_may_write_the_checkpoints_of_all():
 
 @pytest.mark.parametrize(
     ("description", "models"),
-    [(Description(world=8), 3), (Description(world=24), 1), (TORCHFT, 1), (Description(world=0), None)],
+    [
+        (Description(world=8), 3),
+        (Description(world=24), 1),
+        (replace(TORCHFT, world=8), 1),
+        (TORCHFT, None),
+        (Description(world=4), None),
+        (Description(world=0), None),
+    ],
 )
 def test_number_of_models(description, models):
     assert assess([description], REPLICAS).models == models
+
+
+@pytest.mark.parametrize(
+    ("worlds", "setup", "text"),
+    [
+        ([1], ONE_RANK, "1 rank trains one model."),
+        ([16], TWO_NODES, "16 ranks train one model."),
+        ([1], TWO_NODES, "16 ranks train without a common process group"),
+        ([16, 1], TWO_NODES, "16 ranks train without a common process group"),
+        ([0], TWO_NODES, "16 ranks train out of slurm-ft's sight."),
+    ],
+)
+def test_one_model_is_stated_only_if_it_was_seen(worlds, setup, text):
+    descriptions = [Description(world=world, jit=world == 1) for world in worlds]
+    assert assess(descriptions, setup).lines()[0].startswith(f"protection: {text}")
 
 
 def test_description_reads_what_ranks_send():

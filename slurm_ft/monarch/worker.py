@@ -6,6 +6,11 @@ client sends "leave", is lost or stays suspended, this process exits immediately
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft.util import own_python
+
+    own_python.import_without_working_directory("slurm_ft.monarch.worker")
+
 import argparse
 import asyncio
 import json

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft.util import own_python
+
+    if not own_python.is_own_process():  # the program of `Cluster.launch`, whose pickle needs this module
+        own_python.import_without_working_directory("slurm_ft.mesh.jobs")
+
 import pickle
 import sys
 from pathlib import Path

@@ -78,3 +78,12 @@ def find_user_package(name: str) -> importlib.machinery.ModuleSpec | None:
 
     spec = importlib.machinery.PathFinder.find_spec(name, user_path()) if _demoted else None
     return spec or importlib.util.find_spec(name)
+
+
+def import_without_working_directory(module: str) -> None:
+    """Imports a part of slurm-ft into a process that `python -m` has started for the user's code."""
+    first = [] if sys.flags.safe_path else [sys.path.pop(0)]
+    try:
+        importlib.import_module(module)
+    finally:
+        sys.path[:0] = first

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from slurm_ft import env
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.api.run import Run
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
@@ -20,8 +21,9 @@ from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
-from slurm_ft.slurm.units import sbatch_memory, sbatch_time
+from slurm_ft.settings.defaults import NODE_SETTINGS, with_settings
 from slurm_ft.submit import local_run, slurm_job
+from slurm_ft.submit.job_settings import SBATCH_OPTIONS, sbatch_value
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.titan_check import check_titan
@@ -32,14 +34,8 @@ if TYPE_CHECKING:
     from slurm_ft.mesh import Allocation
 
 KINDS = ("auto", "slurm", "local")
-FROM_SETTINGS = ("time", "partition", "account", "qos", "gpus_per_node", "cpus_per_node", "mem")
-CONVERTERS = {
-    "time": sbatch_time,
-    "time-min": sbatch_time,
-    "mem": sbatch_memory,
-    "mem-per-cpu": sbatch_memory,
-    "mem-per-gpu": sbatch_memory,
-}
+IGNORED_SETTINGS = (*NODE_SETTINGS, "spare_check")
+"""A RunSpec describes its nodes itself."""
 
 
 class Cluster:
@@ -103,7 +99,8 @@ class Cluster:
             LaunchError: Slurm rejected the job, or the local run failed to start.
             RunFolderError: `run_dir` contains a run of a different program.
         """
-        spec = replace(spec, cluster=self.kind).validate()
+        settings = config.load()
+        spec = self._with_settings(spec, settings)
         check_launcher(spec.replica)
         check_titan(spec.replica, spec.replicas, "\n".join(self._setup))
         folder = None if run_dir is None else str(run_dir)
@@ -112,7 +109,7 @@ class Cluster:
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
-            request = self._job_request(spec, folder)
+            request = self._job_request(spec, folder, settings)
             self._check_shared(Path(request.run_dir), spec.hosts)
             submitted = slurm_job.submit_run(request, shared=True)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
@@ -184,18 +181,25 @@ class Cluster:
         if nodes < 1:
             raise UsageError(f"cannot create an allocation of {nodes} nodes", "use 1 or more")
         self._check_shared(self._runs, None)
-        request = self._job_request(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), None)
+        settings = config.load()
+        spec = self._with_settings(RunSpec(name, ReplicaSpec((sys.executable,), nodes)), settings)
+        request = self._job_request(spec, None, settings)
         if not is_repeatable:
             request = replace(request, options=(*request.options, "--no-requeue"))
         return slurm_job.avoiding_bad_nodes(request)
 
-    def _job_request(self, spec: RunSpec, folder: str | None) -> slurm_job.JobRequest:
-        settings = config.settings(os.environ, Path.cwd())
-        spec = replace(spec, policy=settings.with_max_requeues(spec.policy))
-        spec = replace(spec, host=settings.with_node_records(spec.host, os.environ)).validate()
-        defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
-        named, flags = _sbatch_options({**defaults, **self._options})
-        return slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)
+    def _with_settings(self, spec: RunSpec, settings: config.Settings) -> RunSpec:
+        used = settings.without((*IGNORED_SETTINGS, "state_interface"))  # the job sets the interface
+        return with_settings(replace(spec, cluster=self.kind), used, os.environ).validate()
+
+    def _job_request(self, spec: RunSpec, folder: str | None, settings: config.Settings) -> slurm_job.JobRequest:
+        turned_off = [name for name, value in self._options.items() if value is None or value is False]
+        named, flags = _sbatch_options(self._options)
+        request = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings.without(turned_off))
+        # A new variable in the spec would make a finished run of an earlier release count as changed.
+        if interface := settings.defaults().get("state_interface"):
+            request = replace(request, network=(*request.network, (env.STATE_INTERFACE, interface)))
+        return request
 
     def __enter__(self) -> Cluster:
         return self
@@ -214,14 +218,14 @@ class Cluster:
         return f"<Cluster {self.kind}: {len(self._submitted)} runs submitted>"
 
 
-def _sbatch_options(options: dict[str, str | int | bool | None]) -> tuple[dict[str, str | int | None], list[str]]:
+def _sbatch_options(options: dict[str, str | int | bool | None]) -> tuple[dict[str, str], list[str]]:
     """Splits keyword arguments into sbatch options that take a value and sbatch flags."""
-    named: dict[str, str | int | None] = {}
+    named = {}
     flags = []
     for name, value in options.items():
-        option = {"cpus_per_node": "cpus-per-task"}.get(name, name.replace("_", "-"))
+        option = SBATCH_OPTIONS.get(name, name.replace("_", "-"))
         if value is True:
             flags.append(f"--{option}")
         elif value is not None and value is not False:  # 0 is a value
-            named[option] = CONVERTERS[option](value) if option in CONVERTERS and isinstance(value, str) else value
+            named[option] = sbatch_value(option, value, name)
     return named, flags

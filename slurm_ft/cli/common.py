@@ -8,7 +8,6 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from itertools import takewhile
-from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -18,7 +17,7 @@ from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
 
-PARAMETERS = {"runs": ("runs", "runs_folder"), "time": ("time_limit",)}
+PARAMETERS = {"runs": ("runs", "runs_folder")}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""
 TORCHRUN_OPTIONS = {
     "--nnodes": "a run trains on all nodes of its job; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
@@ -47,7 +46,7 @@ class Configured(click.Command):
             item.name: key for item in self.params for key in self.keys if item.name in PARAMETERS.get(key, (key,))
         }
         if keys_by_parameter and not ctx.resilient_parsing and not {"-h", "--help"} & set(own_args):
-            defaults = config.settings(os.environ, Path.cwd()).defaults()
+            defaults = current_settings().defaults()
             ctx.default_map = {
                 name: defaults[key] for name, key in keys_by_parameter.items() if name and key in defaults
             }
@@ -66,6 +65,15 @@ def _hint_for_option(name: str, own_args: list[str], has_separator: bool) -> str
         return hint
     follows_script = any(word.endswith((".py", ".sh")) for word in takewhile(lambda word: word != name, own_args))
     return "put `--` in front of your program and its options" if follows_script and not has_separator else ""
+
+
+def current_settings() -> config.Settings:
+    """Returns the settings, which a command loads only once."""
+    shared = click.get_current_context().meta
+    if __name__ not in shared:
+        shared[__name__] = config.load()
+    settings: config.Settings = shared[__name__]
+    return settings
 
 
 def is_explicit(name: str, context: click.Context | None = None) -> bool:

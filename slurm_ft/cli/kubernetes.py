@@ -31,6 +31,7 @@ kubernetes_options = common.options(
                  help="Memory request and limit of the head pod.  [default: about 768M, limited to 3G]"),
 )  # fmt: skip
 MIN_HEAD_MIB = 64
+POD_SETTINGS = ("image", "cpus_per_node", "mem")
 KUBERNETES_ONLY = ("volumes", "namespace", "pod_template", "gpu_resource", "service_account", "head_cpus", "head_mem")
 SLURM_ONLY = (
     "time_limit", "partition", "account", "qos", "sbatch_args", "local_run_dir", "chain", "stage", "binds",
@@ -62,14 +63,12 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     for item in click.get_current_context().command.params:
         if item.name in SLURM_ONLY and is_explicit(item.name):
             raise UsageError(f"{item.opts[0]} is for Slurm", "configure pods with --pod-template")
-    gpus = (options["gpus_per_node"] or 0) if is_explicit("gpus_per_node") else 0
-    spec = make_spec(
-        {**options, "image": "", "spares": options["spares"] if is_explicit("spares") else 0},
-        "kubernetes",
-        options["ranks_per_node"] or gpus or 1,
-    )
+    settings = common.current_settings().defaults()
+    options |= {name: settings.get(name) for name in POD_SETTINGS if options[name] is None}
+    gpus = options["gpus_per_node"] or 0
+    spec = make_spec({**options, "image": ""}, "kubernetes", options["ranks_per_node"] or gpus or 1)
     pod_options = PodOptions(
-        image=options["image"],
+        image=options["image"] or "",
         volumes=tuple(parse_volume(text) for text in options["volumes"]),
         gpus=gpus,
         gpu_resource=options["gpu_resource"],

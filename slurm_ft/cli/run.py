@@ -13,9 +13,9 @@ from typing import Any
 import click
 
 from slurm_ft import env
-from slurm_ft.cli.common import Configured, is_explicit, warn
+from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
 from slurm_ft.cli.option_groups import GroupedCommand
-from slurm_ft.cli.spec_options import SETTINGS, folder_name, spec_options
+from slurm_ft.cli.spec_options import folder_name, spec_options
 from slurm_ft.cli.validation import checked_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
@@ -30,7 +30,6 @@ from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
 from slurm_ft.submit import misplaced_runs, queue_folder, stages
 from slurm_ft.submit.batch_step import (
@@ -80,7 +79,6 @@ def _given_options(options: dict[str, Any]) -> dict[str, Any]:
 
 class RunCommand(Configured, GroupedCommand):
     brief = ("--run-dir", "--spares", "--save-every", "--preset", "--ranks-per-node", "--cluster", "--verbose")
-    keys = ("runs", *SETTINGS)
 
 
 @click.command(cls=RunCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
@@ -182,7 +180,7 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
     backend = backend_of(spec.cluster)
     open_run(paths, spec)
     if backend.uses_slurm:
-        for name, value in config.settings(os.environ, Path.cwd()).variables().items():
+        for name, value in current_settings().variables().items():
             os.environ.setdefault(name, value)
         warn(*job_warnings(os.environ))
     click.echo(f"run folder: {paths.root}", err=True)

@@ -13,8 +13,8 @@ import click
 from slurm_ft import env
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli import common
-from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, is_explicit
-from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
+from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP
+from slurm_ft.cli.timeout_option import TIMEOUT, given_timeouts
 from slurm_ft.core.preset import Preset
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
@@ -27,11 +27,12 @@ from slurm_ft.core.spec import (
     ReplicaSpec,
     RunSpec,
 )
+from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError
-from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher, is_python, program_index, split_program_flag
 from slurm_ft.settings import config
+from slurm_ft.settings.defaults import with_named_timeouts, with_settings
 from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.settings.presets import find_preset
 from slurm_ft.submit.scripts.launch_hint import main_program
@@ -87,7 +88,7 @@ spec_options = common.options(
                  help="End the run as soon as it shows that a restart would not resume the training."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What to do when the replicas' weights diverge."),
-    click.option("--save-every", default="", metavar="INTERVAL",
+    click.option("--save-every", metavar="INTERVAL",
                  help="Write a checkpoint at this interval: a duration (30m), training steps (500), or off.  "
                       "[default: 30m for titan and the templates]"),
     click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
@@ -131,13 +132,13 @@ spec_options = common.options(
                  help="Fork ranks from a process with preloaded imports, for faster restarts."),
     click.option("--standby", type=click.Choice(STANDBY), default="spares", show_default=True,
                  help="Which nodes keep a standby agent with preloaded imports, for faster failover."),
-    click.option("--stage", default="", metavar="DIR",
+    click.option("--stage", metavar="DIR",
                  help="Copy the Python environment to the node-local directory DIR and start ranks from there."),
-    click.option("--health-check", default="", metavar="COMMAND",
+    click.option("--health-check", metavar="COMMAND",
                  help="Command that exits nonzero on an unhealthy node, such as `slurm-ft check`."),
-    click.option("--on-event", default="", metavar="COMMAND",
+    click.option("--on-event", metavar="COMMAND",
                  help="Command to run on important events, such as the end of the run. It receives JSON on stdin."),
-    click.option("--gpu-cpus", default="", metavar="LISTS",
+    click.option("--gpu-cpus", metavar="LISTS",
                  help="Pin ranks to CPUs: one CPU list per GPU, such as `0-7 8-15`."),
     click.option("--keeper", type=click.Choice(list(KEEPER_MODES)),
                  help="Keep training state in memory that survives a rank's crash: the live tensors, snapshots, or "
@@ -149,16 +150,16 @@ spec_options = common.options(
     click.option("--state-transport", default="", metavar="TRANSPORT",
                  help="How a restarted replica fetches a peer's state: auto, tcp, fabric (libfabric) or "
                       "fabric:PROVIDER.  [default: auto]"),
-    click.option("--state-interface", default="", metavar="NAME",
+    click.option("--state-interface", metavar="NAME",
                  help="Network interface for state transfers, in the syntax of NCCL_SOCKET_IFNAME, or `none` for the "
                       "route to the head node.  [default: that of gloo or NCCL, else the fastest]"),
     click.option("--compile-cache/--no-compile-cache", default=True, show_default=True,
                  help="Keep the caches of Inductor, Triton and MIOpen across restarts, nodes and jobs."),
-    click.option("--image", default="", metavar="IMAGE",
+    click.option("--image", metavar="IMAGE",
                  help="Run the ranks in this container image: a file or a URI such as docker://rocm/pytorch."),
     click.option("--bind", "binds", multiple=True, metavar="SRC[:DEST[:ro]]",
                  help="Bind-mount a directory into the container. Repeatable."),
-    click.option("--container-runtime", default="", metavar="NAME",
+    click.option("--container-runtime", metavar="NAME",
                  help=f"One of {', '.join(CONTAINER_RUNTIMES)}.  [default: detected on the nodes]"),
     click.option("--env", "environment", multiple=True, metavar="NAME=VALUE", help="Set an environment variable in "
                                                                                    "every rank. Repeatable."),
@@ -168,99 +169,99 @@ spec_options = common.options(
     click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP),
     click.argument("command", nargs=-1, type=click.UNPROCESSED),
 )  # fmt: skip
-"""Adds the options that `make_spec` reads."""
-
-HOST_SETTINGS = ("health_check", "gpu_cpus", "stage")
-SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every", "state_interface", "max_requeues")
-"""The settings that provide defaults for these options."""
-
-
-def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
-    """Returns the node configuration. Site settings describe Slurm nodes, so other clusters use only explicit
-    options.
-    """
-    settings = config.settings(os.environ, Path.cwd())
-    if not backend_of(cluster).uses_slurm:
-        typed = {name: options[name] for name in (*HOST_SETTINGS, "container_runtime") if is_explicit(name)}
-        return HostSpec(
-            **typed, rank_cpus=options.get("rank_cpus", ""), spare_check=settings.single["spare_check"].value
-        )
-    host = HostSpec(
-        gpu_cpus=options["gpu_cpus"],
-        srun_args=(*settings.get_list("srun_args"), *options.get("srun_args", ())),
-        rank_cpus=options.get("rank_cpus", ""),
-        srun_mpi=options.get("srun_mpi", ""),
-        container_args=tuple(options.get("container_args", ())),
-        scratch=settings.single["scratch"].value if "scratch" in settings.single else "",
-        health_check=options["health_check"],
-        spare_check=settings.single["spare_check"].value,
-        container_runtime=options["container_runtime"],
-        stage=options["stage"],
-    )
-    return settings.with_node_records(host, os.environ)
+"""Adds the options that `make_spec` reads. Those that override a setting are None unless they are given."""
 
 
 def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> RunSpec:
-    """Builds the RunSpec from the options, after `apply_launch_options`. Raises SpecError listing every problem."""
-    command = tuple(options["command"])
-    ignores_site_image = backend_of(cluster).is_one_machine and not is_explicit("image")
-    image = "" if ignores_site_image else options["image"]
+    """Builds the RunSpec from the options, after `apply_launch_options`, and from the settings.
+
+    Raises SpecError listing every problem.
+    """
     preset = preset_of(options)
-    if preset.is_set:
-        options = _with_defaults_of(preset, options)
-    policy = Policy(
+    # The preset knows the program better than the job's `--signal` does.
+    if preset.save_signal and (options.get("signal_is_warning") or not options["save_signal"]):
+        options = {**options, "save_signal": preset.save_signal, "signal_is_warning": False}
+    timeouts = given_timeouts(options)
+    own = RunSpec(
+        name=options["name"] or default_name(options["command"]),
+        replica=_replica_spec(options, ranks_per_node, preset),
+        replicas=options["replicas"],
+        spares=options["spares"],
+        cluster=cluster,
+        policy=with_named_timeouts(_policy(options), timeouts),
+        host=_host_spec(options),
+        on_event=options["on_event"] or "",
+        force_resume=options["force_resume"],
+        layout=options["layout"],
+    )
+    given = [key.name for key in config.KEYS if key.kind != "texts" and options.get(key.name) is not None]
+    given += [SETTINGS[name].field for name in timeouts]
+    spec = with_settings(own, common.current_settings(), os.environ, given)
+    periodic_signal = bool(spec.policy.save_every) and _is_signal_harmless(options)
+    binds = spec.replica.binds if spec.replica.image else ()
+    return replace(spec, replica=replace(spec.replica, periodic_signal=periodic_signal, binds=binds)).validate()
+
+
+def _replica_spec(options: Mapping[str, Any], ranks_per_node: int, preset: Preset) -> ReplicaSpec:
+    environment = (
+        parse_env_options(options["environment"])
+        | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"])
+        | _variable_if_set(env.STATE_INTERFACE, options["state_interface"])
+    )
+    return ReplicaSpec(
+        command=tuple(options["command"]),
+        hosts=options["nodes_per_replica"],
+        ranks_per_host=ranks_per_node,
+        environment=environment,
+        zygote=options["zygote"],
+        save_signal=_signal_name(options["save_signal"]),
+        keeper=options["keeper"] or "off",
+        standby=options["standby"],
+        image=options["image"] or "",
+        binds=tuple(options["binds"]),
+        copies=1 if options["copies"] is None else options["copies"],
+        compile_cache=options["compile_cache"],
+        on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
+        adapters=options["adapters"],
+        pin_files=options["pin_files"],
+        preset=preset,
+        hooks=options["hooks"],
+        rehearse=options["rehearse"],
+        jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
+    )
+
+
+def _policy(options: Mapping[str, Any]) -> Policy:
+    return Policy(
         min_replicas=options["min_replicas"],
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
         step=Budget(options["restarts_by_step"], _DEFAULTS.step.seconds),
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
-        save_every=options["save_every"],
+        save_every=options["save_every"] or "",
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
         max_requeues=_DEFAULTS.max_requeues if options["max_requeues"] is None else options["max_requeues"],
         require_protection=options["require_protection"],
     )
-    return RunSpec(
-        name=options["name"] or default_name(command),
-        replica=ReplicaSpec(
-            command,
-            options["nodes_per_replica"],
-            ranks_per_node,
-            parse_env_options(options["environment"])
-            | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"])
-            | _variable_if_set(env.STATE_INTERFACE, options["state_interface"]),
-            options["zygote"],
-            _signal_name(options["save_signal"]),
-            options["keeper"] or "off",
-            options["standby"],
-            image,
-            (*config.settings(os.environ, Path.cwd()).get_list("binds"), *options["binds"]) if image else (),
-            1 if options["copies"] is None else options["copies"],
-            _periodic_signal(options),
-            compile_cache=options["compile_cache"],
-            on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
-            adapters=options["adapters"],
-            pin_files=options["pin_files"],
-            preset=preset,
-            hooks=options["hooks"],
-            rehearse=options["rehearse"],
-            jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
-        ),
-        replicas=options["replicas"],
-        spares=options["spares"],
-        cluster=cluster,
-        policy=with_timeouts(policy, options, cluster),
-        host=_host_spec(options, cluster),
-        on_event=options["on_event"],
-        force_resume=options["force_resume"],
-        layout=options["layout"],
-    ).validate()
+
+
+def _host_spec(options: Mapping[str, Any]) -> HostSpec:
+    return HostSpec(
+        gpu_cpus=options["gpu_cpus"] or "",
+        srun_args=tuple(options.get("srun_args", ())),
+        rank_cpus=options.get("rank_cpus", ""),
+        container_args=tuple(options.get("container_args", ())),
+        health_check=options["health_check"] or "",
+        container_runtime=options["container_runtime"] or "",
+        stage=options["stage"] or "",
+    )
 
 
 def preset_of(options: Mapping[str, Any]) -> Preset:
     preset = Preset()
     if options["preset"]:
-        configured = config.settings(os.environ, Path.cwd()).presets
+        configured = common.current_settings().presets
         preset = find_preset(options["preset"], {name: item.value for name, item in configured.items()})
     if options["checkpoints"]:
         preset = replace(preset, checkpoints=tuple(options["checkpoints"]))
@@ -269,23 +270,13 @@ def preset_of(options: Mapping[str, Any]) -> Preset:
     return preset
 
 
-def _with_defaults_of(preset: Preset, options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The preset knows the program better than the job's `--signal` and the site's `save_every` do."""
-    options = dict(options)
-    if preset.save_signal and (options.get("signal_is_warning") or not options["save_signal"]):
-        options |= {"save_signal": preset.save_signal, "signal_is_warning": False}
-    if not is_explicit("save_every"):
-        options["save_every"] = ""
-    return options
-
-
-def _periodic_signal(options: Mapping[str, Any]) -> bool:
+def _is_signal_harmless(options: Mapping[str, Any]) -> bool:
     """Programs exit after TERM, INT and the job's time limit warning, so these never request a periodic checkpoint."""
-    harmless = _signal_name(options["save_signal"]) not in ("", "SIGTERM", "SIGINT")
-    return bool(options["save_every"]) and harmless and not options.get("signal_is_warning")
+    is_fatal = _signal_name(options["save_signal"]) in ("", "SIGTERM", "SIGINT")
+    return not is_fatal and not options.get("signal_is_warning")
 
 
-def _variable_if_set(variable: str, text: str) -> dict[str, str]:
+def _variable_if_set(variable: str, text: str | None) -> dict[str, str]:
     return {variable: text} if text else {}
 
 

@@ -12,29 +12,28 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
-from slurm_ft.cli.common import Configured, is_explicit, warn
+from slurm_ft.cli.common import Configured, current_settings, is_explicit, warn
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import make_spec, spec_options
 from slurm_ft.cli.submit_follow import follow_run
-from slurm_ft.cli.submit_script import SBATCH, build_submission
-from slurm_ft.core.spec import HostSpec, RunSpec
+from slurm_ft.cli.submit_script import build_submission, typed_sbatch_options
+from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.health.software import run_warnings
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.settings import config
+from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
-from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import arrays, local_run, slurm_job
 from slurm_ft.submit.chain import submit_chain
+from slurm_ft.submit.job_settings import job_settings, parse_arguments
 from slurm_ft.submit.placement import local_placement
 from slurm_ft.submit.program_checks import check_before_queue, check_dashes, check_here, check_image
 from slurm_ft.submit.script_submission import avoiding_bad_nodes, submit_script
@@ -73,7 +72,7 @@ class SubmitCommand(Configured, GroupedCommand):
         "--cluster",
         "--dry-run",
     )
-    keys = tuple(key.name for key in config.KEYS if key.kind != "texts")
+    keys = ("runs", "spares")
 
 
 @click.command(cls=SubmitCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
@@ -125,6 +124,8 @@ def submit_command(**options: Any) -> None:
     check_dashes(options["command"][:1], "the command line")
     script = scripts.find(options["command"])
     backend = backend_of(options["cluster"])
+    if not backend.uses_slurm and not is_explicit("spares"):  # the setting is for Slurm's nodes
+        options["spares"] = 0
     if script is None or not backend.uses_slurm:  # only sbatch reads a script's options
         apply_launch_options(options)
     if options["cluster"] == "kubernetes":
@@ -134,10 +135,8 @@ def submit_command(**options: Any) -> None:
         if is_explicit(name):
             raise UsageError(f"--{name.replace('_', '-')} is for Kubernetes", "add `--cluster kubernetes`")
     if not backend.uses_slurm:
-        _reset_slurm_settings(options)
         _submit_command(options, "local", options["gpus_per_node"], _submit_local)
         return
-    _convert_for_sbatch(options)
     _check_sbatch(options["dry_run"])
     if script is None:
         _submit_command(options, "slurm", _gpus_of_job(options), _submit_slurm)
@@ -164,25 +163,13 @@ def _submit_command(
     _show(options, spec.name, submitted, cluster, since)
 
 
-def _convert_for_sbatch(options: dict[str, Any]) -> None:
-    """Rewrites --time and --mem in sbatch's formats. Local runs ignore both, so this is not their click type."""
-    for name, flag, convert in (("time_limit", "--time", sbatch_time), ("mem", "--mem", sbatch_memory)):
-        try:
-            options[name] = options[name] and convert(options[name])
-        except UsageError as error:
-            raise UsageError(f"{flag}: {error.message}", error.hint) from None
-
-
 def _gpus_of_job(options: dict[str, Any]) -> int | None:
-    """Returns the GPUs per node that the job requests through any sbatch option. The last option wins."""
+    """Returns the GPUs per node that the job requests through any sbatch option or setting."""
+    if options["gpus_per_node"] is not None:
+        return int(options["gpus_per_node"])
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
-    site = config.settings(os.environ, Path.cwd()).get_list("sbatch_args")
-    more = sbatch_lines.parse_options(arg for option in (*site, *options["sbatch_args"]) for arg in option.split())
-    requested = sbatch_lines.gpus_per_node({"nodes": str(nodes), **more})
-    if is_explicit("gpus_per_node") or requested is None:
-        return options["gpus_per_node"]  # type: ignore[no-any-return]
-    options["gpus_per_node"] = None  # drop the setting, or sbatch would add both requests
-    return requested
+    own = {"nodes": str(nodes), **parse_arguments(options["sbatch_args"])}
+    return sbatch_lines.gpus_per_node(job_settings(current_settings(), own, os.environ).options() | own)
 
 
 def _existing_log_size(run_dir: str | None) -> int:
@@ -193,7 +180,7 @@ def _existing_log_size(run_dir: str | None) -> int:
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
     """Submits the user's sbatch script and follows its run."""
     request, run_dir, nodes = build_submission(script, options)
-    settings = config.settings(os.environ, Path.cwd())
+    settings = current_settings()
     check_allowed(options["sbatch_args"], settings.get_list("allowed_sbatch_args"))
     if options["dry_run"]:
         for name, value in request.variables.items():
@@ -202,7 +189,8 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
         return
     if run_dir and not options["local_run_dir"]:
         slurm_job.check_shared(Path(run_dir), nodes)
-    request = avoiding_bad_nodes(request, settings.with_node_records(HostSpec(), os.environ))
+    site = with_settings(RunSpec(script.name, ReplicaSpec(options["command"])), settings, os.environ)
+    request = avoiding_bad_nodes(request, site.host)
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
         return submit_script(replace(request, options=request.options + after, chain=number, first_job=first))
@@ -261,14 +249,6 @@ def _check_sbatch(dry_run: bool) -> None:
     )
 
 
-def _reset_slurm_settings(options: dict[str, Any]) -> None:
-    """Resets defaults from site settings, which describe Slurm nodes and not this machine."""
-    context = click.get_current_context()
-    for name, default in (("gpus_per_node", None), ("spares", 0)):
-        if context.get_parameter_source(name) is ParameterSource.DEFAULT_MAP:
-            options[name] = default
-
-
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     warn(*check_here(spec.replica))
     check_launcher(spec.replica)
@@ -287,18 +267,17 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
     check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]))
 
-    named = {arg: options[name] for name, arg in SBATCH.items()}
-    warn(short_limit_warning(options["time_limit"], warning_seconds(spec.policy)))
-    settings = config.settings(os.environ, Path.cwd())
+    named = typed_sbatch_options(options)
     runs = Path(options["runs"])
     extra = options["sbatch_args"]
     setup = options["setup"]
     request = replace(
-        prepare(spec, runs, options["run_dir"], named, extra, setup, settings),
+        prepare(spec, runs, options["run_dir"], named, extra, setup, current_settings()),
         tail=options["tail"],
         verbose=options["verbose"],
     )
     job_options = slurm_job.options_of(request)
+    warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))
         warn(*check_before_queue(spec.replica.command, surroundings, may_refuse=not options["dry_run"]))

@@ -15,21 +15,24 @@ import click
 
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run, validation
-from slurm_ft.cli.common import is_explicit, warn
+from slurm_ft.cli.common import current_settings, is_explicit, warn
 from slurm_ft.cli.spec_options import folder_name
+from slurm_ft.cli.timeout_option import given_timeouts
 from slurm_ft.controller.earlier_jobs import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.run_folder import naming
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.settings import config
+from slurm_ft.settings.defaults import with_named_timeouts, with_settings
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.job_signals import NO_SIGNAL
 from slurm_ft.slurm.requeue_settings import refuse_expedite
 from slurm_ft.submit import arrays, queue_folder, srun_options
+from slurm_ft.submit.job_settings import SBATCH_OPTIONS, job_settings, parse_arguments, sbatch_value
 from slurm_ft.submit.layout import ScriptSize, nodes_for_script
 from slurm_ft.submit.program_checks import check_before_queue, check_dashes, script_of
 from slurm_ft.submit.script_submission import Submission, missing_options
@@ -42,16 +45,22 @@ from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.submit.titan_check import check_titan
 
-SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
-          "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
-"""Maps parameters of `submit` to sbatch options."""
-EQUIVALENT_OPTIONS = {
-    "gpus-per-node": {"gres", "gpus", "gpus-per-task", "gpus-per-socket", "tres-per-task"},
-    "mem": {"mem-per-cpu", "mem-per-gpu"},
-    "cpus-per-task": {"cpus-per-gpu"},
-}
-"""sbatch options that request the same resource. If a script uses one, the matching setting is not applied."""
+IGNORED_SETTINGS = ("setup", "sbatch_args")
+"""A script has its own."""
 SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
+
+
+def typed_sbatch_options(options: dict[str, Any]) -> dict[str, str]:
+    """Returns the sbatch options that the command line sets by name.
+
+    Local runs ignore --time and --mem, so their click types do not convert them.
+    """
+    values = {**options, "time": options["time_limit"]}
+    return {
+        option: sbatch_value(option, values[name], f"--{option}")
+        for name, option in SBATCH_OPTIONS.items()
+        if values[name] is not None
+    }
 
 
 def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int | None]:
@@ -77,11 +86,10 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
         srun, program = srun_syntax.split(program[1:], unexpanded=True)
         srun_options.check(srun, program)
         effective.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
-    requested = {}
-    for name, arg in SBATCH.items():
-        by_script = not script.options.keys().isdisjoint({arg} | EQUIVALENT_OPTIONS.get(arg, set()))
-        if options[name] not in (None, "") and (name in typed or not by_script):
-            requested[arg] = options[name]
+    typed_options = typed_sbatch_options(options)
+    own_options = {**script.options, **typed_options, **parse_arguments(options["sbatch_args"])}
+    site = job_settings(current_settings().without(IGNORED_SETTINGS), own_options, os.environ)
+    requested: dict[str, str | int] = {name: value for name, value in (site.named | typed_options).items() if value}
     requested |= {} if "job-name" in script.options else {"job-name": script.path.name}  # sbatch's default
     if nodes and ("nodes" not in script.options or typed & SIZE_OPTIONS):
         requested |= {"nodes": nodes, **_scaled_totals(script, nodes)}
@@ -91,7 +99,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
             f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N"
         )
     named = [f"--{name}={value}" for name, value in requested.items()]
-    warning = warning_seconds(Policy(save_within=effective.get("save_within") or Policy().save_within))
+    warning = _warning_seconds(effective)
     overrides = (*named, *options["sbatch_args"])
     arguments = (*missing_options(script, warning), *overrides)
     effective_script = replace(script, options=scripts.options_with(script, overrides))
@@ -119,6 +127,14 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
         argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
     return replace(request, queue_folder=queued), run_dir, nodes
+
+
+def _warning_seconds(effective: dict[str, Any]) -> int:
+    """Returns how early the script's run must be warned of the time limit, as far as its timeouts are known."""
+    timeouts = given_timeouts({**effective, "timeouts": effective.get("timeouts") or ()})
+    own = RunSpec("script", ReplicaSpec(()), policy=with_named_timeouts(Policy(), timeouts))
+    given = [SETTINGS[name].field for name in timeouts]
+    return warning_seconds(with_settings(own, current_settings(), os.environ, given).policy)
 
 
 def _plain_run_dir(script: Script, effective: dict[str, Any], options: dict[str, Any], name: str) -> str:
@@ -155,7 +171,7 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     validation.check_run_line(run.run_command, given, command, nodes, surroundings)
     is_elsewhere = any("container" in name or name == "chdir" for name in srun or ())
     has_image = "image" in given or "SLURM_FT_IMAGE" in surroundings.mentioned
-    if is_elsewhere or has_image or config.settings(os.environ, Path.cwd()).defaults().get("image"):
+    if is_elsewhere or has_image or current_settings().defaults().get("image"):
         return []
     # A variable may have been assigned in a branch that the job does not take.
     is_literal = script_of(program) in (word.strip("\"'") for word in line.program)

@@ -31,7 +31,7 @@ from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.ignored import warn_of_ignored
+from slurm_ft.mesh.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
 from slurm_ft.mesh.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.run_files import RunFiles
@@ -42,6 +42,7 @@ from slurm_ft.mesh.training_runtime import TrainingRuntime
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
@@ -256,6 +257,7 @@ class Allocation:
             # A restart must not be given an old copy of a file that the client has rewritten between two calls.
             replica = ReplicaSpec(command, environment=dict(environment or {}), image=image, pin_files=False)
             run = self._new_training_run(paths, mesh_state.run_spec(replica, self.kind))
+            mesh_state.policy = run.spec.policy  # with the settings
             runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
             is_launched = bool(self.environ and self.runs) and not self.is_remote
             runtime.start(self.address, started, config, writes_job_log=is_launched)
@@ -275,10 +277,17 @@ class Allocation:
     def _new_actor_runtime(
         self, mesh_state: MeshState, mesh_id: str, config: dict[str, Any], owner: object, fault_hook: Handler
     ) -> ActorRuntime:
+        settings = valid_settings()
+        replica = ReplicaSpec((), environment=config["environment"])
+        spec = with_settings(mesh_state.run_spec(replica, self.kind), settings, os.environ)
+        mesh_state.policy = used_policy(mesh_state.policy, spec.policy)
+        network = {} if self._is_local else settings.variables()
+        unset = {name: value for name, value in network.items() if name not in (self.environ or os.environ)}
         paths = mesh_state.paths
         paths.create()
         make_keys(paths)
         own = {
+            "environment": {**unset, **spec.replica.environment},
             "size": mesh_state.extent.size,
             "client": os.getpid(),
             "rank_settings": _rank_settings(mesh_state.policy),
@@ -289,7 +298,8 @@ class Allocation:
         runtime = ActorRuntime(
             mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, config["temporary"], self._why_job_ends
         )
-        warn_of_ignored(f"mesh {mesh_state.name}", mesh_state.policy, self.is_repeatable and not self._training_runs)
+        expects_requeue = self.is_repeatable and not self._training_runs
+        warn_of_ignored(f"mesh {mesh_state.name}", mesh_state.policy, expects_requeue, settings.without(USED_FIELDS))
         runtime.supervisor.job = None if self._is_local else OwnJob(self.environ or os.environ)
         return runtime
 

@@ -1,11 +1,8 @@
-"""Warns of the options that need a controller, which a mesh that restarts single processes does not have."""
+"""The options and settings that a mesh without a controller uses, and a warning about the others."""
 
 from __future__ import annotations
 
-import contextlib
-import os
-from dataclasses import fields
-from pathlib import Path
+from dataclasses import fields, replace
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
@@ -19,17 +16,33 @@ USED_FIELDS = (*RESTART_FIELDS, *TORCHFT_TIMEOUTS, "min_replicas", "finish_grace
 IGNORED_SETTINGS = ("image", "health_check", "on_event", "save_every", "max_requeues", "stage", "scratch", "gpu_cpus")
 
 
-def warn_of_ignored(subject: str, policy: Policy, expects_requeue: bool = False) -> None:
-    """Logs one warning for all of them. An option that turns a feature off gets what it asks for."""
+def valid_settings() -> config.Settings:
+    """Returns the settings, or the defaults if they are invalid: a local mesh needs none."""
+    try:
+        return config.load()
+    except UsageError:
+        return config.combine([], {})
+
+
+def used_policy(own: Policy, complete: Policy) -> Policy:
+    """Returns `own` with the fields of `complete` that need no controller."""
+    return replace(own, **{name: getattr(complete, name) for name in USED_FIELDS})
+
+
+def warn_of_ignored(
+    subject: str, policy: Policy, expects_requeue: bool = False, unused: config.Settings | None = None
+) -> None:
+    """Logs one warning for all of them. An option that turns a feature off gets what it asks for.
+
+    `unused` are the settings that `subject` has not applied. Default: all.
+    """
     ignored = ["requeue=True at the time limit"] if expects_requeue else []
     for field in fields(policy):
         value = getattr(policy, field.name)
         if value and value != field.default and field.name not in USED_FIELDS:
             ignored.append(f"Policy.{field.name}")
-    with contextlib.suppress(UsageError):  # a local mesh needs no valid settings
-        settings = config.settings(os.environ, Path.cwd())
-        ignored += [f"the setting `{name}`" for name in IGNORED_SETTINGS if settings.defaults().get(name)]
-        if settings.timeouts:
-            ignored.append("the settings in [timeouts]")
+    unused = unused or valid_settings()
+    ignored += [f"the setting `{name}`" for name in IGNORED_SETTINGS if unused.defaults().get(name)]
+    ignored += [f"the setting `timeouts.{name}`" for name in unused.timeouts]
     if ignored:
         log.warning("%s ignores %s; for a training, %s", subject, ", ".join(ignored), REMEDY)

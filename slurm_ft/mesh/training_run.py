@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
@@ -41,7 +40,7 @@ class TrainingRun:
     """`environ` is that of the job. `exit_code` and `ended` are set once the run is over, or lacks nodes to start."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> None:
-        settings = config.settings(os.environ, Path.cwd())
+        settings = config.load()
         self.paths = paths
         self.spec = with_settings(spec, settings, environ).validate()
         if self.spec.replica.image:

@@ -7,7 +7,7 @@ table (where each value is documented). `profile` selects a file in slurm_ft/set
 overrides lower layers. Lists are concatenated, lowest layer first, because sbatch uses the last of repeated options.
 Unknown names are errors.
 
-click handles the options and receives all other layers as its default_map.
+settings/defaults.py applies them to a run, and submit/job_settings.py to its Slurm job.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import os
 import re
 import string
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from importlib.resources import files
 from pathlib import Path
@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.core.preset import Preset
-from slurm_ft.core.spec import BAD_NODES, HostSpec, Policy
-from slurm_ft.core.timeout_settings import parse_timeout
+from slurm_ft.core.spec import BAD_NODES, HostSpec
+from slurm_ft.core.timeout_settings import SETTINGS, parse_timeout
 from slurm_ft.errors import UsageError
 from slurm_ft.settings.presets import parse_presets
 from slurm_ft.util.spelling import require_known
@@ -152,26 +152,27 @@ class Settings:
         item = self.single.get("node_records")
         return os.path.abspath(expand_path(item.value, environ)) if item and item.value else ""
 
-    def with_node_records(self, host: HostSpec, environ: Mapping[str, str]) -> HostSpec:
-        """Adds the settings for node records, unless `host` has a directory of its own. An opt-out always applies."""
-        host = replace(host, share_records=host.share_records and self.single["share_records"].value)
-        if host.node_records:
-            return host
+    def defaults(self) -> dict[str, Any]:
+        """Returns the scalar settings."""
+        return {name: item.value for name, item in self.single.items()}
+
+    def named_timeouts(self) -> dict[str, float]:
+        """Returns seconds by the names of `--timeout`."""
+        return {name: item.value for name, item in self.timeouts.items()}
+
+    def without(self, names: Collection[str]) -> Settings:
+        """Returns the other settings. A timeout is named by its field of `Policy`, such as `hang_after`."""
         return replace(
-            host,
-            node_records=self.node_records(environ),
-            bad_nodes=self.single["bad_nodes"].value,
-            bad_nodes_for=self.single["bad_nodes_for"].value,
+            self,
+            single={name: item for name, item in self.single.items() if name not in names},
+            lists={name: () if name in names else items for name, items in self.lists.items()},
+            timeouts={name: item for name, item in self.timeouts.items() if SETTINGS[name].field not in names},
         )
 
-    def with_max_requeues(self, policy: Policy) -> Policy:
-        """Adds the setting `max_requeues`, unless `policy` has a limit of its own."""
-        item = self.single.get("max_requeues")
-        return replace(policy, max_requeues=item.value) if item and policy.max_requeues < 0 else policy
 
-    def defaults(self) -> dict[str, Any]:
-        """Returns the scalar settings for click's default_map."""
-        return {name: item.value for name, item in self.single.items()}
+def load() -> Settings:
+    """Returns the effective settings of this process."""
+    return settings(os.environ, Path.cwd())
 
 
 def settings(environ: Mapping[str, str], folder: Path) -> Settings:

@@ -44,7 +44,7 @@ _MEMORY = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?)([KMGTPE]?)[nc]?\??", re.I
 def parse_time(text: str) -> int | None:
     """Returns a requested time limit in seconds, or None for no limit. Raises UsageError if it is invalid."""
     requested = text.strip()
-    if _KEYWORDS.get(requested.upper()) is NoTime.UNLIMITED:
+    if requested == "-1" or _KEYWORDS.get(requested.upper()) is NoTime.UNLIMITED:
         return None
     seconds = slurm_seconds(requested)
     if seconds is None:

@@ -35,6 +35,7 @@ from slurm_ft.submit.avoidance import exclude_options
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
+from slurm_ft.submit.job_settings import job_settings, network_lines, parse_arguments
 from slurm_ft.submit.sbatch import (
     is_unreachable,
     nodes_unavailable_warning,
@@ -45,7 +46,6 @@ from slurm_ft.submit.sbatch import (
     submitted_job,
 )
 from slurm_ft.submit.scripts import sbatch_lines
-from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.time_limit import warning_seconds
 from slurm_ft.util import private
 from slurm_ft.util.files import write_json
@@ -103,9 +103,7 @@ def render(request: JobRequest, command: str) -> str:
     environment = jinja2.Environment(
         undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
     )
-    environment.filters.update(
-        directive=quote_directive, oneline=lambda value: " ".join(value.split()), quote=shlex.quote
-    )
+    environment.filters.update(directive=quote_directive, oneline=lambda value: " ".join(value.split()))
     template = files("slurm_ft").joinpath("sbatch_templates/submit.sbatch.j2").read_text(encoding="utf-8")
     return environment.from_string(template).render(
         version=__version__,
@@ -113,7 +111,7 @@ def render(request: JobRequest, command: str) -> str:
         nodes=request.spec.hosts,
         options=request.options,
         setup=request.setup,
-        network=request.network,
+        network=network_lines(request.network),
         folder=str(request.folder),
         run_dir=request.run_dir,
         warning_seconds=warning_seconds(request.spec.policy),
@@ -226,9 +224,9 @@ def check_shared(run_dir: Path, hosts: int | None, hint: str = "") -> None:
         )
 
 
-def sbatch_options(chosen: dict[str, str | int | None], extra: Sequence[str]) -> tuple[str, ...]:
+def sbatch_options(chosen: Mapping[str, str], extra: Sequence[str]) -> tuple[str, ...]:
     """Formats options for #SBATCH lines. The user's `extra` options come last, so they take precedence."""
-    options = [f"--{name}={quote_directive(str(value))}" for name, value in chosen.items() if value not in (None, "")]
+    options = [f"--{name}={quote_directive(value)}" for name, value in chosen.items() if value]
     for text in extra:
         name, equals, value = text.partition("=")
         options.append(f"{name}={quote_directive(value)}" if equals and name.startswith("--") else text)
@@ -248,7 +246,7 @@ def prepare(
     spec: RunSpec,
     runs: Path,
     run_dir: str | None,
-    named: Mapping[str, str | int | None],
+    named: Mapping[str, str],
     extra: Sequence[str],
     setup: Sequence[str],
     settings: Settings,
@@ -256,21 +254,21 @@ def prepare(
 ) -> JobRequest:
     """Builds the JobRequest for a run, without contacting Slurm.
 
-    `named` maps sbatch option names to values. `extra` holds complete options, which take precedence; one that the site
-    does not allow raises UsageError. SBATCH_NETWORK overrides a site profile's --network.
+    `named` has the values of the user's sbatch options. `extra` holds complete options, which take precedence; one that
+    the site does not allow raises UsageError.
     """
     check_allowed(extra, settings.get_list("allowed_sbatch_args"))
     folder = runs.absolute()
-    network = "SBATCH_NETWORK" in environ
-    site = [option for option in settings.get_list("sbatch_args") if not (network and option.startswith("--network"))]
-    refuse_expedite(parse_options([*site, *extra]))
+    own = {"nodes": str(spec.hosts), **named, **parse_arguments(extra)}
+    site = job_settings(settings, own, environ)
+    refuse_expedite(site.options() | parse_arguments(extra))
     return JobRequest(
         spec=spec,
         run_dir=str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j",
         folder=folder / ".submitit",
-        options=sbatch_options({}, site) + sbatch_options(dict(named), extra),
-        setup=(*settings.get_list("setup"), *setup),
-        network=tuple(settings.variables().items()),
+        options=sbatch_options({}, site.sbatch_args) + sbatch_options({**site.named, **named}, extra),
+        setup=(*site.setup, *setup),
+        network=site.network,
     )
 
 

@@ -12,6 +12,7 @@ import copy
 import json
 import shlex
 import uuid
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from submitit.core.utils import DelayedSubmission, JobPaths
@@ -24,6 +25,7 @@ from slurm_ft.util.own_python import own_python
 
 if TYPE_CHECKING:
     from slurm_ft.core.spec import RunSpec
+    from slurm_ft.settings.config import Settings
 
 
 # Pickles from earlier releases import JobState and SlurmFTJob from this module.
@@ -55,10 +57,16 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         self.parameters.update(ft_parameters)
         self._spec().validate()
 
+    @cached_property
+    def _settings(self) -> Settings:
+        from slurm_ft.settings import config
+
+        return config.load()
+
     def _spec(self) -> RunSpec:
         from slurm_ft.submitit_plugin.parameters import build_spec
 
-        return build_spec(self.parameters, self.python, self.folder)
+        return build_spec(self.parameters, self.python, self.folder, self._settings)
 
     def _num_tasks(self) -> int:
         spec = self._spec()
@@ -70,21 +78,35 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
 
         check_nodes(self.parameters)
         layouts = [self.parameters, *filter(None, [per_node_parameters(self.parameters)])]
-        specs = [json.dumps(build_spec(layout, self.python, self.folder).to_json()) for layout in layouts]
+        specs = [
+            json.dumps(build_spec(layout, self.python, self.folder, self._settings).to_json()) for layout in layouts
+        ]
         _, *options = own_python()
         arguments = [*options, "-u", "-m", "slurm_ft.submitit_plugin.batch", str(self.folder), *specs]
         return f"{self.python} {shlex.join(arguments)}"
 
     def _make_submission_file_text(self, command: str, uid: str) -> str:
-        from slurm_ft.submitit_plugin.parameters import signal_delay
+        from slurm_ft.submit.job_settings import network_lines
+        from slurm_ft.submitit_plugin.parameters import settings_for_job, signal_delay
 
         parameters = {name: value for name, value in self.parameters.items() if name not in SLURM_FT_PARAMETERS}
-        needed = {"no-kill": True, "signal": f"B:{WARNING_SIGNAL}@{signal_delay(parameters)}", "requeue": True}
-        parameters["additional_parameters"] = needed | dict(parameters.get("additional_parameters") or {})
+        site = settings_for_job(parameters, self._settings)
+        site_options = {name: value or True for name, value in site.options().items()}
+        delay = signal_delay(parameters, self._settings)
+        needed = {"no-kill": True, "signal": f"B:{WARNING_SIGNAL}@{delay}", "requeue": True}
+        parameters["additional_parameters"] = (
+            site_options | needed | dict(parameters.get("additional_parameters") or {})
+        )
         teardown = parameters.pop("teardown", None)
         # If an array task submits this job, sbatch would pass on that task's variables.
         unset_array = [] if "map_count" in parameters else ["unset SLURM_ARRAY_JOB_ID SLURM_ARRAY_TASK_ID"]
-        setup = [*unset_array, *(parameters.pop("setup", None) or []), f"export SUBMITIT_EXECUTOR={NAME}"]
+        setup = [
+            *unset_array,
+            *site.setup,
+            *(parameters.pop("setup", None) or []),
+            *network_lines(site.network),
+            f"export SUBMITIT_EXECUTOR={NAME}",
+        ]
         parameters |= {"use_srun": False, "setup": setup}
         text = _make_sbatch_string(command=_forward_signals(command, teardown or []), folder=self.folder, **parameters)
         # submitit inserts this line after the setup lines, where it would override the plugin's name.
@@ -92,6 +114,10 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
 
     def _internal_process_submissions(self, delayed_submissions: list[DelayedSubmission]) -> list[Any]:
         """Submits several functions as one job array. The base implementation hard-codes submitit's own classes."""
+        from slurm_ft.submitit_plugin.parameters import default_minutes
+
+        if minutes := default_minutes(self.parameters, self._settings):
+            self.parameters["time"] = minutes  # submitit tells a timeout from a preemption by this parameter
         if len(delayed_submissions) == 1:
             return list(super()._internal_process_submissions(delayed_submissions))
         folder = JobPaths.get_first_id_independent_folder(self.folder)

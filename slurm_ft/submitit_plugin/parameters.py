@@ -7,16 +7,22 @@ Manager. So unless the parameters specify a layout, a multi-node job starts as o
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.spec import Budget, HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
+from slurm_ft.settings.defaults import with_settings
+from slurm_ft.slurm.units import parse_time
+from slurm_ft.submit.job_settings import JobSettings, job_settings
+from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.time_limit import WARNING_SECONDS
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, SlurmFTJobEnvironment
 
@@ -39,13 +45,40 @@ STOP_GRACE = 10.0
 
 Both are short because submitit tasks ignore SIGTERM. The second allows for a `checkpoint` call that is still running.
 """
+DEFAULT_TIMEOUTS = {
+    "kill": KILL_GRACE,
+    "stop": STOP_GRACE,
+    "save-within": DEFAULT_SIGNAL_DELAY - STOP_GRACE - REQUEUE_SECONDS,
+}
+POLICY_PARAMETERS = ("hang_after", "save_every", "keep_saves", "outage_timeout", "reconnect_timeout")
+"""The parameters that set the field of `Policy` with the same name."""
+IGNORED_SETTINGS = ("image",)
+"""A pickled function needs the Python that has submitted it."""
 
 
-def signal_delay(parameters: Mapping[str, Any]) -> int:
+def signal_delay(parameters: Mapping[str, Any], settings: config.Settings) -> int:
     """Returns `signal_delay_s`, reduced for short jobs so that the signal arrives after the function has started."""
-    delay = int(parameters.get("signal_delay_s", DEFAULT_SIGNAL_DELAY))
+    timeouts = DEFAULT_TIMEOUTS | settings.named_timeouts()
+    needed = math.ceil(timeouts["save-within"] + timeouts["stop"] + REQUEUE_SECONDS)
+    delay = int(parameters.get("signal_delay_s", needed))
     minutes = parameters.get("time", 5)
     return min(delay, max(1, (60 * minutes - STARTUP_SECONDS) // 2)) if isinstance(minutes, int) else delay
+
+
+def settings_for_job(parameters: Mapping[str, Any], settings: config.Settings) -> JobSettings:
+    """Returns what the settings add to the job of an executor's parameters."""
+    given = {**parameters, **(parameters.get("additional_parameters") or {})}
+    if "num_gpus" in given:  # submitit's older name
+        given["gpus_per_node"] = given["num_gpus"]
+    arguments = [f"--{name.replace('_', '-')}={value}" for name, value in given.items() if value is not None]
+    return job_settings(settings, parse_options(arguments), os.environ)
+
+
+def default_minutes(parameters: Mapping[str, Any], settings: config.Settings) -> int | None:
+    """Returns the time limit that the settings give the job, if any."""
+    time = settings_for_job(parameters, settings).options().get("time")
+    seconds = parse_time(time) if time else None
+    return math.ceil(seconds / 60) if seconds else None
 
 
 def per_node_parameters(parameters: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -61,34 +94,35 @@ def _has_replica_layout(parameters: Mapping[str, Any]) -> bool:
     return not REPLICA_DEFAULTS.keys().isdisjoint(parameters)
 
 
-def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunSpec:
-    """Returns the RunSpec for an executor's parameters."""
+def build_spec(
+    parameters: Mapping[str, Any], python: str, folder: str | Path, settings: config.Settings | None = None
+) -> RunSpec:
+    """Returns the RunSpec for an executor's parameters and the settings, which default to those of this process."""
+    settings = (settings or config.load()).without(IGNORED_SETTINGS)
+    given = {name for name in POLICY_PARAMETERS if name in parameters}
+    if not _has_replica_layout(parameters):
+        given.add("hang_after")
+    spec = with_settings(_own_spec(parameters, python, folder), settings, os.environ, given, DEFAULT_TIMEOUTS)
+    delay = signal_delay(parameters, settings)
+    save_within = max(1.0, delay - spec.policy.stop_grace - REQUEUE_SECONDS, delay / 2)
+    if "signal_delay_s" not in parameters:
+        save_within = min(save_within, spec.policy.save_within)
+    return replace(spec, policy=replace(spec.policy, save_within=save_within, save_within_given=True))
+
+
+def _own_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunSpec:
     nodes = parameters.get("nodes", 1)
     # Hang detection is off without a layout: independent tasks may be silent and finish hours apart.
-    defaults = (
-        {"hang_after": _POLICY.hang_after}
-        if _has_replica_layout(parameters)
-        else {"nodes_per_replica": nodes, "hang_after": 0}
-    )
+    defaults = {} if _has_replica_layout(parameters) else {"nodes_per_replica": nodes, "hang_after": 0}
     values = {**REPLICA_DEFAULTS, **BUDGETS, **defaults, **parameters}
     replica_nodes = values["nodes_per_replica"]
-    delay = signal_delay(values)
     policy = Policy(
         requeue=False,  # submitit_results.py decides, because a task may have used up max_num_timeout
         min_replicas=values["min_replicas"],
         in_place=Budget(values["restarts_in_place"], _POLICY.in_place.seconds),
         step=Budget(values["restarts_by_step"], _POLICY.step.seconds),
-        hang_after=values["hang_after"],
         hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
-        kill_grace=KILL_GRACE,
-        save_within=max(1.0, delay - STOP_GRACE - REQUEUE_SECONDS, delay / 2),
-        save_within_given=True,
-        stop_grace=STOP_GRACE,
-        save_every=values.get("save_every", _POLICY.save_every),
-        keep_saves=values.get("keep_saves", _POLICY.keep_saves),
-        outage_timeout=values.get("outage_timeout", _POLICY.outage_timeout),
-        orphan_timeout=max(_POLICY.orphan_timeout, values.get("outage_timeout", 0)),
-        reconnect_timeout=values.get("reconnect_timeout", _POLICY.reconnect_timeout),
+        **{name: values[name] for name in POLICY_PARAMETERS if name in values},
     )
     flags = [
         flag
@@ -105,14 +139,13 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
     # If one replica spans all nodes, its job step must survive the first node, so that an agent can start a new head.
     no_kill = ("--no-kill",) if replica_nodes > 1 else ()
     host = HostSpec(srun_args=(*no_kill, *_join_srun_options(values.get("srun_args") or ())))
-    settings = config.settings(os.environ, Path.cwd())
     return RunSpec(
         re.sub(r"[^\w.=+-]", "_", str(values.get("job_name", "submitit")))[:100],
         replica,
         replicas=max(1, (nodes - values["spares"]) // max(1, replica_nodes)),
         spares=values["spares"],
-        policy=settings.with_max_requeues(policy),
-        host=settings.with_node_records(host, os.environ),
+        policy=policy,
+        host=host,
     )
 
 

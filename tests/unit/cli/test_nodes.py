@@ -11,11 +11,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from slurm_ft import env
 from slurm_ft.cli.app import cli
 from slurm_ft.cli.nodes import read_records
-from slurm_ft.core.spec import HostSpec
+from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.node_records.record import DAY, Cause, Failure
 from slurm_ft.plan import rates, simulate
 from slurm_ft.settings import config
+from slurm_ft.settings.defaults import with_settings
 from tests.histories import History, write_run
 from tests.unit.node_records.samples import ALICE, BOB, HOUR, MALLORY, YESTERDAY, needs_root, plant, record
 from tests.unit.node_records.test_tally import ECC, training
@@ -127,7 +128,7 @@ def test_users_opt_out_overrides_the_site():
     site = config.parse('node_records = "~/records"\nbad_nodes_for = "2d"', "site")
     settings = config.combine([site, config.parse("share_records = false", "user")], {})
     expected = HostSpec(node_records="/home/me/records", share_records=False, bad_nodes_for=2 * DAY)
-    assert settings.with_node_records(HostSpec(), {"HOME": "/home/me"}) == expected
+    assert with_settings(RunSpec("run", ReplicaSpec(("true",))), settings, {"HOME": "/home/me"}).host == expected
     with pytest.raises(UsageError, match="invalid value for share_records"):
         config.parse('share_records = "no"', "user")
     with pytest.raises(UsageError, match="SHARE_RECORDS `never`"):

@@ -108,17 +108,6 @@ def test_ranks_default_to_the_requested_gpus(tmp_path: Path, monkeypatch: pytest
     assert [spec.replica.ranks_per_host for spec in specs] == [8, 2, 4, 3]
 
 
-def test_cap_on_requeues_defaults_to_the_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "slurm-ft.toml").write_text("max_requeues = 3\n")
-    policies: list[Policy] = []
-    monkeypatch.setattr("slurm_ft.cli.submit._submit_slurm", lambda options, spec: policies.append(spec.policy))
-    call("submit", "--dry-run", "--", "true")
-    call("submit", "--dry-run", "--max-requeues=0", "--", "true")
-    policies += map(config.settings({}, tmp_path).with_max_requeues, [Policy(), Policy(max_requeues=0)])
-    assert [policy.max_requeues for policy in policies] == [3, 0, 3, 0]
-
-
 def test_configless_slurm_variables_reach_job_steps() -> None:
     inherited = {"SLURM_CONF_SERVER": "ctl:6817", "SLURM_HET_SIZE": "2", "SLURM_JOB_ID": "12"}
     assert inherited.items() <= step_environment({**inherited, "SLURM_MEM_PER_NODE": "4"}, "r").items()

@@ -15,7 +15,7 @@ from typing import Any
 
 from hydra.core.config_store import ConfigStore
 from hydra.core.singleton import Singleton
-from hydra.core.utils import JobReturn, filter_overrides, run_job, setup_globals
+from hydra.core.utils import JobReturn, JobStatus, filter_overrides, run_job, setup_globals
 from hydra.plugins.launcher import Launcher
 from hydra.types import HydraContext, TaskFunction
 from omegaconf import DictConfig, open_dict
@@ -60,6 +60,9 @@ log = logging.getLogger(__name__)
 class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skipped by mypy
     """Launches a sweep through submitit. Settings that are None use the executor's defaults."""
 
+    checkpoint_repeats_call = True
+    """Tells the executor that a retry has no need to call `checkpoint`."""
+
     def __init__(self, submitit_folder: str, **settings: Any) -> None:
         self._folder = submitit_folder
         self._settings = {name: value for name, value in settings.items() if value is not None}
@@ -82,7 +85,7 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skip
         for number, overrides in zip(numbers, job_overrides, strict=True):
             log.info("\t#%d : %s", number, " ".join(filter_overrides(overrides)))
         jobs = executor.map_array(self, map(list, job_overrides), numbers, repeat(Singleton.get_state()))
-        return [job.results()[0] for job in jobs]
+        return [_wait_for(job, overrides) for job, overrides in zip(jobs, job_overrides, strict=True)]
 
     def __call__(self, overrides: Sequence[str], number: int, singletons: dict[type, Singleton]) -> JobReturn:
         """Runs one configuration of the sweep inside its Slurm job."""
@@ -92,16 +95,28 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skip
         with open_dict(config.hydra.job) as job:
             job.id = os.environ["SLURM_JOB_ID"]
             job.num = number
-        return run_job(
+        result = run_job(
             hydra_context=self._context,
             task_function=self._function,
             config=config,
             job_dir_key="hydra.sweep.dir",
             job_subdir_key="hydra.sweep.subdir",
         )
+        _ = result.return_value  # raises the exception that run_job has caught, so that it fails the rank
+        return result
 
     def checkpoint(self, *arguments: Any) -> Any:
         """Tells submitit to rerun the same call when the job is requeued at its time limit."""
         import submitit
 
         return submitit.helpers.DelayedSubmission(self, *arguments)
+
+
+def _wait_for(job: Any, overrides: Sequence[str]) -> JobReturn:
+    """Returns task 0's result if all tasks have succeeded. The sweeper decides whether a failure ends the sweep."""
+    error = job.exception()
+    if error is None:
+        return job.results()[0]
+    failure = JobReturn(overrides=list(overrides), status=JobStatus.FAILED)
+    failure.return_value = error
+    return failure

@@ -94,7 +94,7 @@ class Attempt:
     @property
     def needs_snapshot(self) -> bool:
         """Whether a stop must request a snapshot. Ranks that write a just-in-time checkpoint need none."""
-        return self.pauses.serves_stops and not self.jit.state
+        return self.pauses.serves_stops and self.jit.state in ("", "listening")
 
     @property
     def is_between_trainings(self) -> bool:

@@ -2,6 +2,7 @@
 
 A rank sends `jit` packets with a `state`: `armed` once it can write one, `off` when it no longer can, `writing` while
 the write makes progress, and `done` with the result. It may also start by itself, after an exception or SIGTERM.
+A rank that is `listening` is asked and awaited like an armed one, but nothing may rely on its checkpoint.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class JitWrites:
         self._report = report
         self._on_change = on_change
         self._armed: set[int] = set()
+        self._listening: set[int] = set()
         self._writers: dict[int, tuple[float, float]] = {}  # when each rank was last heard, and its timeout
         self._result: JitResult | None = None  # the best one of this round
         self._round = 0
@@ -59,7 +61,9 @@ class JitWrites:
     def state(self) -> JitState:
         if self._writers:
             return "writing"
-        return "armed" if any(map(self._is_alive, self._armed)) else ""
+        if any(map(self._is_alive, self._armed)):
+            return "armed"
+        return "listening" if any(map(self._is_alive, self._listening)) else ""
 
     def handle_packet(self, rank: int, packet: Packet) -> None:
         state = packet.get("state")
@@ -70,6 +74,9 @@ class JitWrites:
                 self._round += 1
                 self._result = None
             self._armed.add(rank)
+            self._on_change()
+        elif state == "listening":
+            self._listening.add(rank)
             self._on_change()
         elif state == "off":
             self._armed.discard(rank)
@@ -92,10 +99,11 @@ class JitWrites:
         """
         self._requested = True
         command: WriteJit = {"type": "jit", "to_storage": to_storage}
-        for rank in sorted(self._armed):
+        for rank in sorted(self._armed | self._listening):
             if self._is_alive(rank) and self._socket.send(rank, command) and rank not in self._writers:
                 self._expect(rank, min(ACK_TIMEOUT, self._stall_timeout))
         self._armed.clear()
+        self._listening.clear()
         await self._idle.wait()
 
     def write_early(self) -> None:
@@ -107,6 +115,7 @@ class JitWrites:
         """Stops waiting, for the rest of the attempt."""
         self._cancelled = True
         self._armed.clear()
+        self._listening.clear()
         for rank in list(self._writers):
             self._fail(rank, "the ranks were stopped before they had finished")
 
@@ -138,6 +147,7 @@ class JitWrites:
 
     def _finish(self, rank: int, result: JitResult) -> None:
         self._armed.discard(rank)
+        self._listening.discard(rank)
         self._writers.pop(rank, None)
         better = self._result is None or _precedence(result) > _precedence(self._result)
         if better:

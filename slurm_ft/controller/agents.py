@@ -114,7 +114,11 @@ class Peers:
 
     def jit_states(self, replica: Replica) -> set[JitState]:
         """Returns the states of the replica's agents that can write a just-in-time checkpoint, or are doing so."""
-        return {peer.jit for _, peer in self.of(replica.id) if peer.jit and peer.step == replica.step}
+        return {peer.jit for _, peer in self.of(replica.id) if peer.step == replica.step} - {"", "listening"}
+
+    def has_listeners(self, replica: Replica) -> bool:
+        """Returns whether ranks of the replica want to be told before they are stopped."""
+        return any(peer.jit == "listening" and peer.step == replica.step for _, peer in self.of(replica.id))
 
     def mark_seen(self, peer: Peer, now: float) -> None:
         peer.quiet_until = now + self._slack

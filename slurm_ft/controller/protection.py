@@ -118,6 +118,7 @@ class ProtectionTracker:
             takes_requests=bool(defaults),
             save_every=spec.policy.save_every or str(defaults.get("every", "")),
             jit_dir=spec.replica.jit_dir,
+            is_submitit="slurm_ft.submitit_plugin.task" in spec.replica.command,
         )
 
     def _ranks(self, replica: int) -> int:

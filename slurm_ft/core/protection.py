@@ -71,6 +71,7 @@ class Setup:
         takes_requests: Whether the program writes a checkpoint when it is asked to.
         save_every: The interval of such requests, in the syntax of `--save-every`.
         jit_dir: The value of `--jit-dir`.
+        is_submitit: Whether the program is a function of submitit or Hydra, which has no presets.
     """
 
     replicas: int = 1
@@ -84,6 +85,7 @@ class Setup:
     takes_requests: bool = False
     save_every: str = ""
     jit_dir: str = ""
+    is_submitit: bool = False
 
 
 class Loss(IntEnum):
@@ -230,7 +232,8 @@ def _assess(state: Description, setup: Setup) -> Statement:
         after_node.append(peers)
     rank = min(after_rank)
     node = min(after_node)
-    causes = [state.mismatch] if state.mismatch else [_state_advice(state, setup, node), _checkpoint_advice(state, job)]
+    advice = [_state_advice(state, setup, node), _checkpoint_advice(state, setup, job)]
+    causes = [state.mismatch] if state.mismatch else advice
     return Statement(
         ranks=setup.replicas * setup.ranks,
         models=_count_models(state, setup),
@@ -314,9 +317,12 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     return "slurm-ft does not have the training state (call slurm_ft.train.keep)"
 
 
-def _checkpoint_advice(state: Description, job: Cost) -> str:
+def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:
     if job == UNVERIFIED:
         return ""
+    if job.loss is Loss.UNKNOWN and setup.is_submitit:
+        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs python`"
+        return f"slurm-ft cannot tell whether the function resumes ({remedy})"
     if job.loss is Loss.UNKNOWN and state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"
         return f"the script saves checkpoints (pass {options}: see `slurm-ft docs presets`)"

@@ -28,6 +28,7 @@ snapshots_off               why the ranks take no snapshots, written by the cont
 jit/                        just-in-time checkpoints and stored snapshots (unless --jit-dir is given)
 holdings/<r>/               the lock files and shared memory that running ranks hold
 preserved/<r>/              the checkpoints of a program that started over (preserved.py)
+retries/<r>-<x>/            what the `checkpoint` method of a submitit function returned (submitit_plugin/retry.py)
 preset/<r>/                 the checkpoints that a program with a preset has written (train/presets/journal.py)
 errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
 replicas/<r>/attempt_<n>/<rank>.log        a rank's output

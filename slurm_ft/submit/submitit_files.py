@@ -6,6 +6,8 @@ from pathlib import Path
 
 from submitit.core.utils import JobPaths
 
+from slurm_ft.util.coherence import current_stat
+
 NO_OUTCOME = "has not produced any output"
 """The phrase in submitit's error for a task that ended with neither a result nor an exception."""
 
@@ -18,6 +20,14 @@ def run_folder(folder: str | Path, job_id: str) -> Path:
 def torchft_marker(run: str | Path) -> Path:
     """Returns the file that marks a job's function as using torchft. It survives deletion of the run folder."""
     return Path(f"{run}.torchft")
+
+
+def retry_folder(run: str | Path, replica: int, submitted: Path) -> Path:
+    """Returns the folder with the calls that a replica retries in place of the pickle `submitted`.
+
+    submitit replaces that pickle when it requeues the job. The name then changes, which outdates those calls.
+    """
+    return Path(run, "retries", f"{replica}-{current_stat(submitted).st_mtime_ns}")
 
 
 def attempt_result(result: Path) -> Path:

@@ -13,7 +13,7 @@ from submitit.core.utils import JobPaths
 from submitit.slurm.slurm import SlurmJobEnvironment
 
 from slurm_ft import env
-from slurm_ft.submit.submitit_files import attempt_result, requeue_marker
+from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, retry_folder
 
 NAME = "slurm_ft"
 THREADS = "OMP_NUM_THREADS"
@@ -29,6 +29,16 @@ class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are skip
     @property
     def result_pickle(self) -> Path:
         return attempt_result(super().result_pickle)
+
+    @property
+    def submitted_pickle(self) -> Path:
+        """The call that this attempt runs: the latest that retry.py has stored, or else the submitted one."""
+        submitted = Path(super().submitted_pickle)
+        try:
+            retries = list(_retry_folder(submitted).glob("*.pkl"))
+        except (FileNotFoundError, KeyError):  # the client may store the pickle after the job has started
+            return submitted
+        return max(retries, key=lambda file: int(file.stem), default=submitted)
 
 
 class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
@@ -68,20 +78,34 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
         return _env_int(env.REPLICA) * int(super().num_tasks) + int(super().global_rank)
 
     def _handle_signals(self, paths: JobPaths, submission: Any) -> None:
-        """Installs submitit's signal handlers, with elapsed time measured from the start of the job.
+        """Installs submitit's signal handlers, and prepares for a retry.
 
-        Otherwise a restarted task would mistake the time limit for a preemption, and requeue the job indefinitely.
+        Elapsed time is measured from the start of the job. Otherwise a restarted task would mistake the time limit for
+        a preemption, and requeue the job indefinitely.
         """
-        super()._handle_signals(paths, submission)
+        from slurm_ft.submitit_plugin import retry
+
+        final = JobPaths(os.environ["SUBMITIT_FOLDER"], job_id=self.job_id, task_id=self.global_rank)
+        super()._handle_signals(final, submission)
         self._outcome = paths.result_pickle
         handler = signal.getsignal(self._usr_sig()).__self__  # type: ignore[union-attr]
         with contextlib.suppress(OSError, KeyError):
             handler._start_time = Path(os.environ[env.RUN], "session.json").stat().st_mtime
+        if not retry.needs_checkpoint(submission.function):
+            return
+        next_attempt = retry.Retry(submission, _retry_folder(final.submitted_pickle))
+        next_attempt.install()
+        if self.global_rank == 0:
+            signal.signal(self._usr_sig(), next_attempt.yielding_to(handler.checkpoint_and_try_requeue))
 
     def _requeue(self, countdown: int) -> None:
         """Writes a marker file that asks the batch step to requeue the job."""
         requeue_marker(self._outcome).touch()
         get_logger().info(f"slurm-ft requeues the job ({countdown} remaining timeouts)")
+
+
+def _retry_folder(submitted: Path) -> Path:
+    return retry_folder(os.environ[env.RUN], _env_int(env.REPLICA), submitted)
 
 
 def _env_int(name: str, default: int = 0) -> int:

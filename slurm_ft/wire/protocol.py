@@ -311,8 +311,9 @@ class CheckpointReport(_Report):
     results: NotRequired[list[Packet]]
 
 
-JitState = Literal["", "armed", "writing"]
-"""Whether a node has ranks that can write a just-in-time checkpoint, or that are writing one."""
+JitState = Literal["", "listening", "armed", "writing"]
+"""Whether a node has ranks that can write a just-in-time checkpoint, or that are writing one. Those that are
+`listening` want the same command and the same time, but promise no checkpoint."""
 
 
 class JitResult(TypedDict):

@@ -341,7 +341,7 @@ class Jit(_Packet):
     """The state of the rank's just-in-time checkpoint. `done` has the fields of `protocol.JitResult`."""
 
     type: Literal["jit"]
-    state: Literal["armed", "off", "writing", "done"]
+    state: Literal["listening", "armed", "off", "writing", "done"]
     step: NotRequired[int | None]
     bytes: NotRequired[int]
     seconds: NotRequired[float]

@@ -8,8 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.testing.devcluster import DevCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 PROGRAM = """
 import os, signal, time
@@ -47,3 +49,34 @@ def test_a_sweep_of_six_with_a_cap_of_two_survives_a_kill(devcluster: DevCluster
     times = [(tmp_path / f"done-{x}").read_text().split()[:2] for x in range(1, 7)]
     spans = [(float(start_time), float(ended)) for start_time, ended in times]
     assert max(sum(start_time <= moment < ended for start_time, ended in spans) for moment, _ in spans) <= 2
+
+
+FAILING_PROGRAM = """
+import os
+from pathlib import Path
+
+import hydra
+
+
+@hydra.main(version_base=None, config_path=None)
+def main(config):
+    if config.x == 1 and os.environ["RANK"] == "1":
+        Path(f"failed-{os.environ['SLURM_FT_ATTEMPT']}").touch()
+        raise LookupError("no such corpus")
+    Path(f"done-{config.x}").touch()
+
+
+main()
+"""
+
+
+@pytest.mark.tier("long")
+def test_a_task_that_always_raises_fails_the_sweep_after_its_other_jobs(devcluster: DevCluster, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(FAILING_PROGRAM)
+    settings = ("tasks_per_node=2", "array_parallelism=1", "restarts_in_place=1", "restarts_by_step=0")
+    options = ("hydra/launcher=slurm_ft", *(f"hydra.launcher.{each}" for each in settings), "+x=1,2")
+    argv = [sys.executable, "program.py", "--multirun", *options]
+    sweep = subprocess.run(argv, cwd=tmp_path, env=devcluster.environ, capture_output=True, text=True, timeout=STARTUP)
+    assert sweep.returncode == 1
+    assert "LookupError: no such corpus" in sweep.stderr and "overrides: ['+x=1']" in sweep.stderr
+    assert (tmp_path / "failed-2").exists() and (tmp_path / "done-2").exists()

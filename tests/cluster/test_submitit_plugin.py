@@ -268,3 +268,68 @@ def test_missing_result_raises_submitits_exception(executor: Any, tmp_path: Path
     executor.update_parameters(slurm_partition="nowhere")
     with pytest.raises(submitit.core.utils.FailedJobError, match="partition"):
         executor.submit(dies)
+
+
+class SavesAndFails:
+    """Counts to six in a file, and fails at three. It resumes only if `checkpoint` has told it to."""
+
+    def __init__(self, folder: str, fault: str, resumes: bool = False) -> None:
+        self.file = Path(folder, "count")
+        self.fault = fault
+        self.resumes = resumes
+
+    def __call__(self) -> int:
+        start = int(self.file.read_text()) if self.resumes else 0
+        for count in range(start + 1, 7):
+            if submitit.JobEnvironment().global_rank == 0:
+                self.file.write_text(str(count))
+            if count == 3:
+                self.fail()
+        return start
+
+    def fail(self) -> None:
+        if self.fault == "kill":
+            dies()
+        if self.fault != "wait":
+            raise ValueError("a bad moment")
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # like a collective, it runs no handler
+        _wait_for_a_signal()
+
+    def checkpoint(self) -> submitit.helpers.DelayedSubmission:
+        if self.fault == "stuck checkpoint":
+            _wait_for_a_signal()
+        return submitit.helpers.DelayedSubmission(SavesAndFails(str(self.file.parent), self.fault, resumes=True))
+
+
+@pytest.mark.tier("long")
+def test_the_only_task_resumes_after_its_exception(executor: Any, tmp_path: Path) -> None:
+    assert executor.submit(SavesAndFails(str(tmp_path), "exception")).result() == 3
+
+
+@pytest.mark.tier("long")
+@pytest.mark.parametrize("fault", ["kill", "stuck checkpoint"])
+def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
+    executor: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    (tmp_path / "site.toml").write_text('[timeouts]\njit = "3s"\n')
+    monkeypatch.setenv("SLURM_FT_SITE", str(tmp_path / "site.toml"))
+    job = executor.submit(SavesAndFails(str(tmp_path), fault))
+    assert "submit the function again" in " ".join(str(job.exception()).split())
+    assert (tmp_path / "count").read_text() == "3"
+
+
+@pytest.mark.tier("long")
+def test_a_blocked_task_calls_checkpoint_for_the_job_that_follows_a_lost_node(
+    executor: Any, devcluster: DevCluster, tmp_path: Path
+) -> None:
+    executor.update_parameters(nodes=2, timeout_min=30)
+    job = executor.submit(SavesAndFails(str(tmp_path), "wait"))
+    count = tmp_path / "count"
+    wait_until(lambda: count.exists() and count.read_text() == "3", STARTUP, "task 0 waits")
+    dead = _events(job, Kind.RUN_STARTED)[0].data["replicas"][0][1]
+    devcluster.kill_host(dead)
+    try:
+        assert job.task(0).result() == 3
+    finally:
+        devcluster.revive_host(dead)
+        job.cancel()

@@ -92,7 +92,7 @@ class JitTracker:
             exited = not NODE_FAILURE.search(ended.what)
             eviction = {"evicted": True, "node": ended.node} if ended.evicted else {}
             self._supervisor.record(Kind.AGENT_LOST, number, **agent, **eviction, exited=exited)
-        while self._peers.jit_states(replica):
+        while self._peers.jit_states(replica) or self._peers.has_listeners(replica):
             await asyncio.sleep(POLL_INTERVAL)
 
     def _replica(self, number: int) -> Replica:

@@ -2,7 +2,8 @@
 
 The agents have hard-linked them before this attempt (run_folder/preserved.py). That survives deleting and renaming, but
 not writing in place, so the guard first gives such a path a new file. It also decides whether the attempt has resumed.
-In doubt it has not: that only costs a warning and some space.
+In doubt it has not: that only costs a warning and some space. The exception is a submitit function whose
+`checkpoint` method no task could call: if its retry starts over, the job fails, as it would have in submitit.
 Like hooks.py, this module needs only the standard library.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -20,8 +22,8 @@ from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.preserved import STARTED_OVER, Link
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime import attachment, protection
-from slurm_ft.train.runtime.own_saves import OTHER_SUFFIXES, is_checkpoint_name
+from slurm_ft.train.runtime import attachment, protection, refusal
+from slurm_ft.train.runtime.own_saves import OTHER_SUFFIXES, TORCH_SUFFIXES, is_checkpoint_name
 from slurm_ft.train.runtime.weights import STEPS
 from slurm_ft.util import kept_files, private
 
@@ -31,6 +33,12 @@ MIN_SIZE_SHARE = 0.1
 file may be a cache, and a small one a history of losses."""
 MAX_OTHER_FILES = 1000
 """Limits the memory of a program that writes a file for each sample."""
+SUBMITIT_FILE = re.compile(r"\d_(result|submitted)\.pkl[\w.]*$")
+"""submitit's pickles, which hold no training."""
+SUBMITIT_REMEDY = (
+    "submit the function again with the arguments that make it load that file. A retry resumes by itself if the "
+    "function loads its latest checkpoint whenever there is one"
+)
 
 
 class CheckpointGuard:
@@ -38,6 +46,7 @@ class CheckpointGuard:
 
     def __init__(self, run: str, replica: str, rank: str, report: Callable[[str, str], None] = warn) -> None:
         self._run = run
+        self._real_run = os.path.realpath(run)
         self._replica = replica
         self._rank = rank
         self._report = report
@@ -49,6 +58,8 @@ class CheckpointGuard:
         self._folders: set[str] = set()  # of the recorded checkpoints
         self._opened: Link | None = None
         self._has_resumed = False
+        self._is_checkpointable = False
+        self._must_resume = False
         self._guarded: dict[tuple[int, int], Link] = {}
         self._resume_points: set[Link] = set()
         self._undecided: preserved.Series | None = None
@@ -66,6 +77,24 @@ class CheckpointGuard:
     @property
     def is_undecided(self) -> bool:
         return self._undecided is not None
+
+    def watch_checkpointable(self, must_resume: bool) -> None:
+        """Precedes a submitit function with a `checkpoint` method. It has progress to save, even without torch."""
+        self._is_checkpointable = True
+        self._must_resume = must_resume
+        saved = [link for link in self._guarded.values() if link.steps is not None]
+        uses_torch = any(os.path.splitext(link.path)[1] in TORCH_SUFFIXES for link in saved)
+        if self._counts_any_file and not uses_torch:  # its state may be as small as a counter
+            self._resume_points.update(saved)
+        self._watch_files()
+
+    @property
+    def _counts_any_file(self) -> bool:
+        """Whether each file that the program writes more than once counts as a checkpoint."""
+        return self._is_checkpointable and not self._steps and not self._undecided_steps
+
+    def _is_checkpoint(self, path: str) -> bool:
+        return is_checkpoint_name(path) or (self._counts_any_file and os.path.realpath(path) in self._other_files)
 
     # Hooks
 
@@ -119,7 +148,7 @@ class CheckpointGuard:
     def _before_write(self, path: str, flags: int) -> None:
         if flags & (os.O_TRUNC | os.O_EXCL):
             with contextlib.suppress(OSError):
-                if is_checkpoint_name(path):
+                if self._is_checkpoint(path):
                     self._record(path)
                 else:
                     self._note_other_file(path)
@@ -127,10 +156,13 @@ class CheckpointGuard:
             self._protect(path, in_place=True)
 
     def _before_read(self, path: str, is_raw: bool) -> None:
-        if self._undecided and is_checkpoint_name(path):
+        if self._undecided is None:
+            return
+        if is_checkpoint_name(path):
             self._opened = self._source_of(path) or self._opened
-            if os.path.splitext(path)[1] in OTHER_SUFFIXES:
-                self.after_load(path)
+        may_be_plain_load = self._counts_any_file and not self._has_resumed
+        if may_be_plain_load or os.path.splitext(path)[1] in OTHER_SUFFIXES:
+            self.after_load(path)
 
     def _before_rename(self, source: str, new: str) -> None:
         old = os.path.realpath(source)
@@ -142,7 +174,7 @@ class CheckpointGuard:
                     self._record(new + path.removeprefix(old))
                 for path in [path for path in list(self._other_files) if path.startswith(f"{old}/")]:
                     self._note_other_file(new + path.removeprefix(old))
-            elif old in self._written or is_checkpoint_name(new):
+            elif old in self._written or self._is_checkpoint(new):
                 self._record(new)
             else:
                 self._note_other_file(new)
@@ -167,9 +199,11 @@ class CheckpointGuard:
 
     def _record(self, path: str) -> None:
         path = os.path.realpath(path)
-        if self._written.get(path) == self._steps or not _may_write_checkpoints():
+        if self._written.get(path) == self._steps or not _may_write_checkpoints() or self._is_foreign(path):
             return
         self._written[path] = self._steps
+        if path in self._other_files:
+            self._other_files[path] = True
         if self._steps:
             self._decide(is_final=True)
         steps = self._earlier_steps + self._steps
@@ -182,10 +216,17 @@ class CheckpointGuard:
     def _note_other_file(self, path: str) -> None:
         """A file such as a configuration belongs to the checkpoints in its folder, which may follow later."""
         path = os.path.realpath(path)
+        if self._is_foreign(path):
+            return
         self._other_files.setdefault(path, False)
         self._record_if_beside(path)
         if len(self._other_files) > MAX_OTHER_FILES:
             self._other_files.pop(next(iter(self._other_files)), None)
+
+    def _is_foreign(self, path: str) -> bool:
+        """Returns whether submitit or slurm-ft writes this file. A submitit function has none in the run folder."""
+        is_in_run_folder = self._is_checkpointable and path.startswith(f"{self._real_run}/")
+        return is_in_run_folder or bool(SUBMITIT_FILE.search(path))
 
     def _record_if_beside(self, path: str) -> None:
         if self._other_files.get(path) is False and os.path.dirname(path) in self._folders:
@@ -202,6 +243,8 @@ class CheckpointGuard:
         path = os.path.realpath(path)
         if link is None or path == os.path.realpath(link.kept):
             return
+        if self._must_resume and self._counts_any_file and link in self._resume_points:
+            self._decide(is_final=True)
         if link.is_linked and in_place:
             kept_files.unshare(path)
         elif not link.is_linked and self._move(link, path):
@@ -228,6 +271,12 @@ class CheckpointGuard:
             self._undecided = None
             self._earlier_steps = self._earlier_steps or self._undecided_steps
             series.drop_links()
+        elif is_final and self._must_resume:
+            latest = max(self._resume_points, key=lambda link: (link.steps or 0, link.size)).path
+            refusal.refuse(
+                f"no task was able to call `checkpoint()`, and the retry has started over instead of loading {latest}",
+                SUBMITIT_REMEDY,
+            )
         elif is_final:
             self._undecided = None
             if series.abandon():
@@ -250,15 +299,27 @@ def describe(known: list[preserved.Series]) -> str:
     best = max(newest, key=lambda link: link.steps or 0)
     steps = f", written after {best.steps} optimizer steps," if best.steps else ""
     places = " and ".join(link.root for link in newest)
+    remedy = "submit again with the script's option for resuming"
+    if os.environ.get("SUBMITIT_EXECUTOR") == "slurm_ft":
+        remedy = SUBMITIT_REMEDY
     return (
         f"the program has started over instead of loading its latest checkpoint. Its earlier checkpoints are kept in "
         f"{places}. To resume, stop the run, copy {best.kept}{steps} and the files that belong to it back to "
-        f"{os.path.dirname(best.path)}, and submit again with the script's option for resuming"
+        f"{os.path.dirname(best.path)}, and {remedy}"
     )
 
 
 def _may_write_checkpoints() -> bool:
     return not protection.restores_state() and not observer.is_loader_worker()
+
+
+_installed: list[CheckpointGuard] = []
+
+
+def watch_checkpointable(must_resume: bool) -> None:
+    """See `CheckpointGuard.watch_checkpointable`. With `must_resume`, an attempt that starts over is refused."""
+    for guard in _installed:
+        guard.watch_checkpointable(must_resume)
 
 
 def watch(on_resume: Callable[[Any], None]) -> None:
@@ -271,6 +332,7 @@ def watch(on_resume: Callable[[Any], None]) -> None:
     except OSError as error:
         warn("not_preserved", f"cannot keep the program's checkpoints from a restart that starts over: {error}")
         return
+    _installed.append(guard)
     guard.on_resume = on_resume
     observer.before_update.subscribe(guard.before_update)
     observer.before_save.subscribe(guard.before_save)

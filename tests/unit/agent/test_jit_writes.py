@@ -16,6 +16,7 @@ DONE = {"state": "done", "step": 7, "error": ""}
     [
         ([], {}, 0, None),
         ([ARMED, OFF], {}, 0, None),
+        ([{"state": "listening"}], {1: WRITING, 30: DONE}, 30, ""),
         ([ARMED], {}, 6, "rank 0 made no progress for 5 s"),
         ([ARMED], {1: WRITING}, 62, "rank 0 made no progress for 60 s"),
         ([ARMED], {**dict.fromkeys(range(1, 300, 50), WRITING), 300: DONE}, 300, ""),

@@ -130,3 +130,10 @@ def test_description_reads_what_ranks_send():
     assert set(vars(Description())) == {*Protection._fields, "world", "settled"}
     assert Description.from_json(Protection()._asdict()) == Description()
     assert Description.from_json({"jit": "yes", "live": True, "later": 1}) == Description(live=True)
+
+
+@pytest.mark.parametrize("pattern", ["", "last.pt"])
+def test_submitit_is_not_advised_to_use_presets(pattern):
+    advice = " ".join(assess([Description(pattern=pattern)], Setup(is_submitit=True)).advice)
+    assert "load its latest checkpoint" in advice
+    assert "--checkpoints" not in advice and "presets" not in advice

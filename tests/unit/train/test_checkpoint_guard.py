@@ -149,3 +149,39 @@ def test_checkpoints_on_another_file_system_are_kept_there(tmp_path):
         program.attempt("train(30); save('out/ckpt.pt', '30')")
         assert f"{scratch}/.slurm-ft-preserved/" in program.attempt("shutil.rmtree('out'); train(3)")
         assert program.kept() == ["30"]
+
+
+def test_submitits_pickles_are_not_checkpoints(program):
+    pickles = "[Path(name).write_text('p' * 100) for name in ('7_0_result.pkl.attempt', '7_submitted.pkl')]"
+    program.attempt(f"train(20); save('out/ckpt.pt', '20'); train(10); {pickles}")
+    warning = program.attempt("os.environ['SUBMITIT_EXECUTOR'] = 'slurm_ft'; open('7_submitted.pkl'); train(3)")
+    assert "out/ckpt.pt" in warning and "submit the function again" in warning
+    assert program.kept() == ["20"]
+
+
+CHECKPOINTABLE_SAVES = {
+    "ckpt.pt": "train(10); save('./ckpt.pt', state)",
+    "state.json": "Path('state.json').write_text(state)",
+    "last": "Path('new').write_text(state); os.replace('new', 'last')",
+}
+
+
+@pytest.mark.parametrize("file", CHECKPOINTABLE_SAVES)
+def test_a_retry_that_must_resume_does_so_or_leaves_the_checkpoint_in_place(program, capfd, file):
+    def attempt(must_resume, states, start=""):
+        loop = f"for state in {states!r}: {CHECKPOINTABLE_SAVES[file]}"
+        return program.attempt(f"guard.watch_checkpointable({must_resume})\n{start}\n{loop}")
+
+    attempt(False, "123")
+    with pytest.raises(subprocess.CalledProcessError, match="status 93"):
+        attempt(True, "12")
+    assert f"instead of loading {program.folder / file}; submit the function again" in capfd.readouterr().err
+    assert (program.folder / file).read_text() == "3"
+    load = f"guard.after_load('{file}')" if file.endswith(".pt") else f"open('{file}')"
+    assert attempt(True, "45", load) == ""
+    assert (program.folder / file).read_text() == "5"
+
+
+def test_a_file_that_is_written_once_does_not_stop_a_retry(program):
+    for must_resume in (False, True):
+        assert program.attempt(f"guard.watch_checkpointable({must_resume}); Path('config').write_text('c')") == ""

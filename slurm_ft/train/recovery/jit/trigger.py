@@ -21,6 +21,7 @@ REPORT_INTERVAL = 0.5
 
 _writers: list[Writer] = []
 _early_writers: dict[Writer, Callable[[], None]] = {}
+_before_stop: list[Callable[[], None]] = []
 _lock = threading.Lock()
 _result: dict[str, Any] = {}
 
@@ -31,12 +32,29 @@ def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
     _early_writers[writer] = early
     progress.COMMANDS["early_jit"] = lambda _: _write_early()
     nccl_errors.failed.subscribe(write_now)
+    _watch_for_stop()
+    sigterm.delay_for(write_now)
+    _send("armed")
+
+
+def call_before_stop(callback: Callable[[], None]) -> None:
+    """Calls `callback()` after the writers, once the rank has crashed or is about to be stopped. The agent waits."""
+    _before_stop.append(callback)
+    _watch_for_stop()
+    _send("listening")
+
+
+def cancel_before_stop() -> None:
+    _before_stop.clear()
+    if not _writers:
+        ending.crashed.unsubscribe(_write_in_background)
+
+
+def _watch_for_stop() -> None:
     progress.COMMANDS["jit"] = _on_command
     ending.crashed.subscribe(_write_in_background)
     if not automatic.has_hooks():
         ending.watch_uncaught_exceptions()
-    sigterm.delay_for(write_now)
-    _send("armed")
 
 
 def disarm(writer: Writer) -> None:
@@ -45,7 +63,8 @@ def disarm(writer: Writer) -> None:
         del _early_writers[writer]
         if not _writers:
             nccl_errors.failed.unsubscribe(write_now)
-            ending.crashed.unsubscribe(_write_in_background)
+            if not _before_stop:
+                ending.crashed.unsubscribe(_write_in_background)
             sigterm.stop_delaying()
             _send("off")
 
@@ -53,19 +72,22 @@ def disarm(writer: Writer) -> None:
 def _on_command(command: Mapping[str, Any]) -> None:
     if command.get("to_storage"):
         keeper_request.forget_lasting_keeper()
-    write_now()
+    write_now(is_final=True)
 
 
 def _write_in_background() -> None:
-    threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start()
+    threading.Thread(target=write_now, args=(True,), name="slurm-ft checkpoint", daemon=False).start()
 
 
-def write_now() -> None:
-    """Writes the checkpoints of this process, once, and reports the result."""
+def write_now(is_final: bool = False) -> None:
+    """Writes the checkpoints of this process, once, and reports the result. With `is_final`, the rank is ending."""
     _send("writing")
     with _lock:
         if not _result:
             _result.update(_write())
+    if is_final:
+        for callback in _before_stop:
+            callback()
     _send("done", **_result)
 
 

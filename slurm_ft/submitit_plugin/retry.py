@@ -1,0 +1,164 @@
+"""Makes the retry of a submitit job run what the function's `checkpoint` method returns.
+
+submitit calls that method only on its signal, and only in task 0. Here one task also calls it when its replica is about
+to be stopped, as the last part of a just-in-time checkpoint. So the agents wait for it, and enforce the deadline.
+
+The files are in `submitit_files.retry_folder`:
+
+    <requeues>-<attempt>.started    the attempt has run the function
+    <attempt>.claimed               one of its tasks calls the method. Two might write the same checkpoint
+    <attempt>.pkl                   what the method has returned
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from submitit.core.job_environment import _checkpoint
+from submitit.core.logger import get_logger
+from submitit.core.utils import DelayedSubmission
+
+from slurm_ft import env
+from slurm_ft.train.notices import warn
+from slurm_ft.train.recovery.jit import trigger
+from slurm_ft.train.runtime import checkpoint_guard, ending, progress, protection
+from slurm_ft.util import private
+
+INTERRUPT = signal.SIGRTMIN + 7
+"""Makes the main thread call the method, so that the function does not change its state meanwhile."""
+INTERRUPT_TIMEOUT = 1.0
+"""Seconds after which the main thread counts as blocked, as in a collective, and another one calls the method."""
+TURN = 1.0
+"""Seconds that a task leaves to those with a better claim."""
+POLL_INTERVAL = 0.05
+
+
+def needs_checkpoint(function: Any) -> bool:
+    """Returns False also for a method that is known to return the same call, like that of the Hydra launcher."""
+    has_method = callable(getattr(function, "checkpoint", None))
+    return has_method and not getattr(function, "checkpoint_repeats_call", False)
+
+
+class Retry:
+    """Prepares the next attempt in one task. Create it in the main thread, before the function runs."""
+
+    def __init__(self, submission: DelayedSubmission, folder: Path) -> None:
+        self._submission = submission
+        self._folder = folder
+        self._attempt = int(os.environ[env.ATTEMPT])
+        self._claim_file = folder / f"{self._attempt}.claimed"
+        self._is_first = os.environ["RANK"] == "0"
+        self._is_alone = os.environ["WORLD_SIZE"] == "1"
+        self._has_raised = False
+        self._turn_lock = threading.Lock()
+        self._call_lock = threading.RLock()
+        self._called = threading.Event()
+
+    def install(self) -> None:
+        try:
+            is_outdated = self._record_start()
+        except OSError as error:
+            _warn(str(error))
+            return
+        checkpoint_guard.watch_checkpointable(must_resume=is_outdated)
+        signal.signal(INTERRUPT, self._on_interrupt)
+        ending.crashed.subscribe(self._on_crash)
+        trigger.call_before_stop(self._before_stop)
+
+    def _record_start(self) -> bool:
+        """Returns whether this job's previous attempt has ended without a result of the method."""
+        requeues = os.environ.get("SLURM_RESTART_COUNT", "0")
+        private.make_folder(self._folder)
+        started = [int(file.stem.partition("-")[2]) for file in self._folder.glob(f"{requeues}-*.started")]
+        (self._folder / f"{requeues}-{self._attempt}.started").touch()
+        earlier = [attempt for attempt in started if attempt < self._attempt]
+        return bool(earlier) and not (self._folder / f"{max(earlier)}.pkl").exists()
+
+    def yielding_to(self, handler: Callable[..., None]) -> Callable[..., None]:
+        """Wraps submitit's signal handler in task 0, after whose call of the method no other is needed."""
+
+        def handle(*arguments: Any) -> None:
+            with self._call_lock:
+                self._claim()
+                # With subscribers, the agent would not wait for the exit handlers that follow.
+                ending.crashed.unsubscribe(self._on_crash)
+                trigger.cancel_before_stop()
+                handler(*arguments)
+
+        return handle
+
+    def _on_crash(self) -> None:
+        self._has_raised = True
+
+    def _before_stop(self) -> None:
+        """Returns when this task has called the method, or need not. Several threads may call it."""
+        if protection.restores_state():
+            return
+        with self._turn_lock:
+            if self._submission.done() or not self._wait_for_turn():
+                return
+            if not self._has_raised:
+                signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+                self._called.wait(INTERRUPT_TIMEOUT)
+            self._call()
+
+    def _wait_for_turn(self) -> bool:
+        """Returns whether this task is the one to call the method."""
+        started = time.monotonic()
+        while time.monotonic() < started + self._delay() and not self._claim_file.exists():
+            time.sleep(POLL_INTERVAL)
+        return not self._submission.done() and self._claim()
+
+    def _delay(self) -> float:
+        """The method is written for task 0. But a task that has raised comes last: its state may be the cause."""
+        if self._is_alone:
+            return 0.0
+        turns = 2 if self._has_raised else 0
+        return TURN * (turns if self._is_first else turns + 1)
+
+    def _claim(self) -> bool:
+        try:
+            self._claim_file.touch(exist_ok=False)
+        except OSError:
+            return False
+        return True
+
+    def _on_interrupt(self, *_: object) -> None:
+        """As in submitit, the function does not continue: the method may have taken its state apart."""
+        self._call()
+        if not self._has_raised:
+            sys.exit(-1)
+
+    def _call(self) -> None:
+        with self._call_lock:
+            if self._called.is_set():
+                return
+            try:
+                self._store()
+            except Exception as error:
+                get_logger().exception("The checkpoint method has failed")
+                _warn(progress.describe_error(error))
+            finally:
+                self._called.set()
+
+    def _store(self) -> None:
+        earlier = list(self._folder.glob("*.pkl"))
+        file = self._folder / f"{self._attempt}.pkl"
+        if problem := _checkpoint(self._submission, file, self._submission._timeout_countdown):
+            _warn(problem)
+            return
+        for outdated in earlier:
+            with contextlib.suppress(OSError):
+                outdated.unlink()
+
+
+def _warn(problem: str) -> None:
+    warn("submitit_checkpoint", f"a retry cannot run what `checkpoint()` returns, and repeats the last call: {problem}")

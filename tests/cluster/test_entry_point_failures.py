@@ -1,0 +1,91 @@
+"""A kill, an exception in the last rank and a time limit have the same result at every entry point."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from slurm_ft import Run
+from slurm_ft.core.events import Kind
+from slurm_ft.run_folder.event_log import read
+from tests.cluster.test_templates import Folder
+from tests.waiting import STARTUP, wait_until
+
+PROGRAM = (sys.executable, str(Path(__file__).with_name("programs") / "entry_points.py"))
+RANKS = ("--run-dir=run", "--replicas=1", "--nodes-per-replica=2", "--", *PROGRAM, "rank")
+JOB = ("--nodes=2", "--time=30", "--no-kill", "--requeue", "--signal=B:USR2@120")
+CLIENTS = {
+    "run": ("sbatch", *JOB, f"--wrap=exec slurm-ft run {' '.join(RANKS)}"),
+    "submit": ("slurm-ft", "submit", "--local-run-dir", "--time=30m", *RANKS),
+    **{name: (*PROGRAM, name) for name in ("cluster", "submitit", "hydra", "mesh")},
+}
+EXPECTED = {
+    "kill": {"exit codes": [0], "incidents": 1, "failures": [(0, "SIGKILL")]},
+    "exception": {"exit codes": [0], "incidents": 1, "failures": [(1, "RuntimeError: a bad moment")]},
+    "time limit": {"exit codes": [75, 0], "incidents": 0, "failures": []},
+}
+IN_CI = {("submitit", "kill"), ("submitit", "exception"), ("hydra", "exception")}
+CASES = [
+    pytest.param(entry_point, fault, marks=[] if (entry_point, fault) in IN_CI else pytest.mark.tier("long"))
+    for entry_point in CLIENTS
+    for fault in EXPECTED
+]
+
+
+class Training(Folder):
+    def log(self, rank):
+        """Returns the PID and the number of each step."""
+        file = self.place / f"steps-{rank}"
+        return [tuple(map(int, line.split())) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+    def run_folder(self):
+        return next(self.place.rglob("events.jsonl")).parent
+
+    def events(self, kind):
+        return [event.data for event in read(self.run_folder() / "events.jsonl") if event.kind is kind]
+
+    def job(self):
+        return self.events(Kind.RUN_STARTED)[0]["job_id"]
+
+    def strike(self, fault):
+        wait_until(lambda: len(self.log(0)) == len(self.log(1)) == 3, STARTUP, "both ranks pause")
+        if fault == "kill":
+            os.kill(self.log(0)[0][0], signal.SIGKILL)
+        elif fault == "exception":
+            (self.place / "raise").touch()
+        else:
+            self.call("scancel", "--batch", "--signal=USR2", self.job())
+
+    def has_left_queue(self):
+        return self.job() not in self.call("squeue", "--noheader", "--format=%i").split()
+
+    def result(self):
+        """A rank's exit during a stop is no incident, whatever its code."""
+        incidents = Run.attach(str(self.run_folder())).report().incidents
+        failures = self.events(Kind.RANK_FAILED)[: len(incidents)]
+        return {
+            "steps": [[step for _, step in self.log(rank)] for rank in range(2)],
+            "exit codes": [event["code"] for event in self.events(Kind.RUN_ENDED)],
+            "incidents": len(incidents),
+            "failures": [(event["rank"], cause_of(event)) for event in failures],
+        }
+
+
+def cause_of(failure):
+    return failure.get("signal") or failure["traceback"].strip().splitlines()[-1]
+
+
+@pytest.mark.parametrize(("entry_point", "fault"), CASES)
+def test_result_is_that_of_every_other_entry_point(devcluster, tmp_path, entry_point, fault):
+    training = Training(devcluster, tmp_path)
+    with subprocess.Popen(CLIENTS[entry_point], env=training.environ, cwd=tmp_path) as client:
+        try:
+            training.strike(fault)
+            assert client.wait(STARTUP) == 0
+        finally:
+            client.kill()
+    wait_until(training.has_left_queue, STARTUP, "the end of the job")
+    assert training.result() == {"steps": [[1, 2, 3, 4, 5, 6]] * 2, **EXPECTED[fault]}

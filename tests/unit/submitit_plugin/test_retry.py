@@ -1,0 +1,124 @@
+"""Which task calls `checkpoint()` after a failure, and which call the next attempt runs."""
+
+import os
+import signal
+import threading
+
+import pytest
+from submitit.core.utils import DelayedSubmission, JobPaths
+
+from slurm_ft.submit.submitit_files import retry_folder
+from slurm_ft.submitit_plugin import retry
+from slurm_ft.submitit_plugin.environment import AttemptPaths
+
+
+class Function:
+    def __init__(self, outcome="resumed"):
+        self.outcome = outcome
+        self.threads = []
+
+    def __call__(self):
+        pass
+
+    def checkpoint(self):
+        self.threads.append(threading.current_thread())
+        if isinstance(self.outcome, Exception):
+            raise self.outcome
+        return self.outcome and DelayedSubmission(str, self.outcome)
+
+
+class Job:
+    def __init__(self, folder, monkeypatch):
+        self.folder = folder
+        self.monkeypatch = monkeypatch
+        self.submitted = JobPaths(folder, job_id="7").submitted_pickle
+        DelayedSubmission(str, "submitted").dump(self.submitted)
+        monkeypatch.setenv("SLURM_FT_RUN", str(folder / "run"))
+        monkeypatch.setattr(retry, "TURN", 0.0)
+        monkeypatch.setattr(retry, "warn", lambda key, text: None)
+
+    def task(self, function, attempt=1, rank=0, has_raised=True):
+        for name, value in {"SLURM_FT_ATTEMPT": attempt, "RANK": rank, "WORLD_SIZE": 4}.items():
+            self.monkeypatch.setenv(name, str(value))
+        submission = DelayedSubmission(function)
+        submission.set_timeout(60, 2)
+        task = retry.Retry(submission, retry_folder(self.folder / "run", 0, self.submitted))
+        task.is_outdated = task._record_start()
+        task._has_raised = has_raised
+        return task
+
+    def next_call(self):
+        return DelayedSubmission.load(AttemptPaths(self.folder, job_id="7").submitted_pickle)
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    return Job(tmp_path, monkeypatch)
+
+
+def test_one_task_of_each_attempt_decides_the_next_call(job):
+    for attempt in (9, 10):
+        for rank in (2, 1):
+            job.task(Function(f"{attempt}/{rank}"), attempt, rank)._before_stop()
+        call = job.next_call()
+        assert (call.result(), call._timeout_min, call._timeout_countdown) == (f"{attempt}/2", 60, 2)
+    assert len(list(job.folder.glob("run/retries/*/*.pkl"))) == 1
+
+
+def test_task_0_comes_first_unless_it_has_raised(job, monkeypatch):
+    monkeypatch.setattr(retry, "TURN", 1.0)
+    tasks = [job.task(Function(), rank=rank, has_raised=has_raised) for has_raised in (False, True) for rank in (0, 3)]
+    assert [task._delay() for task in tasks] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("outcome", ["resumed", None, OSError("disk full")])
+def test_a_retry_is_outdated_without_a_result_of_the_method(job, monkeypatch, outcome):
+    first = job.task(Function(outcome))
+    first._before_stop()
+    assert not first.is_outdated
+    assert job.next_call().result() == ("resumed" if outcome == "resumed" else "submitted")
+    assert job.task(Function(), attempt=2).is_outdated == (outcome != "resumed")
+    assert job.task(Function(), attempt=3).is_outdated
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")  # submitit would run this one too
+    assert not job.task(Function(), attempt=4).is_outdated
+
+
+def test_submitits_own_checkpoint_replaces_the_retries(job):
+    job.task(Function())._before_stop()
+    function = Function()
+    task = job.task(function, attempt=2)
+    task.yielding_to(lambda: DelayedSubmission(str, "requeued").dump(job.submitted))()
+    os.utime(job.submitted, (1, 1))  # the clock may not have ticked
+    task._before_stop()
+    assert job.next_call().result() == "requeued"
+    assert not function.threads
+
+
+def test_a_task_that_has_finished_does_not_call_the_method(job):
+    task = job.task(Function())
+    task._submission.result()
+    task._before_stop()
+    assert job.next_call().result() == "submitted"
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_the_main_thread_calls_the_method_if_it_can_and_does_not_continue(job, monkeypatch, is_blocked):
+    monkeypatch.setattr(retry, "INTERRUPT_TIMEOUT", 0 if is_blocked else 60)
+    function = Function()
+    task = job.task(function, has_raised=False)
+    thread = threading.Thread(target=task._before_stop)
+    previous = signal.signal(retry.INTERRUPT, task._on_interrupt)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [retry.INTERRUPT])
+    try:
+        thread.start()
+        if is_blocked:
+            thread.join()
+        signal.sigwait([retry.INTERRUPT])
+        signal.raise_signal(retry.INTERRUPT)
+        with pytest.raises(SystemExit):
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [retry.INTERRUPT])
+        thread.join()
+    finally:
+        signal.signal(retry.INTERRUPT, previous)
+    assert function.threads == [thread if is_blocked else threading.main_thread()]
+    assert job.next_call().result() == "resumed"

@@ -251,6 +251,7 @@ def _host_spec(options: Mapping[str, Any]) -> HostSpec:
         gpu_cpus=options["gpu_cpus"] or "",
         srun_args=tuple(options.get("srun_args", ())),
         rank_cpus=options.get("rank_cpus", ""),
+        srun_mpi=options.get("srun_mpi", ""),
         container_args=tuple(options.get("container_args", ())),
         health_check=options["health_check"] or "",
         container_runtime=options["container_runtime"] or "",

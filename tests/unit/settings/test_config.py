@@ -67,10 +67,12 @@ def test_precedence(files: Files) -> None:
 
 
 def test_lists_are_concatenated(files: Files) -> None:
-    files.write(site='sbatch_args = ["--network=x"]\nsetup = ["module load a"]', user='setup = ["module load b"]')
+    site = 'sbatch_args = ["--network=x", "--exclusive"]\nsetup = ["module load a"]'
+    files.write(site=site, user='setup = ["module load b"]')
     script = files.call("submit", "--dry-run", "--setup", "c", "--sbatch-arg=--network=y", "--", "true").stdout
     lines = script.splitlines()
-    assert lines.index("#SBATCH --network=x") < lines.index("#SBATCH --network=y")
+    assert lines.index("#SBATCH --exclusive") < lines.index("#SBATCH --network=y")
+    assert "#SBATCH --network=x" not in lines
     assert lines[lines.index("module load a") :][:3] == ["module load a", "module load b", "c"]
 
 

@@ -35,6 +35,17 @@ def test_it_has_a_lighthouse_and_no_torch(centre: Path, tmp_path: Path) -> None:
     assert "No module named 'torch'" in run(python, "-c", "import torch", folder=tmp_path, code=1).stderr
 
 
+def test_a_users_pythonpath_reaches_only_the_ranks(centre: Path, tmp_path: Path) -> None:
+    theirs = tmp_path / "lib" / "python3.99" / "site-packages"
+    theirs.mkdir(parents=True)
+    for name in ("zmq", "slurm_ft", "statistics", "sitecustomize"):
+        (theirs / f"{name}.py").write_text("raise SystemExit('for another Python')")
+    (tmp_path / "statistics.py").write_text("raise SystemExit('an analysis')")
+    command = ("run", "--cluster=local", "--no-hooks", "--", "sh", "-c", 'echo "$PYTHONPATH" > seen')
+    run(str(centre / "bin" / "slurm-ft"), *command, folder=tmp_path, PYTHONPATH=str(theirs))
+    assert (tmp_path / "seen").read_text().endswith(f"{theirs}\n")
+
+
 def test_it_has_the_manual_and_what_top_plots_and_metrics_need(centre: Path, tmp_path: Path) -> None:
     program = str(centre / "bin" / "slurm-ft")
     assert run(program, "docs", "settings", "timeouts", folder=tmp_path).stdout.startswith("## Timeouts\n")

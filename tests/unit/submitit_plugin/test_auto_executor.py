@@ -59,7 +59,9 @@ def test_other_clusters_are_unaffected_and_imports_stay_light(tmp_path: Path) ->
         "slurm_ft.submit.submitit_files",
         *(f"slurm_ft.submitit_plugin{name}" for name in ("", *(f".{module}" for module in plugin_modules))),
         "slurm_ft.util",
+        "slurm_ft.util.coherence",
         "slurm_ft.util.lazy",
+        "slurm_ft.util.own_python",
     ]
 
 

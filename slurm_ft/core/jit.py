@@ -53,8 +53,8 @@ class JitIndex:
     """The JIT checkpoints of all jobs of a run.
 
     Attributes:
-        all: The JIT_ENDED events. One that was `in_memory` loses that field once storage has its state, and
-            one whose state is lost is left out.
+        all: The JIT_ENDED events, unless the ranks had nothing to write. One that was `in_memory` loses that field
+            once storage has its state, and one whose state is lost is left out.
         current: The event of the checkpoint in storage from which each replica would resume in another job.
         held: The event of a newer one that, as far as is known, only the keepers have.
     """
@@ -68,7 +68,8 @@ class JitIndex:
         data = event.data
         if kind is Kind.JIT_ENDED:
             self._observe_result(event)
-            self.all.append(event)
+            if data.get("complete") or data.get("error") or data.get("lost"):
+                self.all.append(event)
         elif kind is Kind.JIT_STORED:
             self._observe_result(event)
         elif kind is Kind.RUN_STARTED:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import signal
 import subprocess
 import sys
 import termios
@@ -60,6 +61,10 @@ def main() -> None:
         stale.unlink(missing_ok=True)
     try:
         process_job(folder)
+    except SystemExit:
+        if requeue_marker(outcome).exists():  # submitit's code of -1 would count as an incident
+            sys.exit(128 + signal.SIGTERM)
+        raise
     except Exception as error:
         if not _is_result_pickling_error(error):
             raise

@@ -64,9 +64,11 @@ class Training(Folder):
 
     def result(self):
         """A rank's exit during a stop is no incident, whatever its code."""
-        incidents = Run.attach(str(self.run_folder())).report().incidents
+        report = Run.attach(str(self.run_folder())).report()
+        incidents = report.incidents
         failures = self.events(Kind.RANK_FAILED)[: len(incidents)]
         return {
+            "just-in-time checkpoints": len(report.jit_checkpoints),
             "steps": [[step for _, step in self.log(rank)] for rank in range(2)],
             "exit codes": [event["code"] for event in self.events(Kind.RUN_ENDED)],
             "incidents": len(incidents),
@@ -88,4 +90,4 @@ def test_result_is_that_of_every_other_entry_point(devcluster, tmp_path, entry_p
         finally:
             client.kill()
     wait_until(training.has_left_queue, STARTUP, "the end of the job")
-    assert training.result() == {"steps": [[1, 2, 3, 4, 5, 6]] * 2, **EXPECTED[fault]}
+    assert training.result() == {"steps": [[1, 2, 3, 4, 5, 6]] * 2, "just-in-time checkpoints": 0, **EXPECTED[fault]}

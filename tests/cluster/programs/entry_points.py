@@ -4,6 +4,7 @@ Each rank has a checkpoint, and logs its steps to `steps-RANK`. The ranks wait a
 where the last one raises once the file `raise` exists.
 """
 
+import contextlib
 import os
 import sys
 import time
@@ -47,9 +48,11 @@ class Resumable:
 
 def by_cluster():
     from slurm_ft import Cluster, ReplicaSpec, RunSpec
+    from slurm_ft.errors import TryAgain
 
     replica = ReplicaSpec((sys.executable, __file__, "rank"), hosts=2)
-    Cluster(runs="runs", shared=True, time="30").submit(RunSpec("table", replica)).result()
+    with contextlib.suppress(TryAgain):  # `result` does not wait for the requeued job
+        Cluster(runs="runs", shared=True, time="30").submit(RunSpec("table", replica)).result()
 
 
 def by_submitit():

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from statistics import median
 from typing import Any, cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
 from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN, is_announcement
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.vote_errors import specificity
+from slurm_ft.util.statistics import median
 from slurm_ft.util.truncation import truncate
 from slurm_ft.wire.protocol import (
     Batches,

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import hashlib
 import os
-import secrets
 import shutil
 import stat
 import sys
@@ -26,6 +25,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
+from slurm_ft.util import secrets
 from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.io_thread import IOThread
 

@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import json
 import os
-import secrets
 import select
 import socket
 import struct
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from typing import cast
 
 from slurm_ft.train.runtime.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
+from slurm_ft.util import secrets
 from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate_strings
 from slurm_ft.wire.protocol import LaunchRequest, Packet, RankCommand
 

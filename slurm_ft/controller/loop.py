@@ -7,7 +7,6 @@ never reuses the number of a job step that may be running unrecorded.
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -22,6 +21,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import IN_PLACE, Replica, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.errors import LaunchError
+from slurm_ft.util import secrets
 
 REPLICA_LOCAL = frozenset({
     Kind.COMMIT, Kind.PROGRESS, Kind.PHASE, Kind.PHASES, Kind.QUORUM, Kind.MEMBER, Kind.TORCHFT_ERROR,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import Any
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.core.state import FINAL, RunState, State
+from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import Save
 
 RESEND_INTERVAL = 2.0

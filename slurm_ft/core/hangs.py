@@ -31,7 +31,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from statistics import median
 
 from slurm_ft.core import holders
 from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
@@ -40,6 +39,7 @@ from slurm_ft.core.startups import StartupActivity
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import startup_limit
+from slurm_ft.util.statistics import median
 
 FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""

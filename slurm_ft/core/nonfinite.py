@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from statistics import median
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState
+from slurm_ft.util.statistics import median
 
 REPEATS = 3
 WINDOW = 24 * 3600.0

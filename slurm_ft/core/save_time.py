@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from itertools import islice
-from statistics import median_low
 
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.phases import STEPLESS_PHASES
@@ -14,6 +13,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import HANG_AFTER
+from slurm_ft.util.statistics import median_low
 
 STEPS = 4
 """Step times until a write begins: the current step, two for the ranks to agree, and a margin."""

@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from slurm_ft.core.events import Kind, get_number
 from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.util.statistics import median
 
 FACTOR = 1.5
 """A sample is slow only if it is at least this multiple of the peers' median."""

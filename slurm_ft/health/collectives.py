@@ -14,12 +14,12 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from statistics import median
 from typing import Any
 
 from slurm_ft import native
 from slurm_ft.native import Communicator, Feature, Library, Memory, NativeError
 from slurm_ft.native.report import device_info
+from slurm_ft.util.statistics import median
 
 SIZE = 16 << 20
 """Bytes that each GPU contributes to an all-reduce."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import secrets
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -26,6 +25,7 @@ from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.slurm.all_gpus import ensure_all_gpus, release_holder
 from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.util import secrets
 from slurm_ft.util.capacity import nearest_existing
 from slurm_ft.util.own_python import own_python
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import socket
 import sys
 import time
@@ -25,6 +24,7 @@ from slurm_ft.health.network import fabric_address
 from slurm_ft.native import Communicator, Memory, NativeError
 from slurm_ft.node.gpu_visibility import duplicate_masks, shared_vni
 from slurm_ft.slurm.hostlist import expand
+from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection, TransportError, client_handshake, server_handshake
 
 TCP_SECONDS = 1.0

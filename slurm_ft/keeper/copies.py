@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import select
 import socket
 import sys
@@ -33,6 +32,7 @@ from slurm_ft.keeper.sending import (
     send_snapshot,
 )
 from slurm_ft.keeper.store import Entry, MemoryStore
+from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection
 
 PREFIX = "copy."

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import secrets
 import sys
 import tempfile
 import threading
@@ -44,6 +43,7 @@ from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings.defaults import with_settings
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
+from slurm_ft.util import secrets
 from slurm_ft.util.files import write_json
 from slurm_ft.wire.channel import make_keys
 

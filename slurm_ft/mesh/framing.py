@@ -9,11 +9,12 @@ import asyncio
 import contextlib
 import json
 import os
-import secrets
 import socket
 import struct
 from collections.abc import Callable
 from typing import Any
+
+from slurm_ft.util import secrets
 
 Header = dict[str, Any]
 _LENGTHS = struct.Struct("!IQ")

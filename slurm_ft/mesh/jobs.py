@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import signal
 import socket
 import subprocess
@@ -38,7 +37,7 @@ from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.placement import head_address
-from slurm_ft.util import private
+from slurm_ft.util import private, secrets
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_log, write_json
 from slurm_ft.wire.peer_stream import address_towards

@@ -9,13 +9,13 @@ import asyncio
 import contextlib
 import json
 import os
-import secrets
 import socket
 from typing import TYPE_CHECKING
 
 from slurm_ft.agent.rank_socket import peer_credentials
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.link import link
+from slurm_ft.util import secrets
 
 if TYPE_CHECKING:
     from slurm_ft.native import Memory

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import secrets
 import signal
 import socket
 import sys
@@ -25,6 +24,7 @@ from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE
 from slurm_ft.mesh.wire import HostSocket, ResultBatch
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.progress import PACKET_BYTES
+from slurm_ft.util import secrets
 from slurm_ft.util.files import read_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.storage import retry

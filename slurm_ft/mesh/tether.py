@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import selectors
 import socket
 import subprocess
@@ -24,6 +23,7 @@ from slurm_ft.launch.slurm.srun_command import (
     step_environment,
 )
 from slurm_ft.mesh import holder
+from slurm_ft.util import secrets
 from slurm_ft.util.files import write_atomic
 from slurm_ft.util.own_python import own_python
 from slurm_ft.util.processes import open_log

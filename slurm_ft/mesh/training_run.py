@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import site
 import sys
 import threading
@@ -29,6 +28,7 @@ from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_settings
+from slurm_ft.util import secrets
 from slurm_ft.util.files import read_log, write_json
 from slurm_ft.util.own_python import own_python
 from slurm_ft.wire.channel import make_keys

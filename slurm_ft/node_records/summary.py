@@ -14,10 +14,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import NamedTuple
 
 from slurm_ft.node_records.record import DAY, MAX_NODES, Cause, Failure, Record
+from slurm_ft.util.statistics import median_low
 
 MIN_RATE = 1 / (250 * DAY)
 """Failures per node-second that even a good node is allowed: about the rate in plan/failures.toml."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from statistics import mean, median
 
 from slurm_ft.observe import text
 from slurm_ft.observe.report import SHARES, Report
 from slurm_ft.observe.status import shown_state, total_elapsed
+from slurm_ft.util.statistics import mean, median
 
 
 def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[str]:

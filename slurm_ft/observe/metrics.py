@@ -13,7 +13,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.core.events import get_number
@@ -28,6 +27,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import valid_unicode
 from slurm_ft.util.files import read_json
 from slurm_ft.util.installation import install_hint
+from slurm_ft.util.statistics import mean
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
@@ -166,7 +166,7 @@ def _of_training(run_status: RunStatus, ledger: Ledger) -> Iterator[Sample]:
     if step is not None:
         yield Sample("slurm_ft_training_step", {}, step)
     if losses := [row.loss for row in rows if row.step == step and row.loss is not None]:
-        yield Sample("slurm_ft_training_loss", {}, fmean(losses))
+        yield Sample("slurm_ft_training_loss", {}, mean(losses))
     tokens = Counter(ledger.tokens) | Counter({row.id: row.tokens or 0 for row in rows})  # the maximum per replica
     if tokens:
         yield Sample("slurm_ft_training_tokens_total", {}, tokens.total())

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
 from typing import TYPE_CHECKING
 
 from slurm_ft.observe.render import figures
 from slurm_ft.plan.advice import Plan, simulate
+from slurm_ft.util.statistics import median
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from statistics import median
 from typing import Any
 
 from slurm_ft.core.memory import gigabytes
 from slurm_ft.observe.text import plural
 from slurm_ft.plan.advice import Choice, Plan, format_duration
 from slurm_ft.plan.rates import Rates
+from slurm_ft.util.statistics import median
 
 LABELS = {
     "hosts a replica": "nodes per replica",

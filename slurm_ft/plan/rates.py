@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from importlib.resources import files
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
 from slurm_ft.core.spec import RunSpec
@@ -25,6 +24,7 @@ from slurm_ft.observe.text import plural
 from slurm_ft.plan.simulate import Cause, Recovery
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
+from slurm_ft.util.statistics import median
 from slurm_ft.util.text_files import decode_text, parse_toml
 
 DAY = 86_400.0

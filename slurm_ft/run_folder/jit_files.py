@@ -18,13 +18,12 @@ import io
 import json
 import os
 import re
-import secrets
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.util import durable, private
+from slurm_ft.util import durable, private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import secrets
 from pathlib import Path
 
+from slurm_ft.util import secrets
 from slurm_ft.util.coherence import refresh_directory
 from slurm_ft.util.files import write_atomic
 

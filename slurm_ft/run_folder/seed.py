@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import secrets
-
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import secrets
 from slurm_ft.util.files import write_atomic
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import secrets
 import shutil
 import time
 from collections.abc import Collection
@@ -12,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.util import private
+from slurm_ft.util import private, secrets
 from slurm_ft.util.files import read_json, write_json
 
 if TYPE_CHECKING:  # ranks read the submission, and import as little as they can

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import io
 import os
-import secrets
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import CACHE_INTERVAL, log_size
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.runtime.session import session_id
+from slurm_ft.util import secrets
 from slurm_ft.util.coherence import publish
 from slurm_ft.util.files import read_json, write_json
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from typing import Any
 from slurm_ft.errors import UsageError
 from slurm_ft.testing import devcluster_config, images
 from slurm_ft.testing.devcluster_network import BLOCK, cluster_id
+from slurm_ft.util import secrets
 
 PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")
 FROM_DEBIAN = ("etcd", "containerd", "ctr", "runc", "openssl")

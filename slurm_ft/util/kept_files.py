@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import secrets
 import stat
 from pathlib import Path
 
-from slurm_ft.util import private
+from slurm_ft.util import private, secrets
 
 SET_ASIDE = "set-aside"
 HIDDEN_SET_ASIDE = ".set-aside"

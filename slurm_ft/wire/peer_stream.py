@@ -14,7 +14,6 @@ import hashlib
 import hmac
 import json
 import os
-import secrets
 import socket
 import stat
 import struct
@@ -25,6 +24,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from slurm_ft.errors import UsageError
+from slurm_ft.util import secrets
 from slurm_ft.util.storage import retry
 
 MIN_SECRET_BYTES = 32

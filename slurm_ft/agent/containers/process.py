@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import os
-import secrets
 import signal
 import socket
 import struct
@@ -24,6 +23,7 @@ from slurm_ft.agent.containers.diagnosis import check_compatibility, explain_sta
 from slurm_ft.agent.containers.entrypoint import MAX_PACKET_BYTES, collect_info
 from slurm_ft.agent.containers.runtimes import Container
 from slurm_ft.slurm import job_signals
+from slurm_ft.util import secrets
 from slurm_ft.util.processes import die_with_parent
 from slurm_ft.util.syscalls import ProcessHandle
 

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import secrets
 import time
 from collections.abc import Mapping
 
@@ -20,6 +19,7 @@ from slurm_ft.agent.zygote.preloader import RANK_VARIABLES
 from slurm_ft.agent.zygote.takeover import ROOM, SHOWN_VARIABLES
 from slurm_ft.train.preload import traces
 from slurm_ft.train.preload.packages import LATE_VARIABLES, is_read_natively
+from slurm_ft.util import secrets
 from slurm_ft.util.io_thread import IOThread
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,6 @@ progress.
 from __future__ import annotations
 
 import math
-import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import Interval, parse_interval
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
+from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import Command, PeriodicSave
 
 RETRY_INTERVAL = 10.0

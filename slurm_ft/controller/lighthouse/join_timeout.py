@@ -6,12 +6,12 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.node.rank_command import expand_titan
 from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.util.statistics import median_low
 
 INTERVAL_FACTOR = 3.0
 """The timeout in sync intervals. A restarted replica may request its quorum a whole interval early."""

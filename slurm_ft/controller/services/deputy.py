@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -21,6 +20,7 @@ from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Launcher, StandbyRequest, StepHandle
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import DEPUTY_PREFIX
 
 

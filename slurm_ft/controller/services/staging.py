@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import re
-import secrets
 import shutil
 import sys
 import time
@@ -33,6 +32,7 @@ from slurm_ft.launch.staging.mirror import broadcast_path
 from slurm_ft.launch.staging.pack import Archive
 from slurm_ft.node.rank_command import expand_titan, is_python
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import secrets
 from slurm_ft.util.files import read_log
 from slurm_ft.util.own_python import own_python
 

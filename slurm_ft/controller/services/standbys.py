@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -22,6 +21,7 @@ from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
+from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import Assign, Command
 
 LAUNCH_INTERVAL = 0.5

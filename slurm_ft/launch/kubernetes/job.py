@@ -11,7 +11,6 @@ import contextlib
 import copy
 import json
 import math
-import secrets
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -53,6 +52,7 @@ from slurm_ft.launch.kubernetes.package import package_parts, requirements
 from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import secrets
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.text_files import read_text_file
 from slurm_ft.wire.channel import make_keys

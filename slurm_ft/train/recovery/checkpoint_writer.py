@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import pickle
-import secrets
 import time
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.util import durable
+from slurm_ft.util import durable, secrets
 
 POLL_INTERVAL = 0.05
 

@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import json
 import os
-import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,7 +24,7 @@ from slurm_ft.train.recovery import released
 from slurm_ft.train.recovery.candidate import Candidate
 from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.world.identity import Identity, is_longer
-from slurm_ft.util import private
+from slurm_ft.util import private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.storage import retry
 

@@ -10,7 +10,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from math import inf
-from statistics import median_low
 from typing import Any, Protocol
 
 from slurm_ft.train.patches.torchft_internals import ManagerView
@@ -19,6 +18,7 @@ from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerSt
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.state.codec import serialize
 from slurm_ft.util.capacity import available_memory
+from slurm_ft.util.statistics import median_low
 
 logger = logging.getLogger(__name__)
 

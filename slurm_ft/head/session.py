@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 import signal
 import time
 from functools import partial
@@ -34,7 +33,7 @@ from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.train.world.results import describe_files
-from slurm_ft.util import log_level
+from slurm_ft.util import log_level, secrets
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.storage import retry

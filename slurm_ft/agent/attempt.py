@@ -145,8 +145,8 @@ class Attempt:
             self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
         elif kind == "mesh_request":
             self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
-        elif kind == "in_collective":
-            self.finishing.in_collective.add(rank)
+        elif kind == "activity":
+            self.finishing.on_activity(rank, cast(rank_packets.Activity, packet))
         elif kind == "resume_arguments":
             self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":

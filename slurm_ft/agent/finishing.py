@@ -11,9 +11,10 @@ from slurm_ft.agent import startup
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Ranks
 from slurm_ft.util.io_thread import IOThread
+from slurm_ft.wire import rank_packets
 
 HEARTBEAT_BYTES_PER_SECOND = 10_000
-"""More than torchft's Manager or a worker of a mesh writes to its sockets while it hangs."""
+"""More than a hung rank moves through its sockets: for torchft's heartbeats, a mesh's pings or polling a store."""
 
 
 class FinishWatch:
@@ -22,7 +23,6 @@ class FinishWatch:
     Attributes:
         works: Whether a rank has lately done I/O, or has computed outside of a collective.
         sends_heartbeats: Whether the ranks write even when they hang.
-        in_collective: The ranks that have answered the last `check_collective`. NCCL spins while it waits.
     """
 
     def __init__(self, socket: RankSocket, ranks: Callable[[], Ranks], sends_heartbeats: bool) -> None:
@@ -31,7 +31,16 @@ class FinishWatch:
         self.is_started = False
         self.works = False
         self.sends_heartbeats = sends_heartbeats
-        self.in_collective: set[int] = set()
+        self._in_collective: set[int] = set()  # NCCL spins while it waits
+        self._tcp_totals: dict[int, int] = {}
+        self._tcp_bytes = 0  # since the last sample; /proc counts neither send() nor recv()
+
+    def on_activity(self, rank: int, packet: rank_packets.Activity) -> None:
+        if packet["in_collective"]:
+            self._in_collective.add(rank)
+        total = packet["tcp_bytes"]
+        self._tcp_bytes += abs(total - self._tcp_totals.get(rank, total))  # it falls when a connection is closed
+        self._tcp_totals[rank] = total
 
     async def run(self, timeout: float, is_current: Callable[[], bool]) -> None:
         previous: startup.Sample | None = None
@@ -40,12 +49,15 @@ class FinishWatch:
                 current = await proc.do(partial(startup.sample, roots))
                 self.works = previous is not None and self._has_worked(previous, current)
                 previous = current
-                self.in_collective.clear()
-                self._socket.broadcast({"type": "check_collective"})
+                self._in_collective.clear()
+                self._tcp_bytes = 0
+                self._socket.broadcast({"type": "check_activity"})
                 await asyncio.sleep(startup.sampling_interval(timeout))
         self.works = False
 
     def _has_worked(self, before: startup.Sample, after: startup.Sample) -> bool:
-        spinning = [pid for rank, pid in self._ranks().pids.items() if rank in self.in_collective]
+        if self._tcp_bytes > HEARTBEAT_BYTES_PER_SECOND * (after.at - before.at):
+            return True
+        spinning = [pid for rank, pid in self._ranks().pids.items() if rank in self._in_collective]
         idle_write_rate = HEARTBEAT_BYTES_PER_SECOND if self.sends_heartbeats else 0
         return startup.has_worked(before, after, spinning, idle_write_rate)

@@ -25,6 +25,7 @@ from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.train.runtime import (
     attachment,
     checkpoint_guard,
+    connections,
     ending,
     frames,
     holdings,
@@ -55,7 +56,7 @@ def install(channel: progress.Channel) -> None:
     mpi.watch(channel)
     wandb_runs.watch()
     progress.COMMANDS["show_stacks"] = _show_stacks
-    progress.COMMANDS["check_collective"] = _check_collective
+    progress.COMMANDS["check_activity"] = _report_activity
     _substitute_torchft_classes()
     adapters.install()
 
@@ -66,9 +67,10 @@ def _show_stacks(command: Any) -> None:
     faulthandler.dump_traceback(2, all_threads=True)
 
 
-def _check_collective(command: Any) -> None:
-    if frames.is_in_collective():
-        progress.send("in_collective")
+def _report_activity(command: Any) -> None:
+    """Tells the agent what /proc does not show of a rank that has outlived its peers."""
+    tcp_bytes = connections.bytes_moved(connections.open_connections())
+    progress.send("activity", in_collective=frames.is_in_collective(), tcp_bytes=tcp_bytes)
 
 
 def _announce(channel: progress.Channel) -> None:

@@ -600,10 +600,10 @@ class ShowStacks(TypedDict):
     type: Literal["show_stacks"]
 
 
-class CheckCollective(TypedDict):
-    """Asks a rank that has outlived its peers for an `InCollective`."""
+class CheckActivity(TypedDict):
+    """Asks a rank that has outlived its peers for its `Activity`."""
 
-    type: Literal["check_collective"]
+    type: Literal["check_activity"]
 
 
 class WriteJit(_Message):
@@ -822,7 +822,7 @@ RankCommand = (
     | RankPause
     | RankProceed
     | ShowStacks
-    | CheckCollective
+    | CheckActivity
     | RankDie
 )
 

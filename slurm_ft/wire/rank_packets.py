@@ -251,10 +251,12 @@ class Waits(_Packet):
     type: Literal["waits"]
 
 
-class InCollective(_Packet):
-    """The answer to a `CheckCollective`. A rank that is not in a collective sends none."""
+class Activity(_Packet):
+    """The answer to a `CheckActivity`."""
 
-    type: Literal["in_collective"]
+    type: Literal["activity"]
+    in_collective: bool
+    tcp_bytes: int  # sent and received on the connections that are open now
 
 
 class WaitEnded(_Packet):

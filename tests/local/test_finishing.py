@@ -8,12 +8,22 @@ from slurm_ft.core.events import Kind
 
 LONG = pytest.mark.tier("long")
 PROGRAM = """
-import os, sys, time
+import os, socket, sys, time
 from slurm_ft.train import report
 
 def writes():
     with open(os.environ["RUN_TEST"] + "/export", "a") as file:
         file.write("part")
+    time.sleep(0.1)
+
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+hub, _ = server.accept()
+part = bytearray(20_000)
+
+def uploads():
+    client.sendall(part)
+    hub.recv_into(part, len(part), socket.MSG_WAITALL)
     time.sleep(0.1)
 
 def computes():
@@ -40,7 +50,7 @@ def start(run, work, seconds):
     run.start(*options, command=(sys.executable, str(run.program), work, str(seconds)))
 
 
-@pytest.mark.parametrize("work", ["writes", pytest.param("computes", marks=LONG)])
+@pytest.mark.parametrize("work", ["writes", pytest.param("computes", marks=LONG), pytest.param("uploads", marks=LONG)])
 def test_working_rank_outlives_the_hang_timeout(run, work):
     start(run, work, 20)
     assert run.ended()[0] == 0

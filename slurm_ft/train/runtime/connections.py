@@ -34,7 +34,8 @@ def bytes_moved(inodes: Iterable[str]) -> int:
 
 
 def _tcp_bytes(descriptor: int) -> int:
-    with socket.socket(fileno=os.dup(descriptor)) as connection:
+    # Without SOCK_NONBLOCK, Python would apply the program's default timeout, and so change the original's mode.
+    with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor)) as connection:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size)
     return int(sum(TCP_BYTES.unpack(info.ljust(TCP_BYTES.size, b"\0"))))
 

@@ -22,7 +22,7 @@ from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
-from slurm_ft.train.recovery.journal import Training, current_attempt
+from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.pickles import require_private
 from slurm_ft.util.kept_files import SET_ASIDE, set_aside
@@ -50,14 +50,14 @@ class Catalog:
         self.keepers = RemoteKeepers(RunPaths(run)) if run else None
 
     def describe(self, name: str, step: int, stage: int, **fields: Any) -> Manifest:
-        """Returns the manifest of a checkpoint that this attempt makes."""
+        """Returns the manifest of a checkpoint that this attempt makes. Reads no file: storage may be stalled."""
         return Manifest(
             name,
             step,
             stage,
             ranks=len(self.training.hosts),
             replica=int(os.environ.get(env.REPLICA, "0")),
-            attempt=current_attempt()[1],
+            attempt=int(os.environ.get(env.ATTEMPT, "1")),
             training=self._key,
             places=tuple(map(str, self.training.places)),
             **fields,

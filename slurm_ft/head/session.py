@@ -36,7 +36,7 @@ from slurm_ft.train.world.results import describe_files
 from slurm_ft.util import log_level, secrets
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.stdio import ignore_stdio_errors
-from slurm_ft.util.storage import retry
+from slurm_ft.util.storage import NO_ROOM, retry
 from slurm_ft.wire.channel import make_keys
 
 PREVIOUS_JOB_TIMEOUT = 600.0
@@ -124,9 +124,10 @@ def _take_folder(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Leas
         retry(create_seed, paths)
         retry(_record_submission, paths, spec, location, lease.epoch)
     except OSError as error:
-        raise RunFolderError(
-            f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
-        ) from None
+        hint = "choose another with --run-dir"
+        if error.errno in NO_ROOM:  # in another folder, a training would start over
+            hint = "free some space there, and submit the job again"
+        raise RunFolderError(f"the run folder `{paths.root}` cannot be written: {error.strerror}", hint) from None
     paths.again.unlink(missing_ok=True)  # the continuation that it announced has begun
     _discard_stop_of_other_jobs(paths, location.job_id)
     return lease

@@ -70,7 +70,8 @@ def _head_started(data: Data) -> str | None:
     if not data.get("silence"):
         return None
     silence = short(data["silence"]) if isinstance(data["silence"], int | float) else "some time"
-    return f"no heartbeat from the head on {data.get('before', '?')} for {silence}: {data.get('host', '?')} takes over"
+    head = f"the head on {data['before']}" if data.get("before") else "the head"
+    return f"no heartbeat from {head} for {silence}: {data.get('host', '?')} takes over"
 
 
 def _controller(data: Data) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import tempfile
@@ -36,6 +37,22 @@ def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool
         raise
     if sync:
         durable.flush(path.parent)
+
+
+def overwrite(path: Path, content: str) -> None:
+    """Replaces a file's content within its present size, which works on a full disk. Pads it with spaces.
+
+    Unlike `write_atomic`, a reader may see a mix. Raises OSError if the file is missing or too short.
+    """
+    data = content.encode()
+    with contextlib.suppress(FileNotFoundError), open(path, "r+b") as file:
+        size = os.fstat(file.fileno()).st_size
+        if len(data) <= size:
+            file.write(data.ljust(size))
+            file.flush()
+            os.fsync(file.fileno())
+            return
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def write_json(

@@ -27,6 +27,7 @@ PERMANENT = frozenset({
 })  # fmt: skip
 """Errors that retrying cannot fix. All others count as transient, as NFS and Lustre surface all kinds of network
 errors."""
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 TIMEOUT = 900.0
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 2.0

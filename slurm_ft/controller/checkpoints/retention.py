@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import math
 import os
@@ -24,8 +25,9 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import RunState, State
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.coherence import clock_offset, refreshed
-from slurm_ft.util.files import write_json
+from slurm_ft.util.files import overwrite, write_atomic
 from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import NO_ROOM
 
 CLOCK_SLACK = 1.0
 """Seconds by which a file's timestamp may lie outside the write of its checkpoint. Lustre has whole seconds."""
@@ -41,6 +43,8 @@ MIN_TITAN_CHECKPOINTS = 2
 """titan keeps the previous resume point beside the newest checkpoint, even with `--keep-saves 1`."""
 RETRY_INTERVAL = 1.0
 CLOSE_TIMEOUT = 5.0
+SPARE_BYTES = 16 << 10
+"""Spaces at the end of `saved.json`, so that further checkpoints can be listed on a full disk."""
 
 log = logging.getLogger("slurm_ft.controller")
 
@@ -74,6 +78,7 @@ class CheckpointIndex:
         self._published = asyncio.Event()
         self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
         self._refused: set[Checkpoint] = set()  # expired, but not safe to delete
+        self._last_resort = ""  # the content with which a full disk was last handled
         self._used = False  # whether this session has changed the index
 
     def observe(self, event: Event, publish: bool = True) -> None:
@@ -116,18 +121,31 @@ class CheckpointIndex:
     async def _write(self) -> bool:
         self._stale.clear()
         listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
-        content = self.index.to_json()
+        content = json.dumps(self.index.to_json(), indent=1) + "\n"
         # The next controller rebuilds the index from the event log, and would forget what only this file lists.
         await self._writer.do(self._flush_events)
         try:
-            await self._writer.do(partial(write_json, self._paths.saved, content, sync=True))
+            await self._writer.do(partial(write_atomic, self._paths.saved, content + " " * SPARE_BYTES, sync=True))
         except OSError as error:
             log.error("saved.json was not written: %s", error)
             self._stale.set()
+            if error.errno in NO_ROOM and content != self._last_resort:
+                await self._write_in_place(content)
             return False
         self._listed = listed
         self._published.set()
         return True
+
+    async def _write_in_place(self, content: str) -> None:
+        """The checkpoints may be on another disk. None is deleted meanwhile, because the event log lacks the newest."""
+        try:
+            await self._writer.do(partial(overwrite, self._paths.saved, content))
+        except OSError as error:
+            self._note(
+                f"the run folder cannot record the newest checkpoint ({error.strerror}): until there is room, "
+                "last_save() does not find it, and a restart would lose its steps"
+            )
+        self._last_resort = content
 
     async def _delete_old(self) -> None:
         if not (keep := self._keep()):

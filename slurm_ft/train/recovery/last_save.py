@@ -97,9 +97,16 @@ def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
     return newest
 
 
+def _read_index(path: Path) -> Any:
+    with contextlib.suppress(ValueError):
+        return json.loads(retry(read_shared, path))
+    time.sleep(LISTING_POLL_INTERVAL)  # on a full disk, the controller rewrites the file in place
+    return json.loads(retry(read_shared, path))
+
+
 def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
-        saves = json.loads(retry(read_shared, Path(folder, "saved.json")))["saves"]
+        saves = _read_index(Path(folder, "saved.json"))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")
         return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):

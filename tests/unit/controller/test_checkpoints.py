@@ -1,6 +1,7 @@
 """Intervals, the completion of checkpoints across hosts, the periodic schedule, and retention."""
 
 import asyncio
+import errno
 import os
 import time
 from dataclasses import replace
@@ -23,6 +24,7 @@ from slurm_ft.errors import SpecError
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.submitit_plugin.parameters import build_spec
+from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.runtime import progress
 from tests.unit.train.test_saver import Store
@@ -207,6 +209,27 @@ def test_saved_json_is_not_ahead_of_the_event_log(tmp_path):
     asyncio.run(catalog.close())
     assert listed == [False]
     assert paths.saved.exists()
+
+
+@pytest.mark.parametrize("has_index", [True, False])
+def test_checkpoint_is_found_although_the_run_folder_is_full(tmp_path, monkeypatch, has_index):
+    def full(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def save(step):
+        catalog.observe(Event(time.time(), Kind.CHECKPOINT_ENDED, 0, {"complete": True, "shared": True, "step": step}))
+        asyncio.run(catalog.close())
+
+    notes = []
+    catalog = CheckpointIndex(RunPaths(tmp_path), RunState, lambda: 0, notes.append, lambda: True)
+    if has_index:
+        save(20)
+    monkeypatch.setattr(retention, "write_atomic", full)
+    save(40)
+    if has_index:
+        assert (last_save(tmp_path).step, notes) == (40, [])
+    else:
+        assert "cannot record the newest checkpoint" in notes[0]
 
 
 def written(folder, *names, **fields):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import html
 import io
 import os
 import time
@@ -269,6 +268,8 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Renders the `slurm-ft status` table in a notebook."""
+        import html  # late, because a project can have a file of this name
+
         run_status = whole_run(self.paths, self.status(), ledger_of(self.paths), self._cluster)
         now = time.time()
         headline = status.headline(run_status, now, self._alive(run_status))

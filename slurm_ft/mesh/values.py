@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import html
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
@@ -146,6 +145,7 @@ class ValueMesh(Generic[R]):
 
 def html_table(caption: str, names: Iterable[str], rows: Iterable[Iterable[object]]) -> str:
     """Renders an HTML table for display in a notebook."""
+    import html  # late, because a project can have a file of this name
 
     def row(cells: Iterable[object], tag: str) -> str:
         return "<tr>" + "".join(f"<{tag}>{html.escape(str(cell))}</{tag}>" for cell in cells) + "</tr>"

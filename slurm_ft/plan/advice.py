@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from statistics import mean, median
+from statistics import mean, median  # noqa: TID251 (only the command plans)
 from typing import NamedTuple
 
 from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload

@@ -13,7 +13,7 @@ import getpass
 import gzip
 import hashlib
 import re
-import secrets
+import secrets  # noqa: TID251 (only the command serves a dashboard)
 import socket
 import sys
 import threading

@@ -90,7 +90,7 @@ class Series:
         if self.has_links:  # no attempt has written a checkpoint since
             return
         records = self._records()
-        if not records:
+        if all(record["steps"] is None for record in records):
             return
         steps = {record["path"]: record["steps"] for record in records}
         base = Path(os.path.commonpath([os.path.dirname(path) for path in steps])).parent

@@ -75,8 +75,9 @@ def _was_warned(events: Iterator[Event]) -> bool:
 
 def write_missing_results(folder: str | Path, job_id: str, spec: RunSpec, summary: str) -> None:
     """Gives each task without a result the outcome of its last attempt, or else an error with `summary`."""
+    why = summary or "it has exited instead of returning, as with sys.exit(0), or its peers have finished without it"
     for task in range(spec.replicas * spec.replica.ranks):
-        write_missing_result(folder, job_id, task, summary or "its peers finished the training without it")
+        write_missing_result(folder, job_id, task, why)
 
 
 def write_missing_result(folder: str | Path, job_id: str, task: int, why: str) -> None:

@@ -2,11 +2,12 @@
 
 submitit calls that method only on its signal, and only in task 0. Here one task also calls it when its replica is about
 to be stopped, as the last part of a just-in-time checkpoint. So the agents wait for it, and enforce the deadline.
+A task that has raised never calls it: its state may be the cause, and the method may save that over a good checkpoint.
 
 The files are in `submitit_files.retry_folder`:
 
     <requeues>-<attempt>.started    the attempt has run the function
-    <attempt>.claimed               one of its tasks calls the method. Two might write the same checkpoint
+    <attempt>.claimed               no further task may call the method: one does, or one has finished
     <attempt>.pkl                   what the method has returned
 """
 
@@ -25,11 +26,12 @@ from typing import Any
 from submitit.core.job_environment import _checkpoint
 from submitit.core.logger import get_logger
 from submitit.core.utils import DelayedSubmission
+from submitit.helpers import Checkpointable
 
 from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.jit import trigger
-from slurm_ft.train.runtime import checkpoint_guard, ending, progress, protection
+from slurm_ft.train.runtime import checkpoint_guard, progress, protection
 from slurm_ft.util import private
 
 INTERRUPT = signal.SIGRTMIN + 7
@@ -37,7 +39,7 @@ INTERRUPT = signal.SIGRTMIN + 7
 INTERRUPT_TIMEOUT = 1.0
 """Seconds after which the main thread counts as blocked, as in a collective, and another one calls the method."""
 TURN = 1.0
-"""Seconds that a task leaves to those with a better claim."""
+"""Seconds that task 0 waits, in case it is about to raise like its peer. The other tasks wait twice as long."""
 POLL_INTERVAL = 0.05
 
 
@@ -57,8 +59,7 @@ class Retry:
         self._claim_file = folder / f"{self._attempt}.claimed"
         self._is_first = os.environ["RANK"] == "0"
         self._is_alone = os.environ["WORLD_SIZE"] == "1"
-        self._has_raised = False
-        self._turn_lock = threading.Lock()
+        self._has_ended = False
         self._call_lock = threading.RLock()
         self._called = threading.Event()
 
@@ -70,7 +71,7 @@ class Retry:
             return
         checkpoint_guard.watch_checkpointable(must_resume=is_outdated)
         signal.signal(INTERRUPT, self._on_interrupt)
-        ending.crashed.subscribe(self._on_crash)
+        self._watch_function()
         trigger.call_before_stop(self._before_stop)
 
     def _record_start(self) -> bool:
@@ -88,41 +89,50 @@ class Retry:
         def handle(*arguments: Any) -> None:
             with self._call_lock:
                 self._claim()
-                # With subscribers, the agent would not wait for the exit handlers that follow.
-                ending.crashed.unsubscribe(self._on_crash)
-                trigger.cancel_before_stop()
                 handler(*arguments)
 
         return handle
 
-    def _on_crash(self) -> None:
-        self._has_raised = True
+    def _watch_function(self) -> None:
+        run_function = self._submission.result
+
+        def run() -> Any:
+            try:
+                result = run_function()
+            finally:
+                self._has_ended = True
+            self._claim()  # the retry would run this task again, from the state of one that is unfinished
+            return result
+
+        self._submission.result = run
 
     def _before_stop(self) -> None:
-        """Returns when this task has called the method, or need not. Several threads may call it."""
-        if protection.restores_state():
+        """Returns when this task has called the method, or need not."""
+        if protection.restores_state() or self._has_private_state() or not self._wait_for_turn():
             return
-        with self._turn_lock:
-            if self._submission.done() or not self._wait_for_turn():
-                return
-            if not self._has_raised:
-                signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
-                self._called.wait(INTERRUPT_TIMEOUT)
-            self._call()
+        signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
+        self._called.wait(INTERRUPT_TIMEOUT)
+        self._call()
+
+    def _has_private_state(self) -> bool:
+        """Returns whether the method would give this task's object to tasks that may be doing other work."""
+        returns_object = getattr(type(self._submission.function), "checkpoint", None) is Checkpointable.checkpoint
+        is_initialized = getattr(sys.modules.get("torch.distributed"), "is_initialized", None)
+        has_process_group = is_initialized is not None and is_initialized()
+        return returns_object and not self._is_alone and not has_process_group
 
     def _wait_for_turn(self) -> bool:
-        """Returns whether this task is the one to call the method."""
-        started = time.monotonic()
-        while time.monotonic() < started + self._delay() and not self._claim_file.exists():
+        """Returns whether this task is the one to call the method. Two might write the same checkpoint."""
+        deadline = time.monotonic() + self._delay()
+        while time.monotonic() < deadline and not self._has_ended and not self._claim_file.exists():
             time.sleep(POLL_INTERVAL)
-        return not self._submission.done() and self._claim()
+        return not self._has_ended and self._claim()
 
     def _delay(self) -> float:
-        """The method is written for task 0. But a task that has raised comes last: its state may be the cause."""
+        """The method is written for task 0."""
         if self._is_alone:
             return 0.0
-        turns = 2 if self._has_raised else 0
-        return TURN * (turns if self._is_first else turns + 1)
+        return TURN if self._is_first else 2 * TURN
 
     def _claim(self) -> bool:
         try:
@@ -134,7 +144,7 @@ class Retry:
     def _on_interrupt(self, *_: object) -> None:
         """As in submitit, the function does not continue: the method may have taken its state apart."""
         self._call()
-        if not self._has_raised:
+        if not self._has_ended:
             sys.exit(-1)
 
     def _call(self) -> None:
@@ -142,7 +152,8 @@ class Retry:
             if self._called.is_set():
                 return
             try:
-                self._store()
+                if not self._has_ended:
+                    self._store()
             except Exception as error:
                 get_logger().exception("The checkpoint method has failed")
                 _warn(progress.describe_error(error))

@@ -282,7 +282,8 @@ class SavesAndFails:
         start = int(self.file.read_text()) if self.resumes else 0
         for count in range(start + 1, 7):
             if submitit.JobEnvironment().global_rank == 0:
-                self.file.write_text(str(count))
+                self.file.with_name("new").write_text(str(count))
+                self.file.with_name("new").replace(self.file)
             if count == 3:
                 self.fail()
         return start
@@ -290,7 +291,13 @@ class SavesAndFails:
     def fail(self) -> None:
         if self.fault == "kill":
             dies()
-        if self.fault != "wait":
+        is_first = submitit.JobEnvironment().global_rank == 0
+        saved = self.file.with_name(f"saved-{os.environ['SLURM_FT_ATTEMPT']}")
+        if is_first:
+            saved.touch()
+        is_survivor = self.fault == "wait" or (self.fault == "stuck checkpoint" and is_first)
+        if not is_survivor:
+            wait_until(saved.exists, STARTUP, "task 0 has saved")
             raise ValueError("a bad moment")
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # like a collective, it runs no handler
         _wait_for_a_signal()
@@ -302,17 +309,13 @@ class SavesAndFails:
 
 
 @pytest.mark.tier("long")
-def test_the_only_task_resumes_after_its_exception(executor: Any, tmp_path: Path) -> None:
-    assert executor.submit(SavesAndFails(str(tmp_path), "exception")).result() == 3
-
-
-@pytest.mark.tier("long")
-@pytest.mark.parametrize("fault", ["kill", "stuck checkpoint"])
+@pytest.mark.parametrize("fault", ["kill", "exception", "stuck checkpoint"])
 def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
     executor: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     (tmp_path / "site.toml").write_text('[timeouts]\njit = "3s"\n')
     monkeypatch.setenv("SLURM_FT_SITE", str(tmp_path / "site.toml"))
+    executor.update_parameters(tasks_per_node=2 if fault == "stuck checkpoint" else 1)
     job = executor.submit(SavesAndFails(str(tmp_path), fault))
     assert "submit the function again" in " ".join(str(job.exception()).split())
     assert (tmp_path / "count").read_text() == "3"

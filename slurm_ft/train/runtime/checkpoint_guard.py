@@ -3,7 +3,7 @@
 The agents have hard-linked them before this attempt (run_folder/preserved.py). That survives deleting and renaming, but
 not writing in place, so the guard first gives such a path a new file. It also decides whether the attempt has resumed.
 In doubt it has not: that only costs a warning and some space. The exception is a submitit function whose
-`checkpoint` method no task could call: if its retry starts over, the job fails, as it would have in submitit.
+`checkpoint` method no task could call: if its retry ignores a checkpoint, the job fails, as in submitit.
 Like hooks.py, this module needs only the standard library.
 """
 
@@ -23,7 +23,7 @@ from slurm_ft.run_folder.preserved import STARTED_OVER, Link
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import attachment, protection, refusal
-from slurm_ft.train.runtime.own_saves import OTHER_SUFFIXES, TORCH_SUFFIXES, is_checkpoint_name
+from slurm_ft.train.runtime.own_saves import OTHER_SUFFIXES, is_checkpoint_name
 from slurm_ft.train.runtime.weights import STEPS
 from slurm_ft.util import kept_files, private
 
@@ -62,6 +62,7 @@ class CheckpointGuard:
         self._must_resume = False
         self._guarded: dict[tuple[int, int], Link] = {}
         self._resume_points: set[Link] = set()
+        self._known_checkpoints: set[Link] = set()  # unlike a file that is merely rewritten, which may be a log
         self._undecided: preserved.Series | None = None
         self._undecided_steps = 0
         for series in preserved.all_series(run, replica):
@@ -71,6 +72,7 @@ class CheckpointGuard:
             if links and not series.is_abandoned:
                 self._undecided = series
                 self._undecided_steps = preserved.steps_of(links)
+                self._known_checkpoints = set(filter(_is_known_checkpoint, links))
         if self._guarded:
             self._watch_files()
 
@@ -82,15 +84,15 @@ class CheckpointGuard:
         """Precedes a submitit function with a `checkpoint` method. It has progress to save, even without torch."""
         self._is_checkpointable = True
         self._must_resume = must_resume
-        saved = [link for link in self._guarded.values() if link.steps is not None]
-        uses_torch = any(os.path.splitext(link.path)[1] in TORCH_SUFFIXES for link in saved)
-        if self._counts_any_file and not uses_torch:  # its state may be as small as a counter
+        if self._counts_any_file:  # its state may be as small as a counter
+            saved = [link for link in self._guarded.values() if link.steps is not None]
             self._resume_points.update(saved)
+            self._other_files.update((link.path, True) for link in saved)
         self._watch_files()
 
     @property
     def _counts_any_file(self) -> bool:
-        """Whether each file that the program writes more than once counts as a checkpoint."""
+        """Whether each rewritten file may be a checkpoint, and reading any written file counts as resuming."""
         return self._is_checkpointable and not self._steps and not self._undecided_steps
 
     def _is_checkpoint(self, path: str) -> bool:
@@ -132,7 +134,7 @@ class CheckpointGuard:
             return
         with contextlib.suppress(OSError):
             link = self._opened if path is None else self._source_of(path)
-            if link is not None and link in self._resume_points:
+            if link is not None and (link in self._resume_points or self._counts_any_file):
                 self._has_resumed = True
                 self.on_resume(file)
                 self._earlier_steps = max(self._earlier_steps, link.steps or 0)
@@ -178,7 +180,7 @@ class CheckpointGuard:
                 self._record(new)
             else:
                 self._note_other_file(new)
-        self._protect(new, in_place=False)
+        self._protect(new, in_place=False, is_atomic=True)
 
     def _before_remove(self, path: str) -> None:
         self._protect(path, in_place=False)
@@ -192,7 +194,7 @@ class CheckpointGuard:
         """Like `_link_of`, but also recognizes a preserved checkpoint that the user has copied back."""
         status = os.stat(path)
         link = self._link_of(status)
-        if link is not None and link.steps is not None:
+        if link is not None and (link.steps is not None or self._counts_any_file):
             return link
         place = os.path.realpath(path), status.st_size
         return next((point for point in self._resume_points if (point.path, point.size) == place), None)
@@ -224,17 +226,18 @@ class CheckpointGuard:
             self._other_files.pop(next(iter(self._other_files)), None)
 
     def _is_foreign(self, path: str) -> bool:
-        """Returns whether submitit or slurm-ft writes this file. A submitit function has none in the run folder."""
+        """Returns whether Python, submitit or slurm-ft writes this file. A function has none in the run folder."""
         is_in_run_folder = self._is_checkpointable and path.startswith(f"{self._real_run}/")
-        return is_in_run_folder or bool(SUBMITIT_FILE.search(path))
+        return is_in_run_folder or "/__pycache__/" in path or bool(SUBMITIT_FILE.search(path))
 
     def _record_if_beside(self, path: str) -> None:
-        if self._other_files.get(path) is False and os.path.dirname(path) in self._folders:
+        is_relevant = self._counts_any_file or os.path.dirname(path) in self._folders
+        if self._other_files.get(path) is False and is_relevant:
             self._other_files[path] = True
             series = preserved.current_series(self._run, self._replica)
             series.record(self._rank, path=path, steps=None, trained=self._steps > 0)
 
-    def _protect(self, path: str, in_place: bool) -> None:
+    def _protect(self, path: str, in_place: bool, is_atomic: bool = False) -> None:
         """Makes sure that destroying `path` destroys no preserved file. An empty file may take its place."""
         if not self._guarded:
             return
@@ -244,7 +247,10 @@ class CheckpointGuard:
         if link is None or path == os.path.realpath(link.kept):
             return
         if self._must_resume and self._counts_any_file and link in self._resume_points:
-            self._decide(is_final=True)
+            if is_atomic:  # a program takes that care with its state
+                self._known_checkpoints.add(link)
+            if link in self._known_checkpoints or not self._known_checkpoints:
+                self._decide(is_final=True)
         if link.is_linked and in_place:
             kept_files.unshare(path)
         elif not link.is_linked and self._move(link, path):
@@ -271,17 +277,19 @@ class CheckpointGuard:
             self._undecided = None
             self._earlier_steps = self._earlier_steps or self._undecided_steps
             series.drop_links()
-        elif is_final and self._must_resume:
-            latest = max(self._resume_points, key=lambda link: (link.steps or 0, link.size)).path
+        elif is_final and self._must_resume and self._known_checkpoints:
+            latest = max(self._known_checkpoints, key=lambda link: (link.steps or 0, link.size)).path
             refusal.refuse(
-                f"no task was able to call `checkpoint()`, and the retry has started over instead of loading {latest}",
-                SUBMITIT_REMEDY,
+                f"the retry has no result of `checkpoint()` to run, and was not seen to load {latest}", SUBMITIT_REMEDY
             )
         elif is_final:
             self._undecided = None
             if series.abandon():
                 preserved.delete_superseded(self._run, self._replica)
-                warning = describe(preserved.all_series(self._run, self._replica))
+                if self._is_checkpointable and not self._known_checkpoints:
+                    warning = _describe_rewritten_files(series)
+                else:
+                    warning = describe(preserved.all_series(self._run, self._replica))
                 self._report(f"{STARTED_OVER}{self._replica}", warning)
 
 
@@ -307,6 +315,19 @@ def describe(known: list[preserved.Series]) -> str:
         f"{places}. To resume, stop the run, copy {best.kept}{steps} and the files that belong to it back to "
         f"{os.path.dirname(best.path)}, and {remedy}"
     )
+
+
+def _describe_rewritten_files(series: preserved.Series) -> str:
+    """Returns the warning for a function that may have had no checkpoint to load."""
+    places = " and ".join(sorted({link.root for link in series.links()}))
+    return (
+        f"the retry was not seen to read any file that the function had written. These files are kept in {places}. "
+        f"If one is a checkpoint, stop the run, copy it back, and {SUBMITIT_REMEDY}"
+    )
+
+
+def _is_known_checkpoint(link: Link) -> bool:
+    return link.steps is not None and (link.steps > 0 or is_checkpoint_name(link.path))
 
 
 def _may_write_checkpoints() -> bool:

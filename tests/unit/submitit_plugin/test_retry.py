@@ -2,10 +2,13 @@
 
 import os
 import signal
+import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 from submitit.core.utils import DelayedSubmission, JobPaths
+from submitit.helpers import Checkpointable
 
 from slurm_ft.submit.submitit_files import retry_folder
 from slurm_ft.submitit_plugin import retry
@@ -18,7 +21,8 @@ class Function:
         self.threads = []
 
     def __call__(self):
-        pass
+        if self.outcome == "nan":
+            raise FloatingPointError
 
     def checkpoint(self):
         self.threads.append(threading.current_thread())
@@ -35,16 +39,17 @@ class Job:
         DelayedSubmission(str, "submitted").dump(self.submitted)
         monkeypatch.setenv("SLURM_FT_RUN", str(folder / "run"))
         monkeypatch.setattr(retry, "TURN", 0.0)
+        monkeypatch.setattr(retry, "INTERRUPT_TIMEOUT", 0.0)
         monkeypatch.setattr(retry, "warn", lambda key, text: None)
 
-    def task(self, function, attempt=1, rank=0, has_raised=True):
-        for name, value in {"SLURM_FT_ATTEMPT": attempt, "RANK": rank, "WORLD_SIZE": 4}.items():
+    def task(self, function, attempt=1, rank=0, tasks=4):
+        for name, value in {"SLURM_FT_ATTEMPT": attempt, "RANK": rank, "WORLD_SIZE": tasks}.items():
             self.monkeypatch.setenv(name, str(value))
         submission = DelayedSubmission(function)
         submission.set_timeout(60, 2)
         task = retry.Retry(submission, retry_folder(self.folder / "run", 0, self.submitted))
         task.is_outdated = task._record_start()
-        task._has_raised = has_raised
+        task._watch_function()
         return task
 
     def next_call(self):
@@ -53,7 +58,9 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path, monkeypatch):
-    return Job(tmp_path, monkeypatch)
+    previous = signal.signal(retry.INTERRUPT, lambda *_: None)
+    yield Job(tmp_path, monkeypatch)
+    signal.signal(retry.INTERRUPT, previous)
 
 
 def test_one_task_of_each_attempt_decides_the_next_call(job):
@@ -65,10 +72,44 @@ def test_one_task_of_each_attempt_decides_the_next_call(job):
     assert len(list(job.folder.glob("run/retries/*/*.pkl"))) == 1
 
 
-def test_task_0_comes_first_unless_it_has_raised(job, monkeypatch):
+def test_task_0_comes_first(job, monkeypatch):
     monkeypatch.setattr(retry, "TURN", 1.0)
-    tasks = [job.task(Function(), rank=rank, has_raised=has_raised) for has_raised in (False, True) for rank in (0, 3)]
-    assert [task._delay() for task in tasks] == [0, 1, 2, 3]
+    assert [job.task(Function(), rank=rank)._delay() for rank in (0, 3)] == [1, 2]
+
+
+@pytest.mark.parametrize("moment", ["before the stop", "in its turn", "after its claim"])
+def test_a_task_that_raises_does_not_call_the_method(job, monkeypatch, moment):
+    function = Function("nan")
+    task = job.task(function)
+
+    def fail(*_):
+        with pytest.raises(FloatingPointError):
+            task._submission.result()
+
+    if moment == "before the stop":
+        fail()
+    elif moment == "in its turn":
+        monkeypatch.setattr(retry, "TURN", 60.0)
+        monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=fail))
+    else:
+        signal.signal(retry.INTERRUPT, fail)
+    task._before_stop()
+    assert not function.threads
+    assert task._claim_file.exists() == (moment == "after its claim")
+
+
+class Stateful(Checkpointable):
+    def __call__(self):
+        return "object"
+
+
+@pytest.mark.parametrize(
+    ("tasks", "has_group", "expected"), [(1, False, "object"), (2, True, "object"), (2, False, "submitted")]
+)
+def test_independent_tasks_do_not_get_the_object_of_one(job, monkeypatch, tasks, has_group, expected):
+    monkeypatch.setitem(sys.modules, "torch.distributed", SimpleNamespace(is_initialized=lambda: has_group))
+    job.task(Stateful(), tasks=tasks)._before_stop()
+    assert job.next_call().result() == expected
 
 
 @pytest.mark.parametrize("outcome", ["resumed", None, OSError("disk full")])
@@ -94,10 +135,11 @@ def test_submitits_own_checkpoint_replaces_the_retries(job):
     assert not function.threads
 
 
-def test_a_task_that_has_finished_does_not_call_the_method(job):
+def test_no_task_calls_the_method_once_one_has_finished(job):
     task = job.task(Function())
     task._submission.result()
     task._before_stop()
+    job.task(Function(), rank=1)._before_stop()
     assert job.next_call().result() == "submitted"
 
 
@@ -105,7 +147,7 @@ def test_a_task_that_has_finished_does_not_call_the_method(job):
 def test_the_main_thread_calls_the_method_if_it_can_and_does_not_continue(job, monkeypatch, is_blocked):
     monkeypatch.setattr(retry, "INTERRUPT_TIMEOUT", 0 if is_blocked else 60)
     function = Function()
-    task = job.task(function, has_raised=False)
+    task = job.task(function)
     thread = threading.Thread(target=task._before_stop)
     previous = signal.signal(retry.INTERRUPT, task._on_interrupt)
     signal.pthread_sigmask(signal.SIG_BLOCK, [retry.INTERRUPT])

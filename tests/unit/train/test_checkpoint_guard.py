@@ -161,7 +161,7 @@ def test_submitits_pickles_are_not_checkpoints(program):
 
 CHECKPOINTABLE_SAVES = {
     "ckpt.pt": "train(10); save('./ckpt.pt', state)",
-    "state.json": "Path('state.json').write_text(state)",
+    "state.ckpt": "Path('log').write_text(state); Path('state.ckpt').write_text(state)",
     "last": "Path('new').write_text(state); os.replace('new', 'last')",
 }
 
@@ -175,11 +175,27 @@ def test_a_retry_that_must_resume_does_so_or_leaves_the_checkpoint_in_place(prog
     attempt(False, "123")
     with pytest.raises(subprocess.CalledProcessError, match="status 93"):
         attempt(True, "12")
-    assert f"instead of loading {program.folder / file}; submit the function again" in capfd.readouterr().err
+    assert f"to load {program.folder / file}; submit the function again" in capfd.readouterr().err
     assert (program.folder / file).read_text() == "3"
     load = f"guard.after_load('{file}')" if file.endswith(".pt") else f"open('{file}')"
     assert attempt(True, "45", load) == ""
     assert (program.folder / file).read_text() == "5"
+
+
+@pytest.mark.parametrize("file", ["010.json", "out/010.json"])
+def test_a_retry_that_reads_any_earlier_file_has_resumed(program, file):
+    (program.folder / "out").mkdir()
+    rewrite = f"for state in '12': {CHECKPOINTABLE_SAVES['last']}"
+    program.attempt(f"guard.watch_checkpointable(False); Path('{file}').write_text('10')\n{rewrite}")
+    assert program.attempt(f"guard.watch_checkpointable(True); open('{file}')\n{rewrite}") == ""
+
+
+def test_a_file_that_may_be_a_log_is_kept_and_does_not_stop_a_retry(program):
+    rewrite = "Path('progress').write_text(state)"
+    program.attempt(f"guard.watch_checkpointable(False)\nfor state in '123': {rewrite}")
+    warning = program.attempt(f"guard.watch_checkpointable(True)\nfor state in '12': {rewrite}")
+    assert f"kept in {program.run}/preserved/0/1/files. If one is a checkpoint" in warning
+    assert program.kept() == ["3"]
 
 
 def test_a_file_that_is_written_once_does_not_stop_a_retry(program):

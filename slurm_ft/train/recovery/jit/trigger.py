@@ -5,6 +5,7 @@ The main thread of a survivor usually waits in a collective that will never fini
 
 from __future__ import annotations
 
+import atexit
 import sys
 import threading
 import time
@@ -23,6 +24,7 @@ _writers: list[Writer] = []
 _early_writers: dict[Writer, Callable[[], None]] = {}
 _before_stop: list[Callable[[], None]] = []
 _lock = threading.Lock()
+_command_lock = threading.Lock()
 _result: dict[str, Any] = {}
 
 
@@ -32,29 +34,26 @@ def arm(writer: Writer, early: Callable[[], None] = lambda: None) -> None:
     _early_writers[writer] = early
     progress.COMMANDS["early_jit"] = lambda _: _write_early()
     nccl_errors.failed.subscribe(write_now)
-    _watch_for_stop()
+    progress.COMMANDS["jit"] = _on_command
+    ending.crashed.subscribe(_write_in_background)
+    if not automatic.has_hooks():
+        ending.watch_uncaught_exceptions()
     sigterm.delay_for(write_now)
     _send("armed")
 
 
 def call_before_stop(callback: Callable[[], None]) -> None:
-    """Calls `callback()` after the writers, once the rank has crashed or is about to be stopped. The agent waits."""
+    """Calls `callback()` after the writers, once the rank is about to be stopped. The agent waits."""
     _before_stop.append(callback)
-    _watch_for_stop()
+    progress.COMMANDS["jit"] = _on_command
+    atexit.register(_wait_for_command)
     _send("listening")
 
 
-def cancel_before_stop() -> None:
-    _before_stop.clear()
-    if not _writers:
-        ending.crashed.unsubscribe(_write_in_background)
-
-
-def _watch_for_stop() -> None:
-    progress.COMMANDS["jit"] = _on_command
-    ending.crashed.subscribe(_write_in_background)
-    if not automatic.has_hooks():
-        ending.watch_uncaught_exceptions()
+def _wait_for_command() -> None:
+    """A rank that exits before it has answered would count as a failed checkpoint."""
+    with _command_lock:
+        pass
 
 
 def disarm(writer: Writer) -> None:
@@ -63,8 +62,7 @@ def disarm(writer: Writer) -> None:
         del _early_writers[writer]
         if not _writers:
             nccl_errors.failed.unsubscribe(write_now)
-            if not _before_stop:
-                ending.crashed.unsubscribe(_write_in_background)
+            ending.crashed.unsubscribe(_write_in_background)
             sigterm.stop_delaying()
             _send("off")
 
@@ -72,11 +70,12 @@ def disarm(writer: Writer) -> None:
 def _on_command(command: Mapping[str, Any]) -> None:
     if command.get("to_storage"):
         keeper_request.forget_lasting_keeper()
-    write_now(is_final=True)
+    with _command_lock:
+        write_now(is_final=True)
 
 
 def _write_in_background() -> None:
-    threading.Thread(target=write_now, args=(True,), name="slurm-ft checkpoint", daemon=False).start()
+    threading.Thread(target=write_now, name="slurm-ft checkpoint", daemon=False).start()
 
 
 def write_now(is_final: bool = False) -> None:

@@ -15,7 +15,6 @@ import gc
 import logging
 import os
 import queue
-import secrets
 import signal
 import socket
 import socketserver
@@ -44,7 +43,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.slurm import client
 from slurm_ft.slurm.reader import CommandReader
 from slurm_ft.train.runtime import progress
-from slurm_ft.util import processes, stdio, syscalls
+from slurm_ft.util import processes, secrets, stdio, syscalls
 from slurm_ft.util.files import write_atomic
 from slurm_ft.wire import channel, peer_stream, state_network
 from tests.virtual import stdlib

@@ -9,8 +9,8 @@ from slurm_ft import core
 
 PURE_MODULES = (
     "__future__", "collections", "dataclasses", "datetime", "difflib", "enum", "functools", "heapq", "itertools",
-    "json", "math", "re", "shlex", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
-    "slurm_ft.util.units",
+    "json", "math", "re", "shlex", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
+    "slurm_ft.util.statistics", "slurm_ft.util.units",
 )  # fmt: skip
 FILES = sorted(Path(core.__file__).parent.rglob("*.py"))
 IMPURE_BUILTINS = {"open", "print", "input", "__import__"}

@@ -129,7 +129,8 @@ def test_invalid_input_is_rejected_before_the_start(cluster: slurm_ft.Cluster, t
 
 
 def test_sbatch_options_keep_zero_and_drop_false() -> None:
-    assert _sbatch_options({"mem": 0, "exclusive": False, "nice": None, "requeue": True}) == ({"mem": 0}, ["--requeue"])
+    options = {"mem": 0, "exclusive": False, "nice": None, "requeue": True}
+    assert _sbatch_options(options) == ({"mem": "0"}, ["--requeue"])
 
 
 def test_importing_the_package_imports_nothing_heavy() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-import statistics
+import statistics  # noqa: TID251
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-import statistics
+import statistics  # noqa: TID251
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -11,7 +11,7 @@ import itertools
 import os
 import signal
 import socket
-import statistics
+import statistics  # noqa: TID251
 import subprocess
 import sys
 import time

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from statistics import median
+from statistics import median  # noqa: TID251
 from typing import Any
 
 Row = dict[str, Any]

@@ -71,20 +71,6 @@ def command_group(kind: type[Cluster], summary: str, folder_option: Decorator, s
         for name, value in attach_running(kind, folder).settings.items():
             click.echo(f"export {name}={shlex.quote(value)}")
 
-    @main.command(epilog=examples(kind, "cut node2", "cut node1 --folder /tmp/mine"))
-    @click.argument("node")
-    @folder_option
-    def cut(node: str, folder: Path | None) -> None:
-        """Disconnect a node from the network; its processes keep running. A Slurm cluster needs `up --netns`."""
-        attach_running(kind, folder).cut(node)
-
-    @main.command(epilog=examples(kind, "heal node2", "heal node1 --folder /tmp/mine"))
-    @click.argument("node")
-    @folder_option
-    def heal(node: str, folder: Path | None) -> None:
-        """Undo `cut` for a node, and in a Slurm cluster also `slow`."""
-        attach_running(kind, folder).heal(node)
-
     @main.command("watch", hidden=True)
     @click.option("--folder", type=click.Path(path_type=Path), required=True)
     @click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)

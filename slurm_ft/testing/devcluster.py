@@ -30,6 +30,7 @@ folder_option = click.option(
     type=click.Path(path_type=Path),
     help="Cluster directory. [default: $SLURM_FT_DEVCLUSTER, or a per-user directory]",
 )
+interface_option = click.option("--interface", default="", help="Only this interface, such as hsn1. [default: all]")
 
 
 def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -41,6 +42,7 @@ def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "memory": "Memory per node to declare to Slurm, in MB.",
         "node_timeout": "SlurmdTimeout in seconds. Slurm detects a dead node after about 1.7 times this.",
         "kill_wait": "Seconds between SIGTERM and SIGKILL at the end of a job.",
+        "fast_links": "Interfaces per node besides eth0, named hsn0, hsn1 and so on. Needs --netns.",
     }
     for name, text in reversed(texts.items()):
         default = getattr(config.Shape, name)
@@ -92,15 +94,34 @@ def revive_host(host: str, folder: Path | None) -> None:
     attach_running(DevCluster, folder).revive_host(host)
 
 
+@main.command(epilog=examples(DevCluster, "cut node2", "cut node1 --interface hsn1"))
+@click.argument("node")
+@interface_option
+@folder_option
+def cut(node: str, interface: str, folder: Path | None) -> None:
+    """Disconnect a node from the network; its processes keep running. Needs `up --netns`."""
+    attach_running(DevCluster, folder).cut(node, interface)
+
+
+@main.command(epilog=examples(DevCluster, "heal node2", "heal node1 --interface hsn1"))
+@click.argument("node")
+@interface_option
+@folder_option
+def heal(node: str, interface: str, folder: Path | None) -> None:
+    """Undo `cut` and `slow` for a node."""
+    attach_running(DevCluster, folder).heal(node, interface)
+
+
 @main.command(epilog=examples(DevCluster, "slow node3 --rate 10mbit", "slow node3 --cpus 0.2"))
 @click.argument("host")
 @click.option("--delay", default="", help="Packet delay in each direction, such as 50ms. Needs netem.")
 @click.option("--rate", default="", help="Bandwidth limit in each direction, such as 10mbit.")
 @click.option("--cpus", type=click.FloatRange(0.01), default=None, help="CPU quota for the whole node, in cores.")
+@interface_option
 @folder_option
-def slow(host: str, delay: str, rate: str, cpus: float | None, folder: Path | None) -> None:
+def slow(host: str, delay: str, rate: str, cpus: float | None, interface: str, folder: Path | None) -> None:
     """Throttle a node's network (needs `up --netns`) or CPU (needs root)."""
-    attach_running(DevCluster, folder).slow(host, delay, rate, cpus or 0.0)
+    attach_running(DevCluster, folder).slow(host, delay, rate, cpus or 0.0, interface)
 
 
 @main.command(

@@ -120,6 +120,7 @@ class Shape:
     proctrack: str = "linuxproc"
     extra_conf: str = ""
     all_users: bool = False
+    fast_links: int = 0
 
     def __post_init__(self) -> None:
         minimums = {"hosts": 1, "gpus": 0, "cpus": 1, "memory": 1, "node_timeout": 3, "kill_wait": 1}
@@ -127,6 +128,11 @@ class Shape:
             if getattr(self, name) < minimum:
                 text = f"--{name.replace('_', '-')} {getattr(self, name)} is too small"
                 raise UsageError(text, hint=f"the smallest value is {minimum}")
+        if not 0 <= self.fast_links <= devcluster_network.MAX_FAST_LINKS:
+            hint = f"give a number from 0 to {devcluster_network.MAX_FAST_LINKS}"
+            raise UsageError(f"--fast-links {self.fast_links} is out of range", hint=hint)
+        if self.fast_links and not self.netns:
+            raise UsageError("--fast-links needs a network namespace for each node", hint="add --netns")
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -54,9 +54,10 @@ class DevCluster(FolderCluster):
             ranks, as on a cluster with cgroups.
         extra_conf: More lines for slurm.conf, such as partitions that preempt each other.
         all_users: Let every user of this machine submit jobs, which run as that user. Needs root.
+        fast_links: Interfaces per node besides eth0, named hsn0, hsn1 and so on. Needs `netns`.
 
     Raises:
-        UsageError: A size or timeout is too small.
+        UsageError: A size or timeout is out of range, or `fast_links` is given without `netns`.
     """
 
     MODULE = "slurm_ft.testing.devcluster"
@@ -78,6 +79,7 @@ class DevCluster(FolderCluster):
         proctrack: str = "linuxproc",
         extra_conf: str = "",
         all_users: bool = False,
+        fast_links: int = 0,
     ) -> None:
         root = os.path.abspath(slurm_root) if slurm_root else ""
         size = (hosts, gpus, cpus, memory, node_timeout, kill_wait)
@@ -90,6 +92,7 @@ class DevCluster(FolderCluster):
             proctrack=proctrack,
             extra_conf=extra_conf,
             all_users=all_users,
+            fast_links=fast_links,
         )
         super().__init__(folder, die_with)
 
@@ -101,7 +104,7 @@ class DevCluster(FolderCluster):
     @property
     def network(self) -> Network:
         """The network namespaces of the nodes."""
-        return Network(self.folder, self.hosts)
+        return Network(self.folder, self.hosts, self.shape.fast_links)
 
     @property
     def _conf(self) -> Path:
@@ -236,7 +239,7 @@ class DevCluster(FolderCluster):
             LaunchError: A process survived for 10 s.
         """
         self._check_host(host)
-        if self.shape.netns and not self.is_cut(host):
+        if self.shape.netns:
             self.cut(host)
         killed = self.processes(host)
         if survivors := processes.end(lambda: self.processes(host), time.monotonic() + 10):
@@ -270,17 +273,17 @@ class DevCluster(FolderCluster):
 
     # -- the network of a host
 
-    def cut(self, host: str) -> None:
-        """Disconnects a node from the network. Its processes keep running. Needs `netns`."""
-        self._require_netns(host).cut(host)
+    def cut(self, host: str, interface: str = "") -> None:
+        """Disconnects a node, or only one interface such as "hsn1". Its processes keep running. Needs `netns`."""
+        self._require_netns(host).cut(host, interface)
 
-    def heal(self, host: str) -> None:
-        """Undoes `cut` and `slow` for a node."""
-        had_quota = quota.release(self.network.namespace(host))
+    def heal(self, host: str, interface: str = "") -> None:
+        """Undoes `cut` and `slow` for a node, or only for one interface."""
+        had_quota = not interface and quota.release(self.network.namespace(host))
         if self.shape.netns or not had_quota:
-            self._require_netns(host).heal(host)
+            self._require_netns(host).heal(host, interface)
 
-    def slow(self, host: str, delay: str = "", rate: str = "", cpus: float = 0.0) -> None:
+    def slow(self, host: str, delay: str = "", rate: str = "", cpus: float = 0.0, interface: str = "") -> None:
         """Throttles a node until `heal` is called.
 
         Args:
@@ -288,15 +291,16 @@ class DevCluster(FolderCluster):
             delay: Packet delay in tc syntax, such as "50ms". Needs `netns`.
             rate: Bandwidth limit in tc syntax, such as "10mbit". Needs `netns`.
             cpus: CPU quota for the whole node, in cores. Needs root.
+            interface: The interface that gets the delay and the rate. Defaults to each of the node's.
         """
         self._check_host(host)
         if cpus:
             quota.throttle(self.network.namespace(host), cpus, lambda: [item.pid for item in self.processes(host)])
         if delay or rate or not cpus:
-            self._require_netns(host).slow(host, delay, rate)
+            self._require_netns(host).slow(host, delay, rate, interface)
 
     def is_cut(self, host: str) -> bool:
-        """Returns whether the node is disconnected."""
+        """Returns whether the node's eth0, which Slurm uses, is disconnected."""
         return self.shape.netns and self.network.is_cut(host)
 
     def _require_netns(self, host: str) -> Network:

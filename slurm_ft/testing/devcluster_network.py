@@ -19,7 +19,12 @@ PROGRAMS = ("ip", "tc", "nsenter", "unshare", "mount")
 PACKAGES = "apt-get install iproute2 util-linux"
 BRIDGE = re.compile(r"sft[0-9a-f]{6}")
 BLOCK = "198.18"
+FAST_BLOCK = "198.19"
 FIRST_HOST = 11
+FRONT_END = "eth0"
+MAX_FAST_LINKS = 10  # device names have room for one digit
+MIN_BURST = 32 * 1024
+BURST_SECONDS = 0.01
 COMMAND_TIMEOUT = 10.0
 
 ENTER = 'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
@@ -57,14 +62,19 @@ class Network:
 
         machine  198.18.N.1    bridge sftXXXXXX    (XXXXXX is the cluster ID)
         node1    198.18.N.11   sftXXXXXX.1  <->  eth0 in the namespace sft-XXXXXX-node1
+                 198.19.R.11   sftXXXXXX.1hR <-> hsnR, for each of `fast_links` rails
+
+    Rail R has the bridge sftXXXXXX.hR. This machine has no address there, so all clusters can use the same ones.
 
     RFC 2544 reserves these addresses for testing. A disconnected node keeps its link but loses all packets, as after a
     switch failure. All state lives in the kernel.
     """
 
-    def __init__(self, folder: Path, hosts: tuple[str, ...]) -> None:
+    def __init__(self, folder: Path, hosts: tuple[str, ...], fast_links: int = 0) -> None:
         self._folder = folder
         self._hosts = hosts
+        self._rails = {f"hsn{rail}": rail for rail in range(fast_links)}
+        self.interfaces = (FRONT_END, *self._rails)
         self.id = cluster_id(folder)
         self.bridge = f"sft{self.id}"
 
@@ -73,12 +83,24 @@ class Network:
     def namespace(self, host: str) -> str:
         return f"sft-{self.id}-{host}"
 
-    def link(self, host: str) -> str:
+    def link(self, host: str, interface: str = FRONT_END) -> str:
         """Returns the bridge-side device of a node's veth pair."""
-        return f"{self.bridge}.{self._hosts.index(host) + 1}"
+        rail = "" if interface == FRONT_END else f"h{self._rails[interface]}"
+        return f"{self.bridge}.{self._hosts.index(host) + 1}{rail}"
 
-    def address(self, subnet: int, host: str) -> str:
-        return f"{BLOCK}.{subnet}.{FIRST_HOST + self._hosts.index(host)}"
+    def address(self, subnet: int, host: str, interface: str = FRONT_END) -> str:
+        prefix = f"{BLOCK}.{subnet}" if interface == FRONT_END else f"{FAST_BLOCK}.{self._rails[interface]}"
+        return f"{prefix}.{FIRST_HOST + self._hosts.index(host)}"
+
+    def _bridge(self, interface: str) -> str:
+        return self.bridge if interface == FRONT_END else f"{self.bridge}.h{self._rails[interface]}"
+
+    def _selected(self, interface: str) -> tuple[str, ...]:
+        """Returns the named interface, or all for ''."""
+        if interface and interface not in self.interfaces:
+            hint = f"the nodes have {', '.join(self.interfaces)}; `up --fast-links N` adds more"
+            raise UsageError(f"unknown interface {interface!r}", hint=hint)
+        return (interface,) if interface else self.interfaces
 
     @property
     def hosts_file(self) -> Path:
@@ -109,20 +131,22 @@ class Network:
         _run("ip", "link", "set", self.bridge, "alias", str(self._folder)[-255:])
         _run("ip", "addr", "add", f"{BLOCK}.{subnet}.1/24", "dev", self.bridge)
         _run("ip", "link", "set", self.bridge, "up")
+        for interface in self._rails:
+            _run("ip", "link", "add", self._bridge(interface), "up", "type", "bridge")
         for host in self._hosts:
-            self._make_host(subnet, host)
+            _run("ip", "netns", "add", self.namespace(host))
+            _run("ip", "-n", self.namespace(host), "link", "set", "lo", "up")
+            for interface in self.interfaces:
+                self._make_link(subnet, host, interface)
 
-    def _make_host(self, subnet: int, host: str) -> None:
-        link = self.link(host)
+    def _make_link(self, subnet: int, host: str, interface: str) -> None:
+        link = self.link(host, interface)
         namespace = self.namespace(host)
         inside = ("ip", "-n", namespace)
-        _run("ip", "netns", "add", namespace)
-        _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
-        _run("ip", "link", "set", link, "master", self.bridge)
-        _run("ip", "link", "set", link, "up")
-        _run(*inside, "addr", "add", f"{self.address(subnet, host)}/24", "dev", "eth0")
-        _run(*inside, "link", "set", "lo", "up")
-        _run(*inside, "link", "set", "eth0", "up")
+        _run("ip", "link", "add", link, "type", "veth", "peer", "name", interface, "netns", namespace)
+        _run("ip", "link", "set", link, "master", self._bridge(interface), "up")
+        _run(*inside, "addr", "add", f"{self.address(subnet, host, interface)}/24", "dev", interface)
+        _run(*inside, "link", "set", interface, "up")
 
     def remove(self) -> None:
         """Removes this cluster's namespaces and devices, if any."""
@@ -142,39 +166,61 @@ class Network:
         private = ["unshare", "--mount", "--uts", "--propagation", "slave"]
         return [*private, "sh", "-c", ENTER, "sh", name, str(self.hosts_file), *command]
 
-    def cut(self, host: str) -> None:
-        """Silently drops all packets to and from the node."""
-        _run("ip", "link", "set", self.link(host), "nomaster")
+    def cut(self, host: str, interface: str = "") -> None:
+        """Silently drops all packets to and from the node, on one interface or on all."""
+        for name in self._selected(interface):
+            _run("ip", "link", "set", self.link(host, name), "nomaster")
 
-    def heal(self, host: str) -> None:
-        """Reconnects the node and removes any throttling."""
-        _run("ip", "link", "set", self.link(host), "master", self.bridge)
-        for options, device in self._ends(host):
+    def heal(self, host: str, interface: str = "") -> None:
+        """Reconnects one interface or all, and removes any throttling."""
+        for name in self._selected(interface):
+            _run("ip", "link", "set", self.link(host, name), "master", self._bridge(name))
+        for options, device in self._ends(host, interface):
             _try_run("tc", *options, "qdisc", "del", "dev", device, "root")
 
     def is_cut(self, host: str) -> bool:
         links: list[dict[str, Any]] = json.loads(_run("ip", "-json", "link", "show", self.link(host)))
         return "master" not in links[0]
 
-    def slow(self, host: str, delay: str = "", rate: str = "") -> None:
-        """Adds packet delay or a bandwidth limit (in tc syntax) in both directions."""
+    def slow(self, host: str, delay: str = "", rate: str = "", interface: str = "") -> None:
+        """Adds packet delay or a bandwidth limit (in tc syntax) in both directions, to one interface or to each."""
         if not delay and not rate:
             raise UsageError("no delay or rate was given", hint="give --delay 50ms, --rate 10mbit, or both")
         if delay:
             discipline = ["netem", "delay", delay, *(["rate", rate] if rate else [])]
         else:
-            discipline = ["tbf", "rate", rate, "burst", "32kb", "latency", "400ms"]
+            discipline = _token_bucket(rate, MIN_BURST)
         try:
-            for options, device in self._ends(host):
-                _run("tc", *options, "qdisc", "replace", "dev", device, "root", *discipline)
+            for options, device in self._ends(host, interface):
+                replace = ("tc", *options, "qdisc", "replace", "dev", device, "root")
+                _run(*replace, *discipline)
+                if not delay:
+                    _run(*replace, *_token_bucket(rate, _burst(options, device)))
         except LaunchError as error:
             if "kind is unknown" not in error.message:
                 raise
             hint = "--rate alone needs no netem" if delay else "load the module sch_tbf"
             raise UsageError(f"this kernel has no queueing discipline `{discipline[0]}`", hint=hint) from None
 
-    def _ends(self, host: str) -> list[tuple[list[str], str]]:
-        return [([], self.link(host)), (["-n", self.namespace(host)], "eth0")]
+    def _ends(self, host: str, interface: str) -> list[tuple[list[str], str]]:
+        ends: list[tuple[list[str], str]] = []
+        for name in self._selected(interface):
+            ends.append(([], self.link(host, name)))
+            ends.append((["-n", self.namespace(host)], name))
+        return ends
+
+
+def _token_bucket(rate: str, burst: int) -> list[str]:
+    return ["tbf", "rate", rate, "burst", str(burst), "latency", "400ms"]
+
+
+def _burst(options: list[str], device: str) -> int:
+    """Returns the bucket size for a throttled device. The rate is read back, so that only tc parses its units.
+
+    A small bucket overflows whenever a timer is late, and makes the kernel split large packets. Both lower the rate.
+    """
+    disciplines = json.loads(_run("tc", *options, "-json", "qdisc", "show", "dev", device))
+    return max(MIN_BURST, int(disciplines[0]["options"]["rate"] * BURST_SECONDS))
 
 
 def sweep(in_use: Callable[[Path], bool]) -> list[str]:

@@ -53,6 +53,22 @@ def status(folder: Path | None) -> None:
         click.echo(f"{node} {states.get(node, 'unknown')} processes={len(cluster.processes(node))}{network}")
 
 
+@main.command(epilog=examples(KubeCluster, "cut node2", "cut node1 --folder /tmp/mine"))
+@click.argument("node")
+@folder_option
+def cut(node: str, folder: Path | None) -> None:
+    """Disconnect a node from the network; its processes keep running."""
+    attach_running(KubeCluster, folder).cut(node)
+
+
+@main.command(epilog=examples(KubeCluster, "heal node2", "heal node1 --folder /tmp/mine"))
+@click.argument("node")
+@folder_option
+def heal(node: str, folder: Path | None) -> None:
+    """Undo `cut` for a node."""
+    attach_running(KubeCluster, folder).heal(node)
+
+
 @main.command("kill-node")
 @click.argument("node")
 @folder_option

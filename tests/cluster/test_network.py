@@ -177,7 +177,7 @@ def test_cut_leaves_the_other_nodes_connected_to_slurmctld(cluster: DevCluster) 
 
 
 def test_sweep_removes_only_stale_networks(cluster: DevCluster, tmp_path: Path) -> None:
-    left = devcluster_network.Network(tmp_path, ("node1",))
+    left = devcluster_network.Network(tmp_path, ("node1",), fast_links=1)
     left.make(left.choose_subnet())
     assert devcluster_network.sweep(lambda folder: folder != tmp_path) == [left.id]
     names = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, timeout=20).stdout

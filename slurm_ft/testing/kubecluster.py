@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from slurm_ft.testing.cluster_commands import attach_running, command_group
+from slurm_ft.testing.cluster_commands import attach_running, command_group, examples
 from slurm_ft.testing.folder_cluster import run_command
 from slurm_ft.testing.kubecluster_config import Shape
 from slurm_ft.testing.kubecluster_core import KubeCluster

@@ -43,12 +43,17 @@ from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 @click.option("--host-memory", type=SIZE, help="Host memory per node.  [default: assumed to suffice]")
 @memory_options
 @click.option(
-    "--network",
+    "--sync-rate",
     type=RATE,
-    default="25GB/s",
-    show_default=True,
-    help="Network bandwidth per node, in bytes (50GB/s) or bits (400Gb/s).",
+    help="Bandwidth per node for sync steps, in bytes (50GB/s) or bits (400Gb/s).  [default: 20GB/s per GPU]",
 )
+@click.option(
+    "--heal-rate",
+    type=RATE,
+    help="Bandwidth per node for heals, which `slurm-ft check --hosts` measures.  "
+    "[default: 3GB/s per GPU, at most --sync-rate]",
+)
+@click.option("--network", type=RATE, help="The default of both --sync-rate and --heal-rate.")
 @click.option("--save-rate", type=RATE, default="2GB/s", show_default=True, help="Checkpoint write bandwidth per node.")
 @click.option("--mtbf-host", type=DURATION_WITH_UNIT, help="Mean time between failures of one node, over all causes.")
 @click.option("--failures", type=click.Path(path_type=Path), metavar="FILE.toml",

@@ -32,6 +32,10 @@ WEIGHTS_FRACTION = 1 / 3
 """The fraction of the training state that replicas average: the weights, but not AdamW's two moments."""
 SYNC_TIME_FRACTION = 0.02
 """The fraction of the time that sync steps may take."""
+SYNC_RATE_PER_GPU = 20e9
+"""Bytes per second. Each GPU has a card of 400 Gb/s, but DiLoCo spends over half of a sync on copies to the host."""
+HEAL_RATE_PER_GPU = 3e9
+"""Bytes per second. A heal uses TCP through host memory, so the rank's CPUs limit it before its card does."""
 MISSING_FRACTION = 0.1
 """The fraction of replicas that may be missing if `--min-replicas` is not given."""
 RUNS = 20
@@ -48,7 +52,7 @@ class PlanInputs:
 
     Sizes are in bytes, bandwidths in bytes per second per node, and times in seconds. `state` is the size of the
     training state; without it, the plan has no checkpoint interval. `hosts` counts all nodes, and `nodes` those of one
-    replica.
+    replica. `network` is the default of both `sync_rate` and `heal_rate`.
     """
 
     hosts: int
@@ -58,7 +62,7 @@ class PlanInputs:
     state: float | None
     gpus: int = 8
     memory: float = 80e9
-    network: float = 25e9
+    network: float | None = None
     save_rate: float = 2e9
     recovery: Recovery = field(default_factory=Recovery)
     policy: Policy = field(default_factory=Policy)
@@ -71,6 +75,8 @@ class PlanInputs:
     fragments: int = 1
     keeper: str = "off"
     copies: int = 1
+    sync_rate: float | None = None
+    heal_rate: float | None = None
 
     def workload(self, nodes: int, sync_steps: int | None) -> Workload:
         mode = self.mode or ("per-step" if sync_steps == 1 else "diloco")
@@ -146,9 +152,10 @@ def plan(inputs: PlanInputs) -> Plan:
     nodes, why_nodes = _nodes(inputs)
     spares, minimum, why_spares = _spares(inputs, nodes)
     replicas = (inputs.hosts - spares) // nodes
-    bandwidth = nodes * inputs.network
+    sync_rate = inputs.sync_rate or inputs.network or inputs.gpus * SYNC_RATE_PER_GPU
+    heal_rate = inputs.heal_rate or inputs.network or min(inputs.gpus * HEAL_RATE_PER_GPU, sync_rate)
     state = inputs.state or 0.0
-    syncing = 2 * WEIGHTS_FRACTION * state / bandwidth if replicas > 1 else 0.0
+    syncing = 2 * WEIGHTS_FRACTION * state / (nodes * sync_rate) if replicas > 1 else 0.0
     syncing += QUORUM_SECONDS * replicas**2 if syncing else 0.0
     sync, why_sync = _sync(inputs, syncing)
     setting = Setting(
@@ -161,7 +168,7 @@ def plan(inputs: PlanInputs) -> Plan:
         step=inputs.step,
         sync_steps=sync,
         syncing=syncing if sync > 1 else 0.0,
-        healing=state / bandwidth,
+        healing=state / (nodes * heal_rate),
         saving=state / (nodes * inputs.save_rate),
         recovery=inputs.recovery,
         policy=inputs.policy,
@@ -177,6 +184,9 @@ def plan(inputs: PlanInputs) -> Plan:
         "synchronise": Choice("every step" if sync == 1 else f"every {sync} steps", why_sync),
         "quorum": _quorum(replicas),
     }
+    if inputs.state is not None and replicas > 1:
+        why_heal = f"at {format_size(heal_rate)}/s per node; `slurm-ft check --hosts` measures --heal-rate"
+        choices["heal"] = Choice(format_duration(setting.healing), why_heal)
     if inputs.state is not None:
         choices["save"] = Choice(f"every {plural(steps, 'step')}", f"or {format_duration(every)}: {why_save}")
     return Plan(inputs, setting, choices, simulate(setting))

@@ -247,3 +247,24 @@ def test_plan_adds_nodes_or_warns_when_memory_is_short(options, warning):
     result, stderr = memory_plan(*options, "--sync-steps=20")
     assert result["nodes_per_replica"] == 2 and not stderr
     assert warning in memory_plan(*options, "--sync-steps=20", "--nodes-per-replica=1")[1]
+
+
+@pytest.mark.parametrize(
+    ("options", "sync", "heal"),
+    [
+        ([], "0.401 s", "24 GB/s"),
+        (["--gpus-per-node=4"], "0.801 s", "12 GB/s"),
+        (["--network=25GB/s"], "2.56 s", "25 GB/s"),
+        (["--network=25GB/s", "--heal-rate=8Gb/s"], "2.56 s", "1 GB/s"),
+        (["--network=25GB/s", "--sync-rate=64GB/s"], "1 s", "25 GB/s"),
+        (["--sync-rate=8GB/s"], "8 s", "8 GB/s"),
+    ],
+)
+def test_syncs_and_heals_have_their_own_rates(options: list[str], sync: str, heal: str) -> None:
+    reasons = memory_plan("--parameters=8B", *options)[0]["reasons"]
+    assert f"a sync takes {sync};" in reasons["synchronise"]
+    assert f"at {heal} per node" in reasons["heal"]
+
+
+def test_heal_uses_the_rate_of_all_nodes_of_a_replica() -> None:
+    assert advice.plan(inputs(seconds=3600.0, nodes=2, heal_rate=1e9)).setting.healing == 40.0

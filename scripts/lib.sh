@@ -107,7 +107,8 @@ make_venv() {
   say "installing into $venv: $(which_torch "${pip[@]}")"
   # pip would compile bytecode on a single core.
   "${pip[@]}" --no-compile --editable "${root}[$1]"
-  "$venv/bin/python" -m compileall -q -j 0 "$venv"/lib/python*/site-packages >/dev/null || true
+  # The packages' own tests are a ninth of the source, and nothing imports them.
+  "$venv/bin/python" -m compileall -q -j 0 -x '/site-packages/.*/tests/' "$venv"/lib/python*/site-packages >/dev/null || true
   echo "$want" >"$stamp"
 }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Protocol
 
+import cloudpickle
 import pytest
 
 from slurm_ft.launch.local.launcher import members
@@ -29,6 +30,14 @@ def make_mesh() -> Iterator[MakeMesh]:
         mesh.stop()
         assert members(f"{mesh.folder}#") == []
         assert not mesh.folder.exists()
+
+
+@pytest.fixture
+def pickled_by_value(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Sends the test's functions like those of a script, so that no worker has to import their module and pytest."""
+    cloudpickle.register_pickle_by_value(request.module)
+    yield
+    cloudpickle.unregister_pickle_by_value(request.module)
 
 
 @pytest.fixture(scope="module")

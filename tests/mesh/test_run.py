@@ -101,6 +101,7 @@ def train(fault=""):
 
 
 @pytest.mark.parametrize(("fault", "cause"), [("kill", "SIGKILL"), ("raise", "exit 1")])
+@pytest.mark.usefixtures("pickled_by_value")
 def test_the_ranks_of_a_replica_fail_and_restart_together(tmp_path, fault, cause):
     with Cluster("local", runs=tmp_path).allocate(4) as allocation:
         mesh = allocation.processes({"gpu": 2}, replicas=2)

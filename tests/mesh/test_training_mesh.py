@@ -71,6 +71,7 @@ def values(future):
     return list(future.get(TIMEOUT).values())
 
 
+@pytest.mark.usefixtures("pickled_by_value")
 def test_a_killed_process_restarts_its_replica_only(start):
     mesh = start(hosts=4, gpus=2, replicas=2)
     failures = []

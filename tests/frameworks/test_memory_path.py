@@ -35,9 +35,8 @@ def results(folder):
     return [lines(folder, f"result-{rank}") for rank in (0, 1)]
 
 
-@pytest.mark.parametrize(
-    ("wrapper", "source"), [("ddp", "jit"), pytest.param("fsdp", "snapshot", marks=pytest.mark.tier("long"))]
-)
+@pytest.mark.tier("long")
+@pytest.mark.parametrize(("wrapper", "source"), [("ddp", "jit"), ("fsdp", "snapshot")])
 def test_restart_reads_no_storage_and_later_jobs_resume_from_it(tmp_path, wrapper, source):
     """A rank is killed, then the whole job after the state has reached storage, and then the run is stopped."""
     faults = "0:2:forward:wait", "1:5:forward:kill", "0:6:forward:wait", "0:9:forward:wait"

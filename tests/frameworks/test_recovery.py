@@ -122,7 +122,8 @@ def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run)
     assert "WithOwnLoop has its own training loop, so a restart uses the last ordinary checkpoint" in output
 
 
-@pytest.mark.parametrize("program", ["trainer", pytest.param("lightning", marks=pytest.mark.tier("long"))])
+@pytest.mark.tier("long")
+@pytest.mark.parametrize("program", ["trainer", "lightning"])
 def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
     """The first recipe fails three times at one step, so it goes back to the checkpoint of step 5."""
     recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}

@@ -32,7 +32,9 @@ def resumes(script, *strikes, seed=1, **hardware):
     return loop.judge.resumes[1:]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize(
+    "seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.tier("long")) for seed in range(15, 30))]
+)
 def test_random_faults(seed):
     play(seed, draw(seed + seed_offset()))
     assert torch.is_grad_enabled(), "the story has left autograd off for later tests"

@@ -81,6 +81,7 @@ TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
 STATE_INTERFACE = "SLURM_FT_STATE_INTERFACE"
 STATE_ADDRESS = "SLURM_FT_STATE_ADDRESS"
+DEFAULT_GLOO = "SLURM_FT_DEFAULT_GLOO"
 MESH = "SLURM_FT_MESH"
 LOST_NODES = "SLURM_FT_LOST_NODES"
 MESH_ID = "SLURM_FT_MESH_ID"
@@ -157,6 +158,7 @@ VARIABLES = (
     Variable(JIT_DIR, "agent", "the run's directory for just-in-time checkpoints; see `--jit-dir`"),
     Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),
     Variable(STATE_ADDRESS, "agent", "the node's address for state transfers, if it has a separate fast network"),
+    Variable(DEFAULT_GLOO, "agent", "the value of GLOO_SOCKET_IFNAME if slurm-ft has set it; heals ignore that value"),
     Variable(KEEPER, "agent", "the socket of the node's keeper for slurm_ft.train.keep, with `--keeper`"),
     Variable(KEEPER_MODE, "agent", "the run's `--keeper`: live, snapshot, both or off; also set for health checks"),
     Variable("RANK", "agent", "the rank within its replica, from 0"),

@@ -215,7 +215,8 @@ class ReportAggregator:
             saved = packet.get("saved")
             self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})
         elif kind == "transfer":
-            fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors", "address")
+            fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors")
+            fields |= _select(packet, "address", "addresses")
             self.send(cast(Transfer, {**fields, **origin}))
         elif kind == "nonfinite":
             self._on_nonfinite(state, packet.get("step"), origin)

@@ -30,7 +30,6 @@ from slurm_ft.launch.staging.mirror import StagedEnvironment
 from slurm_ft.node import topology
 from slurm_ft.node.affinity import gpu_numbers, rank_cpus
 from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility
-from slurm_ft.node.interfaces import GLOO
 from slurm_ft.node.rank_command import HOOK_DIR, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.jit_dir import jit_directory
@@ -297,9 +296,8 @@ class Planner:
         no_proxy_hosts = [*self.hosts, first_host]
         if self.compile_cache:
             environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
-        for name in (env.STATE_ADDRESS, env.GIVEN_UP_STEP):  # those of an outer run
+        for name in (env.STATE_ADDRESS, env.DEFAULT_GLOO, env.GIVEN_UP_STEP):  # those of an outer run
             environ.pop(name, None)
-        if self.network.address:
-            environ = {GLOO: self.network.interface, **environ, env.STATE_ADDRESS: self.network.address}
+        environ |= self.network.variables({**environ, **replica.environment})
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
         return drop_host_variables(environment, replica.environment) if replica.image else environment

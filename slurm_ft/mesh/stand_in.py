@@ -24,7 +24,6 @@ from slurm_ft.errors import EXIT_FAILED
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.link import link
 from slurm_ft.mesh.worker_context import context, meet
-from slurm_ft.node.interfaces import GLOO
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import hooks
 from slurm_ft.train.runtime import automatic, progress
@@ -75,8 +74,7 @@ def imitated_rank(members: range, lighthouse: str, timeout: float) -> Iterator[N
 
 def _variables(identity: RankContext) -> dict[str, str]:
     variables = rank_environment(os.environ, identity, {}, [identity.first_host])
-    if (network := _fast_network()).address:
-        variables = {GLOO: network.interface, **variables, env.STATE_ADDRESS: network.address}
+    variables |= _fast_network().variables(variables)
     # The client confirms each quorum that lacks a replica, which may have a newer state (train/replicas/fencing.py).
     return variables | {env.MAJORITY: str(identity.replicas), env.MESH_RANK: "1"}
 

@@ -7,6 +7,7 @@ import os
 import socket
 import struct
 from collections.abc import Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,18 +18,28 @@ GLOO = "GLOO_SOCKET_IFNAME"
 # from <linux/sockios.h>
 SIOCGIFFLAGS = 0x8913
 SIOCGIFADDR = 0x8915
+SIOCGIFNETMASK = 0x891B
 IFF_RUNNING = 0x40
 FABRICS = ("ib", "hsn")
 FABRIC_SPEED = 100_000.0
 """The prefixes of InfiniBand and Slingshot interfaces, and the speed to assume if their driver reports none."""
+BRIDGES = ("docker", "podman", "virbr", "veth", "br-", "cni", "cali", "lxc", "cilium", "kube-")
+TUNNELS = ("flannel", "tun", "tap", "vxlan", "wg", "tailscale")
+VIRTUAL = BRIDGES + TUNNELS
+"""Prefixes of interfaces whose reported speed means nothing."""
 
 
 class Interface(NamedTuple):
-    """`speed` is in Mbit/s, or 0 if it is unknown."""
+    """`speed` is in Mbit/s, or 0 if it is unknown. `prefix` is the length of the netmask in bits."""
 
     name: str
     address: str
     speed: float
+    prefix: int = 32
+
+    @property
+    def subnet(self) -> IPv4Network:
+        return IPv4Network((self.address, self.prefix), strict=False)
 
 
 def usable_interfaces() -> list[Interface]:
@@ -40,8 +51,21 @@ def usable_interfaces() -> list[Interface]:
         running = flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING
         if running and address and not address.startswith(("127.", "169.254.")):
             speed = max(read_number(Path("/sys/class/net", name, "speed")) or 0.0, 0.0)
-            usable.append(Interface(name, address, speed or FABRIC_SPEED * name.startswith(FABRICS)))
+            prefix = int.from_bytes(_query(name, SIOCGIFNETMASK)[4:8], "big").bit_count()
+            usable.append(Interface(name, address, speed or FABRIC_SPEED * name.startswith(FABRICS), prefix))
     return usable
+
+
+def allowed_interfaces(pattern: str, interfaces: Sequence[Interface], route: str = "") -> list[Interface]:
+    """Returns the interfaces that match a pattern, in its order.
+
+    An exclusion also leaves out bridges and tunnels, except the one with the address `route`.
+    """
+    by_name = {item.name: item for item in interfaces}
+    allowed = [by_name[name] for names in match_names(pattern, list(by_name)).values() for name in names]
+    if pattern.startswith("^"):
+        return [item for item in allowed if item.address == route or not item.name.startswith(VIRTUAL)]
+    return allowed
 
 
 def ipv4_address(name: str) -> str:

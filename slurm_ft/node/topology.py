@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from slurm_ft.node.gpus import read_kernel_file
@@ -29,12 +30,24 @@ def core_of(cpu: int, root: Path = Path("/")) -> int:
 
 def nearest_cards(bus_id: str, index: int, root: Path = Path("/")) -> list[str]:
     """Returns the names of the RDMA cards, nearest to a GPU first. Its `index` spreads GPUs over equally near cards."""
+    cards = sorted(path for kind in CARD_CLASSES for path in (root / "sys/class" / kind).glob("*"))
+    return _nearest_first(cards, bus_id, index, root)
+
+
+def nearest_interfaces(names: Sequence[str], bus_id: str, index: int, root: Path = Path("/")) -> list[str]:
+    """Orders network interfaces as `nearest_cards` does. Without a `bus_id`, all are equally near."""
+    return _nearest_first([root / "sys/class/net" / name for name in names], bus_id, index, root)
+
+
+def _nearest_first(cards: Sequence[Path], bus_id: str, index: int, root: Path) -> list[str]:
     gpu = (root / PCI_DEVICES / bus_id).resolve()
     by_closeness: dict[tuple[int, bool], list[str]] = {}
-    for card in sorted(path for kind in CARD_CLASSES for path in (root / "sys/class" / kind).glob("*")):
-        device = (card / "device").resolve()
+    for card in cards:
+        port = min(card.glob("lower_*"), default=card)  # a VLAN or a bond has no device of its own
+        device = (port / "device").resolve()
         common_bridges = os.path.commonpath([gpu, device]).count("/")
         same_node = read_kernel_file(gpu / "numa_node") == read_kernel_file(device / "numa_node")
-        by_closeness.setdefault((common_bridges, same_node), []).append(card.name)
+        closeness = (common_bridges, same_node) if bus_id else (0, False)
+        by_closeness.setdefault(closeness, []).append(card.name)
     groups = [names for _, names in sorted(by_closeness.items(), reverse=True)]
     return [names[(index + offset) % len(names)] for names in groups for offset in range(len(names))]

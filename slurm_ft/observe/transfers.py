@@ -27,7 +27,7 @@ class Transfer:
         donors: The most replicas that one rank received from.
         ranks: The ranks that have reported.
         transports: `tcp`, `fabric`, or both if the ranks differ.
-        addresses: The addresses of the receiving ranks, which identify the network.
+        addresses: The addresses of the receiving ranks, which identify the network cards.
     """
 
     replica: int
@@ -77,6 +77,8 @@ class Transfers:
         transfer.ranks.add(rank)
         transfer.transports.add(str(data.get("transport") or "?"))
         transfer.addresses.add(str(data.get("address") or "?"))
+        if isinstance(addresses := data.get("addresses"), list):
+            transfer.addresses.update(map(str, addresses))
 
 
 def lines(transfers: Sequence[Transfer]) -> list[str]:
@@ -88,9 +90,10 @@ def lines(transfers: Sequence[Transfer]) -> list[str]:
 
 def _line(transfer: Transfer) -> str:
     rate = "" if transfer.rate is None else f" ({format_bytes(transfer.rate)}/s)"
+    others = f" and {len(transfer.addresses) - 1} more" if len(transfer.addresses) > 1 else ""
     return text.clean(
         f"replica {transfer.replica}, attempt {transfer.attempt}: {format_bytes(transfer.bytes)} in "
-        f"{text.short(transfer.seconds)}{rate} over {transfer.transport} to {min(transfer.addresses)} from "
+        f"{text.short(transfer.seconds)}{rate} over {transfer.transport} to {min(transfer.addresses)}{others} from "
         f"{text.plural(transfer.donors, 'donor')}; peers paused {text.short(transfer.paused)}"
     )
 

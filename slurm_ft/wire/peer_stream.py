@@ -78,7 +78,11 @@ class TransportError(RuntimeError):
 
 
 class PeerGone(TransportError):
-    """The connection closed or stalled. A retry may succeed."""
+    """The connection closed or stalled. A retry may succeed. With `stalled`, it was still open."""
+
+    def __init__(self, *args: object, stalled: bool = False) -> None:
+        super().__init__(*args)
+        self.stalled = stalled
 
 
 class Refused(TransportError):
@@ -116,7 +120,7 @@ class Connection:
         if isinstance(error, BlockingIOError):  # an expired SO_RCVTIMEO or SO_SNDTIMEO gives EAGAIN
             if time.monotonic() >= self.deadline:
                 return TimeoutError("the transfer timed out")
-            return PeerGone(f"the peer was silent for {self.stall:g} s")
+            return PeerGone(f"the peer was silent for {self.stall:g} s", stalled=True)
         return PeerGone(f"the connection broke: {error}")
 
     def send(self, buffers: Sequence[Any]) -> None:
@@ -204,6 +208,7 @@ def client_handshake(connection: Connection, key: bytes) -> None:
     try:
         proof = connection.receive(PROOF)
     except PeerGone as error:
-        raise PeerGone(f"{error} in the handshake: the peer is exiting or has a different secret") from None
+        message = f"{error} in the handshake: the peer is exiting or has a different secret"
+        raise PeerGone(message, stalled=error.stalled) from None
     if not hmac.compare_digest(proof, _proof(key, b"donor", peer_nonce + nonce)):
         raise Refused("the peer does not hold the run's key")

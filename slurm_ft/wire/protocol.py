@@ -135,6 +135,7 @@ class Transfer(_RankReport):
     transport: str | None  # "tcp" or "fabric"
     donors: int | None
     address: str | None  # the rank's own
+    addresses: list[str] | None  # one for each network card that it has used
 
 
 class LauncherStarted(_Report):

@@ -306,6 +306,7 @@ class Transfer(_Packet):
     transport: str
     donors: int
     address: str
+    addresses: list[str]
 
 
 # --- Checkpoints and pauses -------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Selects the network on which a node serves training state: peer transfers, keeper copies and gloo.
+"""Selects the network on which a node serves training state: keeper copies, gloo and a heal's default route.
 
 An interface may have an address that no other node can reach. So unless the user has named it for this purpose, a node
 first connects over it to another node. Each node listens for these probes, and announces its listener as the name of an
@@ -18,12 +18,10 @@ from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.errors import RunFolderError
-from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, match_names, usable_interfaces
+from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, allowed_interfaces, usable_interfaces
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
 
-VIRTUAL = ("docker", "podman", "virbr", "veth", "br-", "cni", "flannel", "cali", "tun", "tap")
-"""Prefixes of container bridges and tunnels, whose reported speed means nothing."""
 PEER_TIMEOUT = 10.0
 PROBE_TIMEOUT = 2.0
 POLL_INTERVAL = 0.1
@@ -38,16 +36,20 @@ class StateNetwork(NamedTuple):
     address: str = ""
     warning: str = ""
 
+    def variables(self, environ: Mapping[str, str]) -> dict[str, str]:
+        """Returns what to add to a rank's environment. The user's choice for gloo stays."""
+        if not self.address:
+            return {}
+        gloo = {} if GLOO in environ else {GLOO: self.interface, env.DEFAULT_GLOO: self.interface}
+        return {**gloo, env.STATE_ADDRESS: self.address}
+
 
 def preferred_interface(environ: Mapping[str, str], interfaces: Sequence[Interface], route: str) -> Interface | None:
     """Returns the fastest interface that the environment allows. `route` is the local address toward the controller."""
     gloo = environ.get(GLOO, "")
     pattern = environ.get(env.STATE_INTERFACE) or (gloo and f"={gloo}") or environ.get(SOCKET) or "^"
     # Among equally fast interfaces, the first in the pattern wins, and then the one that is known to work.
-    by_name = {item.name: item for item in sorted(interfaces, key=lambda item: item.address != route)}
-    allowed = [by_name[name] for names in match_names(pattern, list(by_name)).values() for name in names]
-    if pattern.startswith("^"):
-        allowed = [item for item in allowed if item.address == route or not item.name.startswith(VIRTUAL)]
+    allowed = allowed_interfaces(pattern, sorted(interfaces, key=lambda item: item.address != route), route)
     return max(allowed, key=lambda item: item.speed, default=None)
 
 

@@ -30,5 +30,15 @@ def device() -> torch.device:
     return _chosen or bound or _current()
 
 
+def bus_id(index: int | None = None) -> str:
+    """Returns the PCI address of a GPU, by default of this rank's. It is empty if the rank has not used one."""
+    if not torch.cuda.is_initialized():
+        return ""
+    gpu = torch.cuda.get_device_properties(device() if index is None else index)
+    if not hasattr(gpu, "pci_bus_id"):  # older releases of torch
+        return ""
+    return f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
+
+
 def _current() -> torch.device:
     return torch.device("cuda", torch.cuda.current_device())

@@ -61,7 +61,7 @@ def test_variables_match_the_registry() -> None:
     named = {variable.name for variable in env.VARIABLES if variable.set_by in ("agent", "srun")}
     named.remove(env.MAJORITY)  # Planner.plans adds it
     named -= {env.TASK, env.BASH_ENV, env.PORT_TAKEN}  # and these, if the command may start a launcher
-    named.remove(env.STATE_ADDRESS)  # and this, if the node has a separate fast network
+    named -= {env.STATE_ADDRESS, env.DEFAULT_GLOO}  # and these, if the node has a separate fast network
     named.remove(env.GIVEN_UP_STEP)  # and this, after the controller has given a state up
     extra = {"OMP_NUM_THREADS", "PYTHONUNBUFFERED", "RES_OPTIONS", "RUST_LOG", "THP_MEM_ALLOC_ENABLE", "no_proxy",
              "NO_PROXY", "PATH", "TORCH_NCCL_ENABLE_MONITORING"}  # fmt: skip

@@ -23,6 +23,7 @@ def root(tmp_path):
         write_files(tmp_path, **{siblings: f"{cpu % 112},{cpu % 112 + 112}"})
     for index, bus in enumerate(GPUS):
         links = {f"sys/bus/pci/devices/{bus}": bus, f"sys/class/infiniband/mlx5_{7 - index}/device": f"card{index}"}
+        links[f"sys/class/net/rail{7 - index}/device"] = f"card{index}"
         for link, name in links.items():
             device = tmp_path / f"sys/devices/pci{index // 2}/switch/{name}"
             write_files(device, numa_node=str(index // 4), local_cpulist=("0-55,112-167", "56-111,168-223")[index // 4])
@@ -47,6 +48,15 @@ def test_each_gpu_prefers_its_own_card_then_its_socket(root):
     cards = [topology.nearest_cards(bus, index, root) for index, bus in enumerate(GPUS)]
     assert [names[0] for names in cards] == [f"mlx5_{number}" for number in (6, 7, 4, 5, 2, 3, 0, 1)]
     assert cards[0][:4] == ["mlx5_6", "mlx5_7", "mlx5_4", "mlx5_5"]
+
+
+def test_each_gpu_prefers_the_interface_of_its_card_even_through_a_vlan(root):
+    (root / "sys/class/net/rail7.100").mkdir()
+    (root / "sys/class/net/rail7.100/lower_rail7").symlink_to("../rail7")
+    names = [*(f"rail{number}" for number in range(7)), "rail7.100"]
+    nearest = [topology.nearest_interfaces(names, bus, index, root)[0] for index, bus in enumerate(GPUS)]
+    assert nearest == [names[number] for number in (6, 7, 4, 5, 2, 3, 0, 1)]
+    assert topology.nearest_interfaces(names, "", 2, root) == names[2:] + names[:2]
 
 
 def test_gpu_job_with_too_few_cpus_gets_a_warning():

@@ -25,6 +25,16 @@ def test_report_adds_up_the_ranks_of_each_heal():
     assert any("(8.0 GB/s) over tcp to 10.1.0.2 from 3 donors" in line for line in report.lines(result))
 
 
+def test_report_counts_the_cards_of_a_rank():
+    history = History()
+    agent = ReportAggregator(1, lambda message: history.at(9, Kind(message["type"]), 1, **payload(message)), print)
+    addresses = ["10.1.0.2", "10.2.0.2", "10.3.0.2"]
+    agent.handle_packet(0, {"type": "transfer", "m": time.monotonic(), "address": addresses[0], "addresses": addresses})
+    result = report.compute(Ledger(history.events))
+    assert report.to_json(result)["transfers"][0]["addresses"] == addresses
+    assert any("to 10.1.0.2 and 2 more from" in line for line in report.lines(result))
+
+
 @pytest.mark.parametrize(("paused", "remedy"), [(100.0, "--state-interface"), (1.0, "timeouts")])
 def test_advice_names_a_transfer_that_held_up_the_peers(paused, remedy):
     history = History(4)

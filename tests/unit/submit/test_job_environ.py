@@ -43,6 +43,7 @@ def test_job_submitted_by_a_rank_does_not_inherit_its_identity() -> None:
     )
     rank_environ = rank_environment({"SLURM_JOB_ID": "7"}, context, {})
     rank_environ |= {env.MAJORITY: "2", env.STATE_ADDRESS: "10.0.0.1", env.GIVEN_UP_STEP: "5"}  # the Planner adds these
+    rank_environ |= {env.DEFAULT_GLOO: "hsn0"}
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
     of_wrappers = {env.TASK: "0@s", env.BASH_ENV: "a.sh", env.PORT_TAKEN: "1"}
     assert names <= set(variables_to_drop(rank_environ | of_wrappers)) | {env.STEP}

@@ -184,6 +184,8 @@ class Donor:
                 logger.debug("a peer's connection ended: %s", error)
 
     def _handle_request(self, connection: wire.Connection, request: dict[str, Any]) -> None:
+        if request.get("watch"):  # or `disallow` would wait for a connection that the receiver has replaced
+            wire.watch_link(connection.stream)
         if "query" in request:
             connection.send_message(self.on_query(request["query"]))
             return

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import math
 import os
 import socket
 import time
@@ -16,32 +16,24 @@ from torchft.checkpointing.transport import CheckpointTransport
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.node.interfaces import Interface, usable_interfaces
+from slurm_ft.train.replicas.healing.transport.cards import Peer, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
-from slurm_ft.train.replicas.healing.transport.receiver import Address, Fetch, PartialState, connect
+from slurm_ft.train.replicas.healing.transport.receiver import Fetch, PartialState
+from slurm_ft.train.replicas.healing.transport.routes import Avoided, Lane, Route, routes_over
 from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
-from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.address import url_host
+from slurm_ft.train.runtime import gpu, progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
 from slurm_ft.train.state.codec import flatten
 
 T = TypeVar("T")
-SCHEME = "slurm-ft"
 CONNECTIONS = max(2, min(4, len(os.sched_getaffinity(0))))
 """Two connections were fastest over loopback on 2 cores. A real network needs several streams to reach its
 bandwidth."""
 STALL_SECONDS = 10.0
 QUERY_SECONDS = 3.0
-
-
-def parse_address(metadata: str) -> tuple[str, int]:
-    """Returns the host and port of `slurm-ft://HOST:PORT`. Raises TransportError for anything else."""
-    scheme, _, rest = metadata.partition("://")
-    host, _, port = rest.rpartition(":")
-    if scheme != SCHEME or not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise TransportError(f"the donor uses another transport: {metadata[:80]!r}")
-    return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 @dataclass
@@ -51,7 +43,7 @@ class _Totals:
     bytes: int = 0
     put: int = 0
     seconds: float = 0.0
-    donors: set[Address] = field(default_factory=set)
+    sources: set[tuple[Peer, Route]] = field(default_factory=set)
 
 
 class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
@@ -59,9 +51,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     Args:
         timeout: How long a receiver may wait for this rank to reach the requested step.
-        host: The name or address at which peers reach this node. Defaults to the hostname.
+        host: The name or address at which peers reach this node. Defaults to the hostname. Transfers prefer the
+            fast network cards that both nodes have.
         key: The shared secret. Defaults to a key derived from the run's secret.
-        connections: The number of parallel connections for receiving.
+        connections: The number of parallel connections for receiving. Each donor gets at least one per card.
         stall: Seconds without data after which a connection counts as broken. Defaults to the run's setting.
         into: A function that returns this rank's state. Tensors with matching path, shape and dtype are received in
             place.
@@ -76,6 +69,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         asked_while_torn: Whether a peer has requested this rank's state while it was torn.
         bytes_received: The tensor bytes received in the last transfer.
         bytes_put: The part of `bytes_received` that arrived over libfabric.
+        cards: The names of the network cards that the last transfer has chosen and used.
         local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
         has_local_state: Whether this rank already has those, so that a heal leaves them out.
         trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
@@ -105,7 +99,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self._key = transport_key(os.environ) if key is None else key
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node = host
-        self._host = url_host(host)
+        self._cards = allowed_cards(os.environ, usable_interfaces())
+        self._avoided: Avoided = {}
         if stall is STALL_SECONDS:
             stall = default_timeouts().get("transfer", stall)
         self._connections = connections
@@ -123,12 +118,13 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.asked_while_torn = False
         self.bytes_received = 0
         self.bytes_put = 0
+        self.cards: set[str] = set()
         self._partial: PartialState | None = None
         self._donor = Donor(self._key, timeout.total_seconds(), stall, host)
 
     def metadata(self) -> str:
         """Returns the address that receivers pass to `recv_checkpoint`."""
-        return f"{SCHEME}://{self._host}:{self._donor.port}"
+        return Peer(self._node, self._donor.port, tuple(self._cards)).url()
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
         """Serves a state until `disallow_checkpoint`. Its tensors are read in place and must not change until then.
@@ -191,12 +187,12 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
         began = time.monotonic()
-        addresses = [parse_address(donor) for donor in donors]
+        lanes = self._lanes([Peer.parse(donor) for donor in donors])
         expose = functools.partial(expose_memory, self._backend, self._node)
-        fetch = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
+        fetch = Fetch(lanes, request, began + wait, self.stall, self._partial, expose)
         self._running = fetch
         try:
-            return fetch.run(own, self._connections, self.trusted)
+            return fetch.run(own, self.trusted)
         finally:
             # Only a complete heal clears this: a prefetch leaves a mix of steps, even if it succeeds.
             self.torn |= own is not None and fetch.wrote
@@ -204,22 +200,37 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             self._running = None
             self.bytes_received = fetch.bytes_received
             self.bytes_put = fetch.bytes_put
+            self.cards = {route.card.name for _, route in fetch.sources if route.card}
             self._totals.bytes += fetch.bytes_received
             self._totals.put += fetch.bytes_put
             self._totals.seconds += time.monotonic() - began
-            self._totals.donors |= fetch.sources
+            self._totals.sources |= fetch.sources
+
+    def _lanes(self, donors: Sequence[Peer]) -> list[Lane]:
+        """Returns the same number of lanes for each donor on each of this rank's cards."""
+        rank = int(os.environ.get("LOCAL_RANK") or 0)
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        own, others = divide(self._cards, rank, ranks, gpu.bus_id())
+        orders = [own[first:] + own[:first] + others for first in range(max(len(own), 1))]
+        pairs = [(donor, cards) for cards in orders for donor in donors]
+        return [self._lane(*pair) for pair in pairs * math.ceil(max(self._connections, 1) / len(pairs))]
+
+    def _lane(self, peer: Peer, cards: Sequence[Interface]) -> Lane:
+        return Lane(peer, routes_over(cards, peer), self._key, self._avoided)
 
     def _report(self, paused: float) -> None:
         totals = self._totals
         self._totals = _Totals()
+        addresses = {route.card.address if route.card else self._node for _, route in totals.sources}
         progress.send(
             "transfer",
             bytes=totals.bytes,
             seconds=totals.seconds,
             paused=paused,
             transport="fabric" if totals.put else "tcp",
-            donors=len(totals.donors),
-            address=self._node,
+            donors=len({donor for donor, _ in totals.sources}),
+            address=min(addresses, default=self._node),
+            addresses=sorted(addresses),
         )
 
     @property
@@ -256,11 +267,11 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def query(self, peer: str, request: dict[str, Any]) -> dict[str, Any]:
         """Sends a request to the peer with this `metadata()`, and returns its response."""
-        address = parse_address(peer)
-        deadline = time.monotonic() + self.stall
-        with contextlib.closing(connect(address, self._key, deadline, QUERY_SECONDS)) as connection:
-            connection.send_message({"query": request})
-            return connection.receive_message()
+        lane = self._lane(Peer.parse(peer), self._cards)
+        lane.prefer_default()
+        connection, response = lane.request({"query": request}, time.monotonic() + self.stall, QUERY_SECONDS)
+        connection.close()
+        return response
 
     def shutdown(self, wait: bool = True) -> None:
         """Closes the listening port. Open connections end when their receivers disconnect. `wait` is ignored."""

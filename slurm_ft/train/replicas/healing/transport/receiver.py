@@ -1,13 +1,13 @@
 """Fetches a state from one or more donors over several connections.
 
 Each connection has a thread that takes missing chunks from a shared queue and pipelines its requests. A chunk counts
-once its checksum matches. If a connection breaks, the thread returns its chunks to the queue and reconnects.
+once its checksum matches. If a connection breaks, the thread returns its chunks to the queue and reconnects, over
+another card if its own has failed (routes.py).
 """
 
 from __future__ import annotations
 
 import contextlib
-import socket
 import threading
 import time
 from collections import deque
@@ -17,7 +17,9 @@ from math import inf
 from typing import Any
 
 from slurm_ft.train.replicas.healing.transport import wire
+from slurm_ft.train.replicas.healing.transport.cards import Peer
 from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
+from slurm_ft.train.replicas.healing.transport.routes import Lane, Route
 from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
 from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton, unflatten
@@ -27,7 +29,6 @@ PIPELINE_DEPTH = 16
 MAX_TRIES = 3
 """Consecutive connections without a received chunk after which the donor counts as lost."""
 RETRY_DELAY = 0.1
-Address = tuple[str, int]
 
 
 def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
@@ -35,25 +36,13 @@ def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
     return [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
 
 
-def connect(donor: Address, key: bytes, deadline: float, stall: float) -> wire.Connection:
-    """Returns an authenticated connection. Raises PeerGone, Refused, or TimeoutError at `deadline`."""
-    remaining = deadline - time.monotonic()
-    if remaining <= 0:
-        raise TimeoutError("connecting to the donor timed out")
-    try:
-        stream = socket.create_connection(donor, timeout=min(remaining, stall))
-    except OSError as error:
-        raise PeerGone(f"the donor cannot be reached: {error}") from None
-    connection = wire.Connection(stream, min(deadline, time.monotonic() + wire.HANDSHAKE_SECONDS), stall)
-    try:
-        wire.client_handshake(connection, key)
-    except BaseException as error:
-        connection.close()
-        if isinstance(error, TimeoutError) and time.monotonic() < deadline:
-            raise PeerGone("the handshake with the donor timed out") from None
-        raise
-    connection.deadline = inf
-    return connection
+def _prepare_retry(lane: Lane, error: PeerGone, failures: int) -> None:
+    """Moves a lane to its next route. The last try takes the default one, because all cards may share a fault that a
+    probe does not show, such as a wrong MTU."""
+    lane.suspect(error)
+    if failures == MAX_TRIES - 1:
+        lane.prefer_default()
+    time.sleep(RETRY_DELAY)
 
 
 @dataclass
@@ -69,7 +58,7 @@ class PartialState:
 
 
 class Fetch:
-    """Receives one state, striped over `donors`. The first one describes the state; the others are optional.
+    """Receives one state, striped over `lanes`. The first one's donor describes the state; other donors are optional.
 
     `request` selects the state (see wire.py). The donor must have it by `deadline`; after that, only `stall` seconds
     without data end the transfer.
@@ -80,22 +69,19 @@ class Fetch:
 
     def __init__(
         self,
-        donors: Sequence[Address],
-        key: bytes,
+        lanes: Sequence[Lane],
         request: Mapping[str, Any],
         deadline: float,
         stall: float,
         partial: PartialState | None,
         expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
     ) -> None:
-        self._donors = donors
-        self._key = key
+        self._lanes = lanes
         self._request = request
-        self.sources: set[Address] = set()
-        """The donors that have delivered chunks."""
+        self.sources: set[tuple[Peer, Route]] = set()
+        """The donors that have delivered chunks, each with the routes that they took."""
         self.started = False
         self._ending = False  # the first donor is done, so an optional one is no longer waited for
-        self._depth = PIPELINE_DEPTH
         self._deadline = deadline
         self._stall = stall
         self._expose = expose
@@ -114,25 +100,18 @@ class Fetch:
         self._failure: Exception | None = None
         self._refusal: Refused | None = None
 
-    def _connect(self, donor: Address, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
+    def _connect(self, lane: Lane, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
         """Only the `first` connection gets the skeleton, and waits for the donor to reach the step."""
         deadline = self._deadline if first else inf
-        connection = connect(donor, self._key, deadline, self._stall)
-        try:
-            seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
-            connection.send_message({**self._request, "seconds": seconds, "skeleton": first})
-            connection.stall = seconds + self._stall
-            response = connection.receive_message()
-            connection.stall = self._stall
-        except BaseException:
-            connection.close()
-            raise
+        seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
+        request = {**self._request, "seconds": seconds, "skeleton": first}
+        connection, response = lane.request(request, deadline, self._stall, wait=seconds)
         if not response.get("ok"):
             connection.close()
             raise Refused(str(response.get("why", "the donor refused")))
         return connection, response
 
-    def run(self, own: Any, connections: int, trusted: bool = False) -> Any:
+    def run(self, own: Any, trusted: bool = False) -> Any:
         """Returns the state. Afterward `partial` holds the chunks that have arrived, even after an error."""
         connection, response = self._connect_first()
         self.started = True
@@ -140,29 +119,31 @@ class Fetch:
             stack.callback(connection.close)
             state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
             stack.callback(self._close_exposed)
-            count = min(max(connections, len(self._donors)), max(len(self._missing), 1))
-            self._depth = max(1, min(PIPELINE_DEPTH, len(self._missing) // (2 * count)))
-            donors = [self._donors[number % len(self._donors)] for number in range(1, count)]
-            workers = [threading.Thread(target=self._run_connection, args=(donor,), daemon=True) for donor in donors]
+            self._lanes = self._lanes[: max(len(self._missing), 1)]
+            main, *others = self._lanes
+            workers = [threading.Thread(target=self._run_lane, args=(lane,), daemon=True) for lane in others]
             for worker in workers:
                 worker.start()
-            self._run_connection(self._donors[0], connection)
+            self._run_lane(main, connection)
             self._ending = True
             for worker in workers:
                 worker.join()
-            self._run_connection(self._donors[0])  # chunks that a lost donor has left
+            self._run_lane(main)  # chunks that a lost donor has left
         if len(arrived.chunks) < arrived.data.chunks:
             raise self._failure or self._refusal or PeerGone("lost the connection to the donor")
         return state
 
     def _connect_first(self) -> tuple[wire.Connection, dict[str, Any]]:
-        for attempt in range(MAX_TRIES):
+        lane = self._lanes[0]
+        for failures in range(1, MAX_TRIES + 1):
             try:
-                return self._connect(self._donors[0], first=True)
-            except PeerGone:
-                if attempt == MAX_TRIES - 1:
+                return self._connect(lane, first=True)
+            except PeerGone as error:
+                if failures == MAX_TRIES:
                     raise
-                time.sleep(RETRY_DELAY)
+                if lane.route.card:  # a bad card must not use up the time of the other routes
+                    self._deadline = max(self._deadline, time.monotonic() + wire.HANDSHAKE_SECONDS)
+                _prepare_retry(lane, error, failures)
         raise AssertionError
 
     def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
@@ -181,25 +162,28 @@ class Fetch:
         self._missing = deque(range(self.partial.data.chunks))
         return state, self.partial
 
-    def _run_connection(self, donor: Address, connection: wire.Connection | None = None) -> None:
+    def _run_lane(self, lane: Lane, connection: wire.Connection | None = None) -> None:
         failures = 0
-        optional = donor != self._donors[0]
+        optional = lane.peer != self._lanes[0].peer
         try:
             while self._missing and self._failure is None:
                 try:
                     if connection is None:
-                        connection, _ = self._connect(donor, first=False)
+                        connection, _ = self._connect(lane, first=False)
                     self._offer_fabric(connection)
                     if self._receive_chunks(connection):
                         failures = 0
-                        self.sources.add(donor)
-                except TransportError as error:
+                        self.sources.add((lane.peer, lane.route))
+                except Refused:
+                    if self._ending or not optional:
+                        raise
+                    time.sleep(RETRY_DELAY)  # an optional donor may make its offer later
+                except PeerGone as error:
                     failures += 1
-                    is_lost = failures >= MAX_TRIES or not isinstance(error, PeerGone)
-                    gives_up = self._ending if optional else is_lost  # an optional donor may make its offer later
+                    gives_up = self._ending if optional else failures >= MAX_TRIES
                     if gives_up:
                         raise
-                    time.sleep(RETRY_DELAY)
+                    _prepare_retry(lane, error, failures)
                 finally:
                     if connection is not None:
                         connection.close()
@@ -232,7 +216,7 @@ class Fetch:
         received = 0
         try:
             while self._failure is None:
-                while len(requested) < self._depth and self._missing:
+                while len(requested) < self._depth(received) and self._missing:
                     with contextlib.suppress(IndexError):  # another thread was faster
                         chunk = self._missing.popleft()
                         requested.append(chunk)
@@ -251,6 +235,12 @@ class Fetch:
             raise
         finally:
             self._missing.extendleft(reversed(requested))
+
+    def _depth(self, received: int) -> int:
+        """Returns how many chunks a connection may have requested. A slow one must not hold the last chunks while the
+        others are idle, so the number grows with what it has `received`, and shrinks toward the end."""
+        fair_share = len(self._missing) // (2 * len(self._lanes))
+        return max(1, min(PIPELINE_DEPTH, received + 1, fair_share))
 
     def _take_chunk(self, connection: wire.Connection, data: ChunkedTensors, chunk: int) -> None:
         kind, size, checksum = wire.CHUNK.unpack(connection.receive(wire.CHUNK.size))

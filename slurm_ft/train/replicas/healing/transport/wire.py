@@ -7,7 +7,8 @@
     donor      one CHUNK per GET, in order: SAME, SENT or PUT, size, checksum; after SENT, the bytes
 
 The request may name an "offer" (a state that is served outside the quorum), or ask only for the "shared" part of the
-state. A request {"query": ...} gets one JSON response instead (slurm_ft/train/catch_up).
+state. A request {"query": ...} gets one JSON response instead (catch_up/). With "watch", the donor calls
+`watch_link`, as the receiver has.
 
 To use libfabric (fabric.py), the receiver first sends a GET for the chunk INVITE and {"provider": ..., "address": ...,
 "places": ...}, where `places` lists its memory regions. The donor then writes chunks remotely and responds with PUT.
@@ -18,6 +19,7 @@ Both sides parse only JSON and fixed-size headers. state/codec.py describes how 
 from __future__ import annotations
 
 import os
+import socket
 import struct
 from collections.abc import Mapping
 from pathlib import Path
@@ -63,6 +65,18 @@ SENT = 1
 PUT = 2
 INVITE = (1 << 64) - 1
 NO_CHECKSUM = bytes(16)
+LINK_SECONDS = 3
+
+
+def watch_link(stream: socket.socket) -> None:
+    """Makes a connection fail once the peer's kernel has been silent for LINK_SECONDS.
+
+    This tells a dead card from a busy peer, long before the transfer counts as stalled.
+    """
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * LINK_SECONDS)
 
 
 def digest(buffers: list[memoryview]) -> bytes:

@@ -1,0 +1,99 @@
+"""Decides over which network cards a rank heals, and how it tells its peers about them.
+
+A rank's address is `slurm-ft://HOST:PORT`. On a node with several cards, `?hsn0=10.1.0.5/16&hsn1=...` follows. One
+listener serves them all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Interface
+from typing import NamedTuple
+from urllib.parse import parse_qsl, urlencode
+
+from slurm_ft import env
+from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, allowed_interfaces
+from slurm_ft.node.topology import nearest_interfaces
+from slurm_ft.train.replicas.healing.transport.wire import TransportError
+from slurm_ft.train.runtime.address import own_address, url_host
+
+SCHEME = "slurm-ft"
+ASSUMED_SPEED = 10_000.0
+"""Mbit/s of a card whose driver reports no speed, so that it does not lose to a management port."""
+
+
+class Peer(NamedTuple):
+    """Where a rank listens. `host` is its default address, which needs none of the `cards`."""
+
+    host: str
+    port: int
+    cards: tuple[Interface, ...] = ()
+
+    def url(self) -> str:
+        cards = urlencode({card.name: f"{card.address}/{card.prefix}" for card in self.cards}, safe="/")
+        return f"{SCHEME}://{url_host(self.host)}:{self.port}?{cards}".removesuffix("?")
+
+    @classmethod
+    def parse(cls, url: str) -> Peer:
+        """Reads the result of `url()`. Raises TransportError for anything else."""
+        address, _, query = url.partition("?")
+        scheme, _, rest = address.partition("://")
+        host, _, port = rest.rpartition(":")
+        if scheme != SCHEME or not host or not port.isdecimal() or not 0 < int(port) < 65536:
+            raise TransportError(f"the donor uses another transport: {url[:80]!r}")
+        try:
+            named = {name: IPv4Interface(text) for name, text in parse_qsl(query)}
+        except ValueError as error:
+            raise TransportError(f"the donor's address is malformed: {error}") from None
+        cards = tuple(Interface(name, str(card.ip), 0.0, card.network.prefixlen) for name, card in named.items())
+        return cls(host.removeprefix("[").removesuffix("]"), int(port), cards)
+
+
+def allowed_cards(environ: Mapping[str, str], interfaces: Sequence[Interface]) -> list[Interface]:
+    """Returns the interfaces that heals may use, or none if the default address is the only choice."""
+    chosen = environ.get(env.STATE_INTERFACE, "")
+    if chosen == "none" or len(interfaces) < 2:
+        return []
+    gloo = environ.get(GLOO, "")
+    if not chosen and gloo and gloo != environ.get(env.DEFAULT_GLOO):
+        chosen = f"={gloo}"
+    # With RDMA, the names in this variable select only NCCL's bootstrap network, which is usually the slow one.
+    nccl = environ.get(SOCKET, "")
+    excluded = nccl if nccl.startswith("^") else "^"
+    cards = allowed_interfaces(chosen or excluded, interfaces)
+    with contextlib.suppress(OSError):
+        # Among equals the front-end card comes last, because it also carries the job's other traffic.
+        front_end = socket.gethostbyname(own_address(environ))
+        cards.sort(key=lambda card: card.address == front_end)
+    return cards
+
+
+def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> tuple[list[Interface], list[Interface]]:
+    """Returns the cards for one of a node's `ranks`, and the others in the order in which they replace those.
+
+    The ranks share the cards of the speed that has the highest sum. With eight of them, each of eight ranks gets the
+    one nearest to its GPU, whose PCI address is `gpu`, and a single rank gets all.
+    """
+    by_speed: dict[float, dict[str, Interface]] = {}
+    for card in cards:
+        by_speed.setdefault(card.speed or ASSUMED_SPEED, {})[card.name] = card
+    speeds = sorted(by_speed, key=lambda speed: (speed * len(by_speed[speed]), speed), reverse=True)
+    if not speeds:
+        return [], []
+    share = max(len(by_speed[speeds[0]]) // ranks, 1)
+    ordered = []
+    for speed in speeds:
+        names = nearest_interfaces(list(by_speed[speed]), gpu, rank * share)
+        ordered += [by_speed[speed][name] for name in names]
+    return ordered[:share], ordered[share:]
+
+
+def counterpart(card: Interface, peer: Peer) -> Interface | None:
+    """Returns the peer's card on the same rail. The name decides if all rails share a subnet, or if they are routed."""
+
+    def likeness(other: Interface) -> tuple[bool, bool]:
+        return other.subnet == card.subnet, other.name == card.name
+
+    return max((other for other in peer.cards if any(likeness(other))), key=likeness, default=None)

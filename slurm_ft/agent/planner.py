@@ -296,7 +296,7 @@ class Planner:
         no_proxy_hosts = [*self.hosts, first_host]
         if self.compile_cache:
             environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
-        for name in (env.STATE_ADDRESS, env.DEFAULT_GLOO, env.GIVEN_UP_STEP):  # those of an outer run
+        for name in (env.STATE_ADDRESS, env.GIVEN_UP_STEP):  # those of an outer run
             environ.pop(name, None)
         environ |= self.network.variables({**environ, **replica.environment})
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))

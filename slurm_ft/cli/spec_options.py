@@ -151,8 +151,8 @@ spec_options = common.options(
                  help="How a restarted replica fetches a peer's state: auto, tcp, fabric (libfabric) or "
                       "fabric:PROVIDER.  [default: auto]"),
     click.option("--state-interface", metavar="NAME",
-                 help="Network interface for state transfers, in the syntax of NCCL_SOCKET_IFNAME, or `none` for the "
-                      "route to the head node.  [default: that of gloo or NCCL, else the fastest]"),
+                 help="Network interfaces for state transfers, in the syntax of NCCL_SOCKET_IFNAME, or `none` for the "
+                      "route to the head node.  [default: those of GLOO_SOCKET_IFNAME, else the fastest]"),
     click.option("--compile-cache/--no-compile-cache", default=True, show_default=True,
                  help="Keep the caches of Inductor, Triton and MIOpen across restarts, nodes and jobs."),
     click.option("--image", metavar="IMAGE",

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from slurm_ft.node.gpus import read_kernel_file
 
 PCI_DEVICES = "sys/bus/pci/devices"
+INTERFACES = "sys/class/net"
 CARD_CLASSES = ("cxi", "infiniband")
 
 
@@ -36,15 +37,25 @@ def nearest_cards(bus_id: str, index: int, root: Path = Path("/")) -> list[str]:
 
 def nearest_interfaces(names: Sequence[str], bus_id: str, index: int, root: Path = Path("/")) -> list[str]:
     """Orders network interfaces as `nearest_cards` does. Without a `bus_id`, all are equally near."""
-    return _nearest_first([root / "sys/class/net" / name for name in names], bus_id, index, root)
+    return _nearest_first([root / INTERFACES / name for name in names], bus_id, index, root)
+
+
+def count_ports(names: Iterable[str], root: Path = Path("/")) -> int:
+    """Counts network interfaces, and the VLANs of one port as one."""
+    return len({_port(root / INTERFACES / name).resolve() for name in names})
+
+
+def _port(interface: Path) -> Path:
+    """Returns the physical interface below a VLAN, or the first one of a bond."""
+    lower = min(interface.glob("lower_*"), default=None)
+    return _port(lower) if lower else interface
 
 
 def _nearest_first(cards: Sequence[Path], bus_id: str, index: int, root: Path) -> list[str]:
     gpu = (root / PCI_DEVICES / bus_id).resolve()
     by_closeness: dict[tuple[int, bool], list[str]] = {}
     for card in cards:
-        port = min(card.glob("lower_*"), default=card)  # a VLAN or a bond has no device of its own
-        device = (port / "device").resolve()
+        device = (_port(card) / "device").resolve()
         common_bridges = os.path.commonpath([gpu, device]).count("/")
         same_node = read_kernel_file(gpu / "numa_node") == read_kernel_file(device / "numa_node")
         closeness = (common_bridges, same_node) if bus_id else (0, False)

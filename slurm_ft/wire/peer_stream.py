@@ -78,11 +78,14 @@ class TransportError(RuntimeError):
 
 
 class PeerGone(TransportError):
-    """The connection closed or stalled. A retry may succeed. With `stalled`, it was still open."""
+    """The connection closed or stalled. A retry may succeed.
 
-    def __init__(self, *args: object, stalled: bool = False) -> None:
+    If the kernel has reported it as broken, `waited` is for how many seconds that call had blocked without data.
+    """
+
+    def __init__(self, *args: object, waited: float = 0.0) -> None:
         super().__init__(*args)
-        self.stalled = stalled
+        self.waited = waited
 
 
 class Refused(TransportError):
@@ -104,11 +107,13 @@ class Connection:
         self.stall = stall
         self.active_at = time.monotonic()
         """When data last moved in either direction."""
+        self._called_at = self.active_at
         stream.settimeout(None)
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def _set_timeouts(self) -> None:
-        remaining = self.deadline - time.monotonic()
+        self._called_at = time.monotonic()
+        remaining = self.deadline - self._called_at
         if remaining <= 0:
             raise TimeoutError("no time is left for this transfer")
         seconds, fraction = divmod(max(min(remaining, self.stall), 0.001), 1.0)
@@ -120,8 +125,8 @@ class Connection:
         if isinstance(error, BlockingIOError):  # an expired SO_RCVTIMEO or SO_SNDTIMEO gives EAGAIN
             if time.monotonic() >= self.deadline:
                 return TimeoutError("the transfer timed out")
-            return PeerGone(f"the peer was silent for {self.stall:g} s", stalled=True)
-        return PeerGone(f"the connection broke: {error}")
+            return PeerGone(f"the peer was silent for {self.stall:g} s")
+        return PeerGone(f"the connection broke: {error}", waited=time.monotonic() - self._called_at)
 
     def send(self, buffers: Sequence[Any]) -> None:
         """Sends all buffers (bytes or memoryviews) in order."""
@@ -208,7 +213,6 @@ def client_handshake(connection: Connection, key: bytes) -> None:
     try:
         proof = connection.receive(PROOF)
     except PeerGone as error:
-        message = f"{error} in the handshake: the peer is exiting or has a different secret"
-        raise PeerGone(message, stalled=error.stalled) from None
+        raise PeerGone(f"{error} in the handshake: the peer is exiting or has a different secret") from None
     if not hmac.compare_digest(proof, _proof(key, b"donor", peer_nonce + nonce)):
         raise Refused("the peer does not hold the run's key")

@@ -38,6 +38,7 @@ class Nodes:
         for name in ("GLOO_SOCKET_IFNAME", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
             os.environ.pop(name, None)
         os.environ["NCCL_SOCKET_IFNAME"] = "eth0"
+        wire.HANDSHAKE_SECONDS = NEVER.total_seconds()
         self.donor = self.new_donor()
 
     def transport(self, node, default="eth0", key=KEY):
@@ -148,19 +149,19 @@ def card_fails_during_the_transfer(nodes):
 
 def cards_that_drop_large_packets_are_left(nodes):
     """Their connections and handshakes work, as with a wrong MTU in the switches."""
-    wire.LINK_SECONDS = 1
     for card in FAST:
         limit = ["tbf", "rate", "1gbit", "burst", "600", "limit", "100000"]
         command = ["tc", "qdisc", "add", "dev", nodes.network.link("receiver", card), "root", *limit]
         nodes.machine.submit(subprocess.check_call, command).result()
     assert nodes.heal(nodes.rank(0)) == {"eth0"}
+    assert "using the default route" in nodes.warnings()
 
 
 def busy_donor_keeps_its_card(nodes):
+    """It closes the first connection, as it does when too many arrive at once."""
     handshake = wire.server_handshake
     calls = itertools.count()
-    wire.HANDSHAKE_SECONDS = 3.0
-    wire.server_handshake = lambda *arguments: handshake(*arguments) if next(calls) else time.sleep(3600)
+    wire.server_handshake = lambda connection, key: handshake(connection, key) if next(calls) else connection.close()
     assert nodes.heal(nodes.rank(2)) == {"hsn2"}
 
 

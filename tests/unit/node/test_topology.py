@@ -57,6 +57,7 @@ def test_each_gpu_prefers_the_interface_of_its_card_even_through_a_vlan(root):
     nearest = [topology.nearest_interfaces(names, bus, index, root)[0] for index, bus in enumerate(GPUS)]
     assert nearest == [names[number] for number in (6, 7, 4, 5, 2, 3, 0, 1)]
     assert topology.nearest_interfaces(names, "", 2, root) == names[2:] + names[:2]
+    assert topology.count_ports(["rail6", "rail7", "rail7.100"], root) == 2
 
 
 def test_gpu_job_with_too_few_cpus_gets_a_warning():

@@ -22,6 +22,8 @@ def node(**speeds):
         pytest.param(node(eno1=1e5, a=1e5, b=1e5), ["a", "b"], id="equally fast front end"),
         pytest.param(node(eno1=1e3, a=0), ["a"], id="unknown speed"),
         pytest.param(node(eno1=1e3, docker0=1e4, wg0=0), ["eno1"], id="virtual"),
+        pytest.param(node(**{"br-ex": 1e5, "eno1": 1e3}), ["br-ex"], id="front end on a bridge"),
+        pytest.param(node(ipv6=1e5, eno1=1e3, eno2=1e3)[1:], [""], id="unknown front end"),
         pytest.param(node(eno1=1e3), [""], id="no choice"),
     ],
 )
@@ -44,6 +46,12 @@ def test_ranks_divide_the_fast_cards(interfaces, expected):
 def test_card_is_paired_with_the_one_on_its_rail(far, expected):
     peer = cards.Peer.parse(f"slurm-ft://node2:4000?{far}")
     assert [route.host for route in routes.routes_over([Interface("ib1", "10.1.0.1", 4e5, 16)], peer)] == expected
+
+
+def test_cards_of_one_subnet_with_other_names_are_paired_in_order():
+    peer = cards.Peer.parse("slurm-ft://node2:4000?ibp14=10.1.0.8/16&ibp24=10.1.0.9/16")
+    own = [Interface("ibp22", "10.1.0.2", 4e5, 16), Interface("ibp12", "10.1.0.1", 4e5, 16)]
+    assert [route.host for route in routes.routes_over(own, peer)] == ["10.1.0.9", "10.1.0.8"]
 
 
 @pytest.mark.parametrize("url", ["slurm-ft://node1:80", "slurm-ft://[fd00::1]:80?ib0.8001=10.1.0.1/16&a=10.2.0.1/31"])

@@ -6,7 +6,6 @@ listener serves them all.
 
 from __future__ import annotations
 
-import contextlib
 import socket
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Interface
@@ -14,8 +13,8 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 from slurm_ft import env
-from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, allowed_interfaces
-from slurm_ft.node.topology import nearest_interfaces
+from slurm_ft.node.interfaces import FABRIC_SPEED, GLOO, SOCKET, Interface, allowed_interfaces
+from slurm_ft.node.topology import count_ports, nearest_interfaces
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime.address import own_address, url_host
 
@@ -62,12 +61,21 @@ def allowed_cards(environ: Mapping[str, str], interfaces: Sequence[Interface]) -
     # With RDMA, the names in this variable select only NCCL's bootstrap network, which is usually the slow one.
     nccl = environ.get(SOCKET, "")
     excluded = nccl if nccl.startswith("^") else "^"
-    cards = allowed_interfaces(chosen or excluded, interfaces)
-    with contextlib.suppress(OSError):
-        # Among equals the front-end card comes last, because it also carries the job's other traffic.
-        front_end = socket.gethostbyname(own_address(environ))
-        cards.sort(key=lambda card: card.address == front_end)
-    return cards
+    front_end = _front_end(environ)
+    cards = allowed_interfaces(chosen or excluded, interfaces, front_end)
+    default_speed_is_known = any(interface.address == front_end for interface in interfaces)
+    if not chosen and not default_speed_is_known:  # as with IPv6: an ordinary card may well be slower
+        cards = [card for card in cards if card.speed >= FABRIC_SPEED]
+    # Among equals the front-end card comes last, because it also carries the job's other traffic.
+    return sorted(cards, key=lambda card: card.address == front_end)
+
+
+def _front_end(environ: Mapping[str, str]) -> str:
+    """Returns the IPv4 address by which the job knows this node, or ''."""
+    try:
+        return socket.gethostbyname(own_address(environ))
+    except OSError:
+        return ""
 
 
 def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> tuple[list[Interface], list[Interface]]:
@@ -79,7 +87,7 @@ def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> 
     by_speed: dict[float, dict[str, Interface]] = {}
     for card in cards:
         by_speed.setdefault(card.speed or ASSUMED_SPEED, {})[card.name] = card
-    speeds = sorted(by_speed, key=lambda speed: (speed * len(by_speed[speed]), speed), reverse=True)
+    speeds = sorted(by_speed, key=lambda speed: (speed * count_ports(by_speed[speed]), speed), reverse=True)
     if not speeds:
         return [], []
     share = max(len(by_speed[speeds[0]]) // ranks, 1)
@@ -90,10 +98,11 @@ def divide(cards: Sequence[Interface], rank: int, ranks: int, gpu: str = "") -> 
     return ordered[:share], ordered[share:]
 
 
-def counterpart(card: Interface, peer: Peer) -> Interface | None:
-    """Returns the peer's card on the same rail. The name decides if all rails share a subnet, or if they are routed."""
-
-    def likeness(other: Interface) -> tuple[bool, bool]:
-        return other.subnet == card.subnet, other.name == card.name
-
-    return max((other for other in peer.cards if any(likeness(other))), key=likeness, default=None)
+def counterpart(card: Interface, cards: Sequence[Interface], peer: Peer) -> Interface | None:
+    """Returns the peer's card on the same rail as one of this node's `cards`: by subnet, name, and then position."""
+    in_subnet = sorted(other for other in peer.cards if other.subnet == card.subnet)
+    namesake = next((other for other in in_subnet or peer.cards if other.name == card.name), None)
+    if namesake or not in_subnet:
+        return namesake
+    position = sorted(own for own in cards if own.subnet == card.subnet).index(card)
+    return in_subnet[position % len(in_subnet)]

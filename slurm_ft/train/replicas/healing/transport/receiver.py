@@ -37,9 +37,9 @@ def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
 
 
 def _prepare_retry(lane: Lane, error: PeerGone, failures: int) -> None:
-    """Moves a lane to its next route. The last try takes the default one, because all cards may share a fault that a
-    probe does not show, such as a wrong MTU."""
-    lane.suspect(error)
+    """Chooses the route of a lane's next try. The last takes the default one, because all cards may share a fault that
+    a probe does not show, such as a wrong MTU."""
+    lane.note_failure(error)
     if failures == MAX_TRIES - 1:
         lane.prefer_default()
     time.sleep(RETRY_DELAY)

@@ -44,7 +44,7 @@ Avoided = dict[Route, float]
 
 def routes_over(cards: Sequence[Interface], peer: Peer) -> list[Route]:
     """Returns a route for each of this node's `cards` that the peer has too."""
-    pairs = [(card, counterpart(card, peer)) for card in cards]
+    pairs = [(card, counterpart(card, cards, peer)) for card in cards]
     # An equal address belongs to this node, or to a private network that every node has.
     return [Route(far.address, peer.port, card) for card, far in pairs if far and far.address != card.address]
 
@@ -68,9 +68,12 @@ class Lane:
     def prefer_default(self) -> None:
         self._routes.sort(key=lambda route: route != self._default)
 
-    def suspect(self, error: PeerGone) -> None:
-        """Makes the next connection take another route than the latest, if there is one."""
-        if not error.stalled:  # that is a busy peer: a dead card breaks the connection, or fails the next probe
+    def note_failure(self, error: PeerGone) -> None:
+        """Makes the next connection take another route if `watch_link` has ended the latest.
+
+        Other failures say nothing about the route: either side may have been busy, or an offer may have changed.
+        """
+        if error.waited > wire.LINK_SECONDS / 2:
             self._suspects[self.route] = str(error)
 
     def request(
@@ -90,8 +93,7 @@ class Lane:
         except BaseException:
             connection.close()
             raise
-        if response.get("ok", True):  # a peer that refuses has probably closed the earlier connection itself
-            self._avoid_suspects()
+        self._avoid_suspects()
         return connection, response
 
     def _connect(self, deadline: float, stall: float) -> wire.Connection:
@@ -112,10 +114,11 @@ class Lane:
             wire.client_handshake(connection, self._key)
         except TimeoutError:
             if time.monotonic() < deadline:
-                raise PeerGone("the handshake with the donor timed out", stalled=True) from None
+                raise PeerGone("the handshake with the donor timed out") from None
             raise
         except Refused as error:
             if self.route.card:  # in this card's network, another machine may have the address
+                self._suspects[self.route] = str(error)
                 raise PeerGone(str(error)) from None
             raise
         connection.deadline = math.inf

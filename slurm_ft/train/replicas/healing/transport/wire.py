@@ -71,7 +71,8 @@ LINK_SECONDS = 3
 def watch_link(stream: socket.socket) -> None:
     """Makes a connection fail once the peer's kernel has been silent for LINK_SECONDS.
 
-    This tells a dead card from a busy peer, long before the transfer counts as stalled.
+    This tells a dead card from a busy peer, long before the transfer counts as stalled. It also ends the connection
+    of a receiver that does not read for so long, which then reconnects.
     """
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)

@@ -16,5 +16,5 @@
 # SLURM_FT --spares=0
 
 export SLURM_FT_SITE=${SLURM_FT_SITE:-mi300x-infiniband}
-# export NCCL_SOCKET_IFNAME=... GLOO_SOCKET_IFNAME=... NCCL_IB_HCA=...     # set these for your cluster
+# export NCCL_SOCKET_IFNAME=... NCCL_IB_HCA=...     # set these for your cluster
 exec slurm-ft run -- python train.py "$@"

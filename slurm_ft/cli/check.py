@@ -19,6 +19,7 @@ from slurm_ft.core.spec import CONTAINER_RUNTIMES
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
+from slurm_ft.health.heals.report import HealReport
 from slurm_ft.health.node import NodeRequirements
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.settings import config
@@ -29,6 +30,8 @@ CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""
 COLLECTIVES_TIMEOUT = 30.0
 """Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
+HEAL_TIMEOUT = 60.0
+"""Timeout for the timing of one state transport."""
 TRAINING_ONLY = {"only", "image", "binds", "container_runtime", "environment", "no_zygote"}
 ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json", "hosts"}
 
@@ -74,6 +77,12 @@ ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json
 @click.option(
     "--hosts", is_flag=True, help="Check every node of the current Slurm job and the connections between them."
 )
+@click.option(
+    "--heals/--no-heals",
+    default=None,
+    help="With --hosts: time the state transports between two nodes, and print the fastest setting.  "
+    "[default: if --hosts comes alone, or outside an sbatch script with --network or --all]",
+)
 @click.option("--gpus", type=click.IntRange(0), metavar="N",
               help="Expected number of GPUs per node, and with --training the number to use.  "
                    "[default: from Slurm or the site settings]")  # fmt: skip
@@ -93,10 +102,7 @@ ALSO_FOR_TRAINING = {"training", "python", "gpus", "shared", "seconds", "as_json
               help="Fail a check that takes longer than DURATION. With --training, the default is 5m "
                    "for each training.")  # fmt: skip
 @click.option(
-    "--verbose",
-    "-v",
-    is_flag=True,
-    help="Print what the native libraries detect and, with --hosts, each node's state transport.",
+    "--verbose", "-v", is_flag=True, help="Print what the native libraries detect. With --network --hosts, time heals."
 )
 @common.json_option
 def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) -> None:
@@ -104,7 +110,8 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
 
     Prints nothing and exits with code 0 if the node is healthy. Otherwise prints one `ERROR: ...` line per problem and
     exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan and,
-    outside a job, about Slurm settings that reduce protection. --training prints a report.
+    outside a job, about Slurm settings that reduce protection. --training prints a report, and --hosts the speed of
+    heals.
     """
     _reject_unused_options(options["training"])
     if options["training"]:
@@ -115,7 +122,10 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     python = options["python"] or (software.python_on_path() if options["versions"] else None)
     if python and options["hosts"]:
         raise UsageError("--versions checks this node only", "run it without --hosts, under srun for other nodes")
-    if not areas and not python and not any(options[name] for name in ("native", COLLECTIVES, "slurm")):
+    if options["heals"] and not options["hosts"]:
+        raise UsageError("--heals needs two nodes of a Slurm job", "add --hosts")
+    is_plain = not areas and not python and not any(options[name] for name in ("native", COLLECTIVES, "slurm"))
+    if is_plain:
         common.warn(*software.version_warnings(), *_site_warnings())
         areas = frozenset({"node"})
     if options[COLLECTIVES] and env.HURRY not in os.environ:
@@ -134,10 +144,11 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         for unit, needed in (("GPU", workload.device), ("node", workload.host)) if not as_json else ():
             click.echo(f"memory per {unit}: at least {gigabytes(needed.total)} ({needed.breakdown})")
     if options["hosts"]:
-        faults, transports = _check_all_hosts(requirements, areas, seconds, verbose)
-        value |= {"transport": transports} if transports else {}
-        for host, transport in transports.items() if not as_json else ():
-            click.echo(f"{host} {transport}")
+        heal_seconds = max(seconds, HEAL_TIMEOUT) if _times_heals(options["heals"], is_plain, areas, verbose) else 0.0
+        faults, heals = _check_all_hosts(requirements, areas, seconds, heal_seconds)
+        value |= heals.to_json() if heals else {}
+        for line in heals.lines() if heals and not as_json else ():
+            click.echo(line)
     else:
         faults = _check_this_host(requirements, areas, seconds)
     if python:
@@ -173,6 +184,16 @@ def _reject_unused_options(is_training: bool) -> None:
             raise UsageError(f"{parameter.opts[0]} applies only to the training check", "add --training")
         if is_training and name not in TRAINING_ONLY | ALSO_FOR_TRAINING:
             raise UsageError(f"{parameter.opts[0]} does not apply to --training", "run it as a separate command")
+
+
+def _times_heals(requested: bool | None, is_plain: bool, areas: frozenset[str], verbose: bool) -> bool:
+    """A check that a training waits for stays quick: a run's own, and `--all --hosts` in its sbatch script."""
+    if requested is not None:
+        return requested
+    if os.environ.get(env.RUN) or os.environ.get("SLURM_JOB_NUM_NODES") == "1":
+        return False
+    in_sbatch_script = os.environ.get("ENVIRONMENT") == "BATCH"
+    return is_plain or ("network" in areas and (verbose or not in_sbatch_script))
 
 
 def _site_warnings() -> list[str]:
@@ -232,9 +253,10 @@ def _requirements(
         site = None if "SLURM_JOB_ID" in environ else single.get("gpus_per_node")
         gpus = int(slurm_gpus) if slurm_gpus.isdigit() else site
     scratch = config.expand_path(str(single.get("scratch", "")), environ)
+    interface = {env.STATE_INTERFACE: single["state_interface"]} if single.get("state_interface") else {}
     return NodeRequirements(
         gpus=gpus,
-        environ=settings.variables() | dict(environ),
+        environ=settings.variables() | interface | dict(environ),
         shared=str(Path(shared or environ.get(env.RUN) or single["runs"]).absolute()),
         scratch=scratch,
     )
@@ -248,12 +270,12 @@ def _check_this_host(requirements: NodeRequirements, areas: frozenset[str], seco
 
 
 def _check_all_hosts(
-    requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool
-) -> tuple[list[dict[str, str]], dict[str, str]]:
+    requirements: NodeRequirements, areas: frozenset[str], seconds: float, heal_seconds: float
+) -> tuple[list[dict[str, str]], HealReport | None]:
     from slurm_ft.health.hosts import check_hosts
     from slurm_ft.slurm.hostlist import expand
 
     if "SLURM_JOB_ID" not in os.environ or "SLURM_JOB_NODELIST" not in os.environ:
         raise UsageError("not inside a Slurm job", "use --hosts in an sbatch script or under salloc")
-    faults, transports = check_hosts(expand(os.environ["SLURM_JOB_NODELIST"]), requirements, areas, seconds, transport)
-    return [{"host": host, "fault": fault} for host, fault in faults], transports
+    faults, heals = check_hosts(expand(os.environ["SLURM_JOB_NODELIST"]), requirements, areas, seconds, heal_seconds)
+    return [{"host": host, "fault": fault} for host, fault in faults], heals

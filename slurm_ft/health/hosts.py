@@ -15,7 +15,11 @@ from typing import Any
 
 from slurm_ft import __version__, env
 from slurm_ft.health.checks import COLLECTIVES
+from slurm_ft.health.heals.report import HealReport
+from slurm_ft.health.heals.timing import time_heals
+from slurm_ft.health.isolation import find_faults
 from slurm_ft.health.node import NodeRequirements
+from slurm_ft.health.pairs import PairTester
 from slurm_ft.health.peers import clock_faults
 from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
@@ -40,12 +44,11 @@ Fault = tuple[str, str]
 
 
 def check_hosts(
-    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool = False
-) -> tuple[list[Fault], dict[str, str]]:
-    """Checks the nodes, allowing `seconds` for the checks on each.
+    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float, heal_seconds: float
+) -> tuple[list[Fault], HealReport | None]:
+    """Checks the nodes, allowing `seconds` for the checks on each. Returns the (node, fault) pairs.
 
-    Returns the (node, fault) pairs, and for each node a description of the state transport to the next node. The latter
-    is measured only with `transport` and the `network` area.
+    Unless `heal_seconds` is 0, it also returns the timing of heals, with that limit for each transport.
     """
     allocation = site_allocation(os.environ)
     holds_cores = ensure_all_gpus(allocation, hosts)
@@ -53,20 +56,24 @@ def check_hosts(
         pair_faults: list[Fault] = []
         if COLLECTIVES in areas and len(hosts) > 1:
             pair_faults, hosts = _check_pairs(allocation, hosts, requirements, seconds)
-        faults, transports = _check_each(hosts, requirements, areas, seconds, transport) if hosts else ([], {})
+        faults = _check_each(hosts, requirements, areas, seconds) if hosts else []
+        faults = pair_faults + faults
+        if not heal_seconds:
+            return faults, None
+        faulty = {host for host, _ in faults}
+        healthy = [host for host in hosts if host not in faulty]
+        if len(healthy) < 2:
+            return faults, HealReport(problem="that needs two healthy nodes")
+        return faults, time_heals(allocation, (healthy[0], healthy[1]), requirements.environ, heal_seconds)
     finally:
         if holds_cores:
             release_holder(allocation)
-    return pair_faults + faults, transports
 
 
 def _check_pairs(
     allocation: Allocation, hosts: Sequence[str], requirements: NodeRequirements, seconds: float
 ) -> tuple[list[Fault], list[str]]:
     """Returns the faults, and the nodes that have responded. Any other would keep a common job step from starting."""
-    from slurm_ft.health.isolation import find_faults  # this imports the native library
-    from slurm_ft.health.pairs import PairTester
-
     allocation = replace(allocation, rate_limit=SlurmClient().rate_limit())
     tester = PairTester(allocation, step_environment(requirements.environ, ""), seconds)
     faults = find_faults(hosts, tester.measure)
@@ -74,20 +81,18 @@ def _check_pairs(
 
 
 def _check_each(
-    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool
-) -> tuple[list[Fault], dict[str, str]]:
+    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float
+) -> list[Fault]:
     folder = None
     if areas & NEEDS_FOLDER and requirements.shared:
         # Check in a subprocess first, so that an unresponsive file server cannot hang this process.
         if problems := run_checks({"the run folder": partial(folder_faults, requirements.shared, "run")}, seconds):
-            return [(os.uname().nodename, fault) for fault in problems], {}
+            return [(os.uname().nodename, fault) for fault in problems]
         folder = nearest_existing(Path(requirements.shared)) / f".slurm-ft-check-{secrets.token_hex(8)}"
         try:
             folder.mkdir(mode=0o700)
         except OSError as error:
-            return [
-                (os.uname().nodename, f"the run folder {requirements.shared} cannot be written: {error.strerror}")
-            ], {}
+            return [(os.uname().nodename, f"the run folder {requirements.shared} cannot be written: {error.strerror}")]
     request = {
         "areas": sorted(areas),
         "gpus": requirements.gpus,
@@ -103,7 +108,6 @@ def _check_each(
         "folders": search_folders(os.environ),
         "word": secrets.token_hex(16),  # the secret for peer probes
         "seconds": seconds,
-        "transport": transport,
     }
     try:
         responses, stderr = _run_workers(hosts, request)
@@ -114,9 +118,7 @@ def _check_each(
     if "network" in areas and len(hosts) > 1 and not faults and on_slingshot(requirements.environ):
         vni_problem = vni_fault(site_allocation(os.environ), hosts)
         faults += [(hosts[0], vni_problem)] if vni_problem else []
-    return faults, {
-        str(response["host"]): str(response["transport"]) for response in responses if "transport" in response
-    }
+    return faults
 
 
 def search_folders(environ: Mapping[str, str]) -> dict[str, str]:

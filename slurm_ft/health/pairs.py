@@ -58,12 +58,7 @@ class PairTester:
         medium = "gpu" if allocation.gpus_per_host else "tcp"
         argv = [*own_python(), "-m", "slurm_ft.health.pair_task", medium, f"{2 * self._timeout:g}"]
         minutes = math.ceil(2 * self._timeout / 60)  # ends the job step even if this process dies
-        options = [*allocation.gpus, f"--ntasks={2 * self._tasks}", f"--ntasks-per-node={self._tasks}"]
-        options += ["--distribution=block", "--input=all", f"--time={minutes}", *INDEPENDENT_TASKS]
-        cpus = allocation.cpus_per_host // self._tasks
-        if cpus == 0:
-            options.append("--overcommit")
-        return helper_argv(allocation, "sft-check-pair", pair, argv, *options, cpus=max(cpus, 1))
+        return pair_argv(allocation, "sft-check-pair", pair, argv, minutes)
 
     async def _measure(self, pair: Pair) -> Measurement:
         try:
@@ -80,7 +75,7 @@ class PairTester:
         try:
             measurement = await self._collect(client)
         finally:
-            await _end(client, has_finished=not measurement.error)
+            await end_step(client, has_finished=not measurement.error)
         return measurement
 
     async def _collect(self, client: asyncio.subprocess.Process) -> Measurement:
@@ -103,7 +98,7 @@ class PairTester:
                 )
             if not line:
                 return Measurement(srun_error or "the test ended without a result")
-            message = _parse(line)
+            message = parse_message(line)
             if message:
                 self.responded.add(message["host"])
             if "error" in message:
@@ -122,7 +117,18 @@ class PairTester:
         return Measurement(seconds=tuple(map(max, by_gpu)))
 
 
-def _parse(line: bytes) -> dict[str, Any]:
+def pair_argv(allocation: Allocation, name: str, pair: Pair, argv: Sequence[str], minutes: int) -> list[str]:
+    """Returns the srun command for one task per GPU on both nodes. All tasks receive its standard input."""
+    tasks = allocation.gpus_per_host or 1
+    options = [*allocation.gpus, f"--ntasks={2 * tasks}", f"--ntasks-per-node={tasks}"]
+    options += ["--distribution=block", "--input=all", f"--time={minutes}", *INDEPENDENT_TASKS]
+    cpus = allocation.cpus_per_host // tasks
+    if cpus == 0:
+        options.append("--overcommit")
+    return helper_argv(allocation, name, pair, argv, *options, cpus=max(cpus, 1))
+
+
+def parse_message(line: bytes) -> dict[str, Any]:
     """Returns a task's message, or {} for the output of srun or of a library."""
     with contextlib.suppress(ValueError):
         message = json.loads(line)
@@ -131,7 +137,7 @@ def _parse(line: bytes) -> dict[str, Any]:
     return {}
 
 
-async def _end(client: asyncio.subprocess.Process, has_finished: bool) -> None:
+async def end_step(client: asyncio.subprocess.Process, has_finished: bool) -> None:
     """On SIGTERM, srun kills its tasks. It then waits for them, which takes long if their node is cut off."""
     endings = [client.terminate, client.kill]
     for end in [lambda: None, *endings] if has_finished else endings:

@@ -2,8 +2,7 @@
 
 Each node publishes its address and port in a temporary directory. A node that sees all of these files shares the file
 system. It then connects to the next node in the list, so N nodes make N connections, and compares clocks. The port is
-open for a few seconds and responds only to clients that send the check's secret. On request, the same connection sets
-up a libfabric measurement.
+open for a few seconds and responds only to clients that send the check's secret.
 """
 
 from __future__ import annotations
@@ -17,25 +16,21 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.health import fabric
 from slurm_ft.util.coherence import read_shared, refreshed
 
 VISIBILITY_TIMEOUT = 10.0
 """Seconds for a new file to become visible on other nodes. NFS caches directories for 3 s or more."""
 CONNECT_TIMEOUT = 3.0
-TRANSPORT_TIMEOUT = 10.0
 SKEW_LIMIT = 2.0
 """Maximum clock skew in seconds. Slurm tolerates minutes, but beyond this the logs of several nodes cannot be
 ordered."""
 
 
 class ProbeServer:
-    """Replies to `secret` with the current time. With `transport`, also exposes a buffer for a libfabric test."""
+    """Replies to `secret` with the current time."""
 
-    def __init__(self, address: str, secret: str, transport: bool = False) -> None:
+    def __init__(self, address: str, secret: str) -> None:
         self._secret = secret.encode()
-        self._address = address
-        self._transport = transport
         self._socket = socket.create_server((address, 0))
         self._probed = threading.Event()
         self.port: int = self._socket.getsockname()[1]
@@ -49,9 +44,6 @@ class ProbeServer:
                     connection.settimeout(CONNECT_TIMEOUT)
                     if connection.recv(256) == self._secret:
                         connection.sendall(f"{time.time():.6f}\n".encode())
-                        if self._transport:
-                            connection.settimeout(TRANSPORT_TIMEOUT)
-                            fabric.receive(connection, self._address)
                         self._probed.set()
 
     def wait(self, seconds: float) -> bool:
@@ -59,11 +51,10 @@ class ProbeServer:
         return self._probed.wait(seconds)
 
 
-def probe_peer(address: str, port: int, secret: str, local_address: str = "") -> tuple[float, str]:
+def probe_peer(address: str, port: int, secret: str) -> float:
     """Connects to another node's ProbeServer. Raises OSError on failure.
 
-    Returns how many seconds its clock is ahead, accurate to half the round trip time, and a description of the
-    transport. The transport is measured only if `local_address` is given.
+    Returns how many seconds its clock is ahead, accurate to half the round trip time.
     """
     with socket.create_connection((address, port), CONNECT_TIMEOUT) as connection, connection.makefile() as lines:
         connection.settimeout(CONNECT_TIMEOUT)
@@ -73,9 +64,7 @@ def probe_peer(address: str, port: int, secret: str, local_address: str = "") ->
         ended = time.time()
         if not response:
             raise ConnectionError("the peer closed the connection")
-        connection.settimeout(TRANSPORT_TIMEOUT)
-        transport = fabric.measure(lines.readline(), local_address) if local_address else ""
-    return float(response) - (started + ended) / 2, transport
+    return float(response) - (started + ended) / 2
 
 
 def wait_for_endpoints(

@@ -64,7 +64,7 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
             address = ""
             faults.append(f"this node has no reachable address: {error}")
         try:
-            server = ProbeServer(address, request["word"], request["transport"]) if address else None
+            server = ProbeServer(address, request["word"]) if address else None
             if server is not None:
                 write_json(folder / host, {"address": address, "port": server.port})
         except OSError as error:
@@ -79,11 +79,7 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
         if "network" in request["areas"] and next_host in endpoints:
             endpoint = endpoints[next_host]
             try:
-                local_address = address if request["transport"] else ""
-                response["ahead"], transport = probe_peer(
-                    str(endpoint["address"]), int(str(endpoint["port"])), request["word"], local_address
-                )
-                response |= {"transport": f"to {next_host}: {transport}"} if transport else {}
+                response["ahead"] = probe_peer(str(endpoint["address"]), int(str(endpoint["port"])), request["word"])
             except OSError as error:
                 faults.append(f"cannot reach {next_host} at {endpoint['address']}: {error}")
             # The previous node connects only after its own checks, which may time out, and after it has seen all

@@ -14,6 +14,7 @@ from slurm_ft.agent.containers.diagnosis import OLDEST_PYTHON
 
 IMPORT_ALL = """
 import importlib, importlib.abc, importlib.machinery, pkgutil, sys, types
+import multiprocessing.connection  # before a faked _winapi makes it assume Windows
 
 def decorated(*args):
     return args[0] if args and callable(args[0]) else decorated
@@ -46,7 +47,7 @@ import slurm_ft.train
 for module in pkgutil.walk_packages(slurm_ft.train.__path__, "slurm_ft.train."):
     importlib.import_module(module.name)
 import slurm_ft.agent.zygote.server, slurm_ft.agent.zygote.preloader, slurm_ft.agent.containers.entrypoint
-import slurm_ft.faults.in_rank
+import slurm_ft.faults.in_rank, slurm_ft.health.heals.rank
 """
 
 

@@ -24,7 +24,7 @@ def test_probe_server_requires_the_secret() -> None:
     with pytest.raises(ConnectionError):
         probe_peer("127.0.0.1", server.port, "guess")
     assert not server.wait(0)
-    assert abs(probe_peer("127.0.0.1", server.port, "secret")[0]) < 1.0
+    assert abs(probe_peer("127.0.0.1", server.port, "secret")) < 1.0
     assert server.wait(5)
 
 

@@ -1,0 +1,1 @@
+"""Times the state transports of a heal between two nodes, for `slurm-ft check --hosts`."""

@@ -1,0 +1,130 @@
+"""Times `PeerTransport` with each transport and choice of interfaces. All ranks of a node fetch at once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import subprocess
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.health.heals.report import HealReport, Timing
+from slurm_ft.health.heals.step import Step, StepFailed
+from slurm_ft.health.isolation import Pair
+from slurm_ft.health.pairs import pair_argv
+from slurm_ft.health.software import python_on_path
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.slurm.srun_command import step_environment
+from slurm_ft.node.rank_command import BOOTSTRAP
+from slurm_ft.util import secrets
+from slurm_ft.util.aio import wait_for
+
+START_TIMEOUT = 120.0
+"""Seconds. The first import of torch from a shared file system is slow."""
+STEP_MINUTES = 10
+MIN_BYTES = 4 << 10
+MAX_GROWTH = 16
+ROUND_SECONDS = 1.0
+"""The state grows until its transfer takes about this long, so that a slow link takes no longer than a fast one."""
+ROUNDS = 3
+FIND_PACKAGES = "import importlib.util, sys; sys.exit(not all(map(importlib.util.find_spec, ['torch', 'torchft'])))"
+
+
+def time_heals(allocation: Allocation, pair: Pair, environ: Mapping[str, str], timeout: float) -> HealReport:
+    """Allows `timeout` seconds for each setting. Failures become part of the report."""
+    python = next(filter(_has_torchft, (python_on_path(), sys.executable)), None)
+    if python is None:
+        return HealReport(problem=f"{python_on_path()} lacks torch or torchft (see `slurm-ft docs install`)")
+    program = [python, BOOTSTRAP, "-m", "slurm_ft.health.heals.rank", "cuda" if allocation.gpus_per_host else "cpu"]
+    argv = pair_argv(allocation, "sft-check-heal", pair, program, STEP_MINUTES)
+    step = Step(argv, {**step_environment(environ, ""), "PYTHONSAFEPATH": "1"}, allocation.gpus_per_host or 1)
+    configured = environ.get(env.STATE_TRANSPORT, "")
+    fabric = configured if configured.startswith("fabric:") else "fabric"
+    return asyncio.run(Timer(step, timeout).time_all(fabric))
+
+
+def _has_torchft(python: str) -> bool:
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        return subprocess.run([python, "-c", FIND_PACKAGES], capture_output=True, timeout=START_TIMEOUT).returncode == 0
+    return False
+
+
+class Timer:
+    def __init__(self, step: Step, timeout: float) -> None:
+        self._step = step
+        self._timeout = timeout
+        self._max_bytes = MIN_BYTES
+
+    async def time_all(self, fabric: str) -> HealReport:
+        try:
+            donor, *_, receiver = await self._start()
+            default = Timing("tcp")
+            timings = [default, *(Timing("tcp", name) for name in receiver["interfaces"]), Timing(fabric)]
+            for timing in timings:
+                await self._try(timing, default.cards)
+            await self._step.end(has_finished=True)
+            return HealReport(donor["host"], receiver["host"], self._step.ranks, receiver["device"], timings)
+        except StepFailed as error:
+            return HealReport(problem=str(error))
+        finally:
+            await self._step.end(has_finished=False)
+
+    async def _start(self) -> list[dict[str, Any]]:
+        await self._step.start()
+        try:
+            ranks = await wait_for(self._step.call("describe"), START_TIMEOUT)
+        except TimeoutError:
+            raise StepFailed(f"the ranks did not start within {START_TIMEOUT:g} s") from None
+        self._max_bytes = max(min(rank["limit"] for rank in ranks), MIN_BYTES)
+        return ranks
+
+    async def _try(self, timing: Timing, working_cards: list[str]) -> None:
+        try:
+            if not self._step.is_running:
+                await self._start()
+            timing.rates = await wait_for(self._measure(timing, working_cards), self._timeout)
+        except (StepFailed, TimeoutError) as error:
+            timing.problem = str(error) or f"no result within {self._timeout:g} s"
+            await self._step.end(has_finished=False)  # the next setting gets new ranks
+
+    async def _measure(self, timing: Timing, working_cards: list[str]) -> list[float]:
+        ranks = await self._step.call(
+            "open",
+            transport=timing.transport,
+            interface=timing.interface,
+            key=secrets.token_hex(32),
+            working_cards=working_cards,
+        )
+        timing.provider = ranks[-1]["provider"]
+        donors = [rank["address"] for rank in ranks[: self._step.ranks]]
+        # Opening connections and libfabric is negligible in a real heal, but not with a state this small.
+        setup = min([await self._round(timing, donors, MIN_BYTES) for _ in range(ROUNDS)])
+        target = ROUND_SECONDS + min(4 * setup, 2 * ROUND_SECONDS)  # a long setup also varies more
+        size = min(MAX_GROWTH * MIN_BYTES, self._max_bytes)
+        rates: list[float] = []
+        while len(rates) < ROUNDS:
+            total = await self._round(timing, donors, size)
+            seconds = max(total - setup, total / 4)  # in case this round had a quicker setup
+            if seconds < target / 2 and size < self._max_bytes:
+                size = min(int(size * min(target / seconds, MAX_GROWTH)), self._max_bytes)
+                rates.clear()
+            else:
+                rates.append(size * self._step.ranks / seconds)
+        await self._step.call("close")
+        return rates
+
+    async def _round(self, timing: Timing, donors: list[str], size: int) -> float:
+        """Returns the seconds in which all receivers, which share a clock, have fetched `size` bytes each."""
+        await self._step.call("prepare", size=size, seed=random.getrandbits(48))
+        fetched = await self._step.call("fetch", donors=donors)
+        verified = await self._step.call("verify")
+        receivers = fetched[self._step.ranks :]
+        if timing.transport == "tcp":
+            timing.cards = sorted({card for rank in receivers for card in rank["cards"]})
+        elif any(rank["used_tcp"] for rank in receivers):
+            reasons = (f"{rank['fallback']} (on {rank['host']})" for rank in fetched + verified if rank["fallback"])
+            raise StepFailed(next(reasons, "the transfer has fallen back to TCP"))
+        return float(max(rank["ended"] for rank in receivers) - min(rank["began"] for rank in receivers))

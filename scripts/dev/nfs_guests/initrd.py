@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from nfs_guests.cluster import GUEST_FILES, JOB_MEMORY_MB, KILL_WAIT, NODE_TIMEOUT, ROOT
+import guest_tools
+
+from nfs_guests.cluster import GUEST_FILES, JOB_MEMORY_MB, KILL_WAIT, NODE_TIMEOUT
 
 USER_ID = 1000
 MACHINE_FILES = ("ld.so.cache", "netconfig", "os-release", "protocols", "rpc", "services")
@@ -67,18 +67,12 @@ def build(folder: Path, tree: Path, addresses: Mapping[str, str], hosts: tuple[s
     """Returns the path of the archive."""
     root = folder / "initrd.d"
     _write_configuration(root / "etc", addresses, hosts)
-    _copy_modules(root / "modules", tree)
+    guest_tools.copy_modules(root / "modules", tree, EARLY_MODULES)
     shutil.copytree(GUEST_FILES, root / "guest")
     shutil.copy(GUEST_FILES / "init", root)
-    shutil.copy(tree / "usr/bin/busybox", root)
     (root / "packages").symlink_to(tree / "usr")
-    (root / "shares").write_text("".join(f"{path}\n" for path in _shared_folders()))
-
-    names = "\n".join(str(path.relative_to(root)) for path in sorted(root.rglob("*")))
-    cpio = [str(root / "busybox"), "cpio", "-o", "-H", "newc"]
-    archive = folder / "initrd"
-    archive.write_bytes(subprocess.check_output(cpio, input=names.encode(), cwd=root, stderr=subprocess.DEVNULL))
-    return archive
+    (root / "shares").write_text("".join(f"{path}\n" for path in guest_tools.shared_folders()))
+    return guest_tools.pack_initrd(root, tree)
 
 
 def _write_configuration(etc: Path, addresses: Mapping[str, str], hosts: tuple[str, ...]) -> None:
@@ -103,22 +97,3 @@ def _write_configuration(etc: Path, addresses: Mapping[str, str], hosts: tuple[s
     for name in MACHINE_FILES:
         shutil.copy(Path("/etc", name), etc)
     (etc / "mtab").symlink_to("/proc/mounts")
-
-
-def _copy_modules(folder: Path, tree: Path) -> None:
-    """Copies the modules that a guest needs before it has /usr, numbered in the order in which they load."""
-    (release,) = (tree / "usr/lib/modules").iterdir()
-    modprobe = ["modprobe", "--dirname", str(tree), "--set-version", release.name, "--show-depends", "--all"]
-    listing = subprocess.check_output([*modprobe, *EARLY_MODULES], executable=tree / "usr/bin/kmod", text=True)
-    modules = [line.removeprefix("insmod ").strip() for line in listing.splitlines() if line.startswith("insmod ")]
-    folder.mkdir()
-    for number, module in enumerate(dict.fromkeys(modules)):
-        shutil.copy(module, folder / f"{number:02}.ko")
-
-
-def _shared_folders() -> list[Path]:
-    """Returns the directories outside /usr that the guests need. None of them contains another."""
-    usr = Path("/usr")
-    alternatives = Path("/etc/alternatives")  # Slurm's daemons are links through it
-    wanted = {usr, alternatives, Path(sys.prefix), Path(sys.base_prefix), ROOT}
-    return sorted(path for path in wanted - {usr} if wanted.isdisjoint(path.parents))

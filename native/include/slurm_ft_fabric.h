@@ -30,9 +30,9 @@ typedef struct sft_fabric_segment {
     uint64_t key;
 } sft_fabric_segment;
 
-/* provider: a libfabric provider name, or "" for the preferred inter-node provider. node: the name or address at which
- * peers reach this node, for IP-based providers, optionally followed by network cards in order of preference, each
- * after a space. gpu: whether GPU memory will be registered. */
+/* provider: a libfabric provider name, or "" for cxi, efa, verbs or else any inter-node provider. node: the name or
+ * address at which peers reach this node, for IP-based providers, optionally followed by network cards in order of
+ * preference, each after a space. gpu: whether GPU memory will be registered. */
 SFT_API int sft_fabric_open(const char* provider, const char* node, int gpu, uint64_t* port);
 /* Copies the full provider name, which a peer needs to open the same provider. */
 SFT_API int sft_fabric_provider(uint64_t port, char* text, size_t size);
@@ -48,7 +48,10 @@ SFT_API int sft_fabric_connect(uint64_t port, const uint8_t* address, size_t siz
 /* Blocks until the data is in the peer's memory. After SFT_TIMEOUT, data may still arrive until the port is closed. */
 SFT_API int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_segment* segments, int count,
                              int milliseconds);
-/* No registered memory is accessed after this returns. Writes in other threads fail with SFT_ABORTED. */
+/* No registered memory is accessed after this succeeds. Writes in other threads fail with SFT_ABORTED. After
+ * SFT_TIMEOUT, the handle is invalid and closing continues in the background: never free or reuse that memory. */
+SFT_API int sft_fabric_close_within(uint64_t port, int milliseconds);
+/* The same with a limit of 10 s. */
 SFT_API int sft_fabric_close(uint64_t port);
 
 #ifdef __cplusplus

@@ -7,6 +7,7 @@
 #include <atomic>
 #include <chrono>
 #include <deque>
+#include <future>
 #include <list>
 #include <map>
 #include <sstream>
@@ -76,41 +77,75 @@ InfoPtr query_providers(const std::string& provider, const char* node, bool gpu,
         hints->fabric_attr->prov_name = strdup(provider.c_str());
     fi::Info* found = nullptr;
     int result = api().GetInfo(fi::VERSION, node, nullptr, node != nullptr ? fi::SOURCE : 0, hints.get(), &found);
-    if (result != 0 && result != -ENODATA) check(result, "fi_getinfo", provider.empty() ? "libfabric" : provider);
+    // A node without RDMA at that address is no error, whichever code the provider has for it.
+    if (node == nullptr && result != -ENODATA) check(result, "fi_getinfo", provider.empty() ? "libfabric" : provider);
     return {found, api().FreeInfo};
 }
 
-// Returns the entry of the best provider for the first of `cards` that it serves, or null.
-InfoPtr choose_card(const fi::Info* best, const std::string& cards) {
-    std::istringstream names(cards);
-    for (std::string card; names >> card;) {
-        for (const fi::Info* info = best; info != nullptr; info = info->next) {
-            if (info->domain_attr->name == nullptr || info->addr_format != best->addr_format ||
-                std::string(info->fabric_attr->prov_name) != best->fabric_attr->prov_name)
-                continue;
-            std::string domain = info->domain_attr->name;  // EFA appends "-rdm"
-            if (domain == card || domain == card + "-rdm") return {api().DupInfo(info), api().FreeInfo};
-        }
-    }
-    return {nullptr, api().FreeInfo};
+// The rules for memory that a port can follow. verbs and efa need VIRT_ADDR, cxi needs ENDPOINT, and all need
+// ALLOCATED.
+constexpr int OWN_KEYS = fi::MR_LOCAL | fi::MR_VIRT_ADDR | fi::MR_ALLOCATED | fi::MR_ENDPOINT;
+constexpr int ANY_KEYS = OWN_KEYS | fi::MR_PROV_KEY;
+
+// Lower is better.
+int provider_rank(const std::string& name) {
+    if (name == "cxi" || name == "efa") return 0;  // a verbs card beside these serves the front-end network
+    if (name == "verbs;ofi_rxm") return 1;
+    if (name.find("ofi_rxd") != std::string::npos) return 3;  // imitates writes with datagrams
+    return 2;
 }
 
-InfoPtr choose_provider(const std::string& provider, const std::string& source, bool gpu) {
-    std::string node = source.substr(0, source.find(' ')), cards = source.substr(node.size());
-    constexpr int MODE = fi::MR_LOCAL | fi::MR_VIRT_ADDR | fi::MR_ALLOCATED | fi::MR_ENDPOINT;
-    // Prefer our own random memory keys. Fall back to provider-chosen keys if the provider requires them.
-    for (int mode : {MODE, MODE | fi::MR_PROV_KEY}) {
-        InfoPtr found = query_providers(provider, nullptr, gpu, mode);
-        if (!found) continue;
-        if (InfoPtr nearest = choose_card(found.get(), cards)) return nearest;
-        bool by_ip = found->addr_format >= fi::SOCKADDR && found->addr_format <= fi::SOCKADDR_IN6;
-        if (!by_ip || node.empty()) return found;
-        InfoPtr bound = query_providers(found->fabric_attr->prov_name, node.c_str(), gpu, mode);
-        return bound ? std::move(bound) : std::move(found);
+// Returns the full name of the best provider. It accepts any keys and host memory, or it might not be offered RDMA.
+std::string choose_provider(const std::string& requested) {
+    InfoPtr found = query_providers(requested, nullptr, false, ANY_KEYS);
+    if (!found && requested.empty()) fail(SFT_ABSENT, "libfabric has no provider that can reach other nodes");
+    if (!found)
+        fail(SFT_ABSENT, "libfabric has no provider %s here that can write into a peer's memory", requested.c_str());
+    std::string best = found->fabric_attr->prov_name;
+    for (const fi::Info* info = found.get(); info != nullptr; info = info->next) {
+        if (provider_rank(info->fabric_attr->prov_name) < provider_rank(best)) best = info->fabric_attr->prov_name;
     }
-    if (provider.empty()) fail(SFT_ABSENT, "libfabric has no provider that can reach other nodes");
-    fail(SFT_ABSENT, "libfabric has no provider %s here that can write into a peer's %smemory", provider.c_str(),
-         gpu ? "GPU " : "");
+    return best;
+}
+
+// Returns a provider's entries, one or more per card, that all have the same address format.
+std::vector<InfoPtr> entries_of(const std::string& provider, const char* node, bool gpu, int mr_mode) {
+    InfoPtr found = query_providers(provider, node, gpu, mr_mode);
+    std::map<uint32_t, std::vector<InfoPtr>> by_format;
+    for (const fi::Info* info = found.get(); info != nullptr; info = info->next) {
+        if (provider != info->fabric_attr->prov_name) continue;
+        // With efa-direct, the target of a write must know the writer's address beforehand.
+        if (info->fabric_attr->name != nullptr && std::string(info->fabric_attr->name) == "efa-direct") continue;
+        by_format[info->addr_format].emplace_back(api().DupInfo(info), api().FreeInfo);
+        if (!by_format[info->addr_format].back()) fail(SFT_NO_MEMORY, "out of memory");
+    }
+    if (by_format.empty()) return {};
+    // IPv4 sorts before IPv6, of which even an unused card has a link-local address.
+    return std::move(by_format.begin()->second);
+}
+
+// Returns the provider's entry for the first card in `source` that it serves, or else for the node's address, or else
+// its first.
+InfoPtr choose_entry(const std::string& provider, const std::string& source, bool gpu) {
+    std::string node = source.substr(0, source.find(' '));
+    // Our random keys are harder to guess than a provider's, but verbs and efa do not take them.
+    int mode = query_providers(provider, nullptr, gpu, OWN_KEYS) ? OWN_KEYS : ANY_KEYS;
+    std::vector<InfoPtr> entries = entries_of(provider, nullptr, gpu, mode);
+    if (entries.empty()) fail(SFT_ABSENT, "%s cannot register %s memory here", provider.c_str(), gpu ? "GPU" : "host");
+
+    std::istringstream cards(source.substr(node.size()));
+    for (std::string card; cards >> card;) {
+        for (InfoPtr& entry : entries) {
+            const char* domain = entry->domain_attr->name;  // EFA appends "-rdm"
+            if (domain != nullptr && (domain == card || domain == card + "-rdm")) return std::move(entry);
+        }
+    }
+    bool by_ip = entries[0]->addr_format >= fi::SOCKADDR && entries[0]->addr_format <= fi::SOCKADDR_IN6;
+    if (by_ip && !node.empty()) {
+        std::vector<InfoPtr> bound = entries_of(provider, node.c_str(), gpu, mode);
+        if (!bound.empty()) return std::move(bound[0]);
+    }
+    return std::move(entries[0]);
 }
 
 uint64_t random_key(size_t bytes) {
@@ -150,7 +185,8 @@ class SignalGuard {
 
 class Port {
   public:
-    Port(const std::string& provider, const std::string& node, bool gpu) : info_(choose_provider(provider, node, gpu)) {
+    Port(const std::string& provider, const std::string& node, bool gpu)
+        : info_(choose_entry(choose_provider(provider), node, gpu)) {
         try {
             open();
         } catch (...) {
@@ -209,12 +245,17 @@ class Port {
 
     void close() {
         closing_ = true;
+        // Waits for the call in progress. Later ones fail, and must get the lock for that even if the provider hangs.
+        mutex_.lock();
+        mutex_.unlock();
         if (progress_thread_.joinable()) progress_thread_.join();
-        std::lock_guard<std::mutex> lock(mutex_);
-        for (fi::Region* region : regions_) region->fid.ops->close(&region->fid);
-        regions_.clear();
-        close_object(endpoint_), close_object(peers_), close_object(queue_), close_object(domain_),
-            close_object(fabric_);
+        // The regions go first. That revokes their keys even if the endpoint hangs, and cxi requires this order.
+        for (fi::Region*& region : regions_) close_object(region);
+        close_object(endpoint_);
+        close_object(peers_);
+        close_object(queue_);
+        close_object(domain_);
+        close_object(fabric_);
     }
 
   private:
@@ -468,9 +509,19 @@ int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_segment* seg
     });
 }
 
-int sft_fabric_close(uint64_t port) {
+int sft_fabric_close(uint64_t port) { return sft_fabric_close_within(port, 10000); }
+
+int sft_fabric_close_within(uint64_t port, int milliseconds) {
     return guarded([&] {
-        ports().take(port)->close();
+        require_milliseconds(milliseconds);
+        auto object = ports().take(port);
+        // A provider may wait forever for a dead peer, and cannot be interrupted.
+        std::packaged_task<void()> closing([object] { object->close(); });
+        std::future<void> closed = closing.get_future();
+        std::thread(std::move(closing)).detach();
+        if (closed.wait_for(std::chrono::milliseconds(milliseconds)) == std::future_status::timeout)
+            fail(SFT_TIMEOUT, "%s: the port did not close within %d ms", object->provider().c_str(), milliseconds);
+        closed.get();
         return SFT_OK;
     });
 }

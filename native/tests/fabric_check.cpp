@@ -30,6 +30,7 @@ SAMES(EndpointAttributes, fi_ep_attr, max_msg_size);
 SAMES(DomainAttributes, fi_domain_attr, threading);
 SAMES(DomainAttributes, fi_domain_attr, mr_mode);
 SAMES(DomainAttributes, fi_domain_attr, mr_key_size);
+SAMES(FabricAttributes, fi_fabric_attr, name);
 SAMES(FabricAttributes, fi_fabric_attr, prov_name);
 SAMES(DomainAttributes, fi_domain_attr, name);
 SAMES(Info, fi_info, next);

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft.native.errors import Status, Unavailable
+from slurm_ft.native.errors import Status, TimedOut, Unavailable
 from slurm_ft.native.library import Library, path_of
 from slurm_ft.util.installation import native_build_hint
 
@@ -32,6 +32,17 @@ if TYPE_CHECKING:
     from typing import Self  # needs Python 3.11, and some container images have an older one
 
 KINDS = {"cpu": 0, "cuda": 1, "rocm": 2}
+RDMA_PROVIDERS = ("cxi", "efa", "verbs;ofi_rxm")
+CLOSE_SECONDS = 10.0
+VERBS_CARDS = Path("/sys/class/infiniband")
+VERBS_DEFAULTS = {
+    # The cache lets peers read and write all registered memory, whatever access was asked for, and keeps keys valid.
+    "FI_MR_CACHE_MAX_COUNT": "0",
+    # ofi_rxm asks for 256 queue entries for each of 1,024 peers by default. Soft-RoCE has 32,767, and a port few peers.
+    "FI_UNIVERSE_SIZE": "64",
+}
+
+_never_freed: list[object] = []
 
 _int = ctypes.c_int
 _u64 = ctypes.c_uint64
@@ -61,7 +72,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "sft_fabric_lend": (_u64, _u64, _u64, _int, _int),
     "sft_fabric_connect": (_u64, _text, _size, _pu64),
     "sft_fabric_write": (_u64, _u64, ctypes.POINTER(WriteSegment), _int, _int),
-    "sft_fabric_close": (_u64,),
+    "sft_fabric_close_within": (_u64, _int),
 }
 
 
@@ -72,6 +83,10 @@ def _library(path: Path) -> Library:
     # Without this variable, a dependency of libfabric installs a SIGTERM handler that exits. The original handlers are
     # restored after libfabric is loaded, but a signal could arrive before that.
     os.environ.setdefault("IPATH_NO_BACKTRACE", "1")
+    # Not on EFA or Slingshot, where NCCL's plugin uses the same libfabric and would get these settings too.
+    if any((card / "device/driver").resolve().name != "efa" for card in VERBS_CARDS.glob("*")):
+        for name, value in VERBS_DEFAULTS.items():
+            os.environ.setdefault(name, value)
     return Library(path, SIGNATURES)
 
 
@@ -79,10 +94,13 @@ class Port:
     """A libfabric endpoint and its registered memory.
 
     Args:
-        provider: The libfabric provider name. Default: libfabric's preferred inter-node provider.
+        provider: The libfabric provider name. Default: one of `RDMA_PROVIDERS`, or else any inter-node provider.
         node: The name or address at which peers reach this node. Used by IP-based providers.
         gpu: Whether GPU memory will be registered.
         cards: Network cards such as `mlx5_2` or `cxi1`. The port uses the first that the provider serves, if any.
+
+    Attributes:
+        owners: Add the objects that own registered memory. They stay alive until the port has really closed.
     """
 
     def __init__(self, provider: str = "", node: str = "", gpu: bool = False, cards: Sequence[str] = ()) -> None:
@@ -92,7 +110,8 @@ class Port:
             "sft_fabric_open", provider.encode(), " ".join([node, *cards]).encode(), gpu, ctypes.byref(handle)
         )
         self._handle = handle.value
-        self._finalizer = weakref.finalize(self, _close, self._library, self._handle, os.getpid())
+        self.owners: list[object] = []
+        self._finalizer = weakref.finalize(self, _close, self._library, self._handle, os.getpid(), self.owners)
         self._finalizer.atexit = False
         text = ctypes.create_string_buffer(256)
         self._library.call("sft_fabric_provider", self._handle, text, len(text))
@@ -133,10 +152,19 @@ class Port:
         self._library.call("sft_fabric_write", self._handle, peer, array, len(array), int(seconds * 1000))
 
     def close(self) -> None:
-        """Cancels all transfers. No registered memory is accessed afterward."""
+        """Cancels all transfers. No registered memory is accessed afterward.
+
+        Raises TimedOut after `CLOSE_SECONDS` if the provider hangs. It may then still access the memory.
+        """
         self._finalizer()
 
 
-def _close(library: Library, handle: int, owner: int) -> None:
-    if os.getpid() == owner:  # a forked child does not have the port's threads
-        library.call("sft_fabric_close", handle)
+def _close(library: Library, handle: int, pid: int, owners: list[object]) -> None:
+    if os.getpid() != pid:  # a forked child does not have the port's threads
+        return
+    try:
+        library.call("sft_fabric_close_within", handle, int(CLOSE_SECONDS * 1000))
+    except TimedOut:
+        _never_freed.extend(owners)
+        raise
+    owners.clear()

@@ -1,10 +1,13 @@
 """libfabric scenarios. They run in subprocesses, because libfabric loads every driver on the machine."""
 
 import ctypes
+import os
 import sys
+import weakref
 from collections.abc import Callable
+from pathlib import Path
 
-from slurm_ft.native import InvalidUse, NativeError, PeerLost, Unavailable
+from slurm_ft.native import InvalidUse, NativeError, PeerLost, TimedOut, Unavailable, fabric
 from slurm_ft.native.fabric import Port, WriteSegment
 
 SIZE = 3 << 20
@@ -81,6 +84,36 @@ def prefers_a_card(provider):
     for cards, chosen in ((["mlx5_9"], False), (["mlx5_9", "lo"], True)):
         with Port(provider, "127.0.0.2", cards=cards) as port:
             assert (bytes([127, 0, 0, 2]) not in port.address) == chosen, port.address
+
+
+def describes_its_choice(source: str) -> None:
+    node, *cards = source.split()
+    with Port(node=node, cards=cards) as port:
+        print(port.address.decode())
+
+
+def cannot_register_gpu_memory(provider: str) -> None:
+    assert_raises(Unavailable, lambda: Port(provider, gpu=True))
+
+
+def closes(seconds: str) -> None:
+    fabric.CLOSE_SECONDS = float(seconds)
+    target = memory(1)
+    reference = weakref.ref(target)
+    try:
+        with Port() as port:
+            port.owners.append(target)
+            port.expose(ctypes.addressof(target), SIZE)
+    except TimedOut:
+        print("abandoned")
+    del port, target
+    print("freed" if reference() is None else "kept")
+
+
+def shows_the_cache_size(cards: str) -> None:
+    fabric.VERBS_CARDS = Path(cards)
+    with Port():
+        print(os.environ.get("FI_MR_CACHE_MAX_COUNT", "unset"))
 
 
 def assert_raises(kind: type[NativeError], call: Callable[[], object]) -> None:

@@ -57,3 +57,41 @@ def test_abi_declarations_match_libfabric_headers() -> None:
 @needs_libfabric
 def test_port_uses_the_first_preferred_card_that_exists():
     run("prefers_a_card", "tcp")
+
+
+def run_on_fake(program: str, argument: str, fabrics: str = "tcp verbs", **environ: str) -> str:
+    return run(program, argument, LD_LIBRARY_PATH=str(toolchain.fake_fabric().parent), FAKE_FABRICS=fabrics, **environ)
+
+
+@pytest.mark.parametrize(
+    ("fabrics", "source", "choice"),
+    [
+        ("datagrams tcp verbs", "front", "verbs mlx5_0 provider"),
+        ("tcp verbs", "fast1", "verbs mlx5_1 provider"),
+        ("tcp verbs", "fast0 mlx5_7 mlx5_1", "verbs mlx5_1 provider"),
+        ("tcp efa-direct efa", "front efa_0", "efa efa_0-rdm provider"),
+        ("tcp verbs cxi", "front", "cxi cxi0 own"),
+        ("datagrams tcp", "front", "tcp eno1 own"),
+    ],
+)
+def test_port_chooses_the_provider_and_then_the_card_and_keys(fabrics: str, source: str, choice: str) -> None:
+    assert run_on_fake("describes_its_choice", source, fabrics) == choice
+
+
+def test_gpu_memory_does_not_lead_to_a_software_provider() -> None:
+    assert "verbs;ofi_rxm cannot register GPU memory" in run_on_fake("cannot_register_gpu_memory", "")
+
+
+def test_close_frees_the_memory() -> None:
+    assert run_on_fake("closes", "600").splitlines() == ["key revoked", "freed"]
+
+
+def test_hung_close_revokes_the_keys_and_keeps_the_memory() -> None:
+    assert set(run_on_fake("closes", "1", FAKE_CLOSE_HANGS="1").splitlines()) == {"key revoked", "abandoned", "kept"}
+
+
+@pytest.mark.parametrize(("driver", "size"), [("mlx5_core", "0"), ("efa", "unset")])
+def test_registration_cache_is_off_only_with_verbs(tmp_path: Path, driver: str, size: str) -> None:
+    (tmp_path / "card/device").mkdir(parents=True)
+    (tmp_path / "card/device/driver").symlink_to(driver)
+    assert run_on_fake("shows_the_cache_size", str(tmp_path)) == size

@@ -155,6 +155,13 @@ def fakes(platform: str, old: bool = False) -> Path:
     return directory
 
 
+@functools.cache
+def fake_fabric() -> Path:
+    """Builds the fake libfabric. Load it, or put its directory on LD_LIBRARY_PATH."""
+    flags = [*options("fabric"), "-Werror", "-fvisibility=default", "-shared"]
+    return make(folder() / "fake-fabric" / "libfabric.so.1", [*flags, str(NATIVE / "fake/fake_fabric.cpp")])
+
+
 def fake_environ(platform: str, **settings: object) -> dict[str, str]:
     """Returns the environment variables that give `platform` fake devices."""
     environ = {"SLURM_FT_NATIVE_LIB": str(library(platform).parent), "LD_LIBRARY_PATH": str(fakes(platform))}

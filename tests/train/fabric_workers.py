@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import signal
 import socket
 import threading
 import time
+from types import SimpleNamespace
 from typing import Any
-from unittest import mock
+from unittest import TestCase, mock
 
+import torch
 from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, same, simulate_gpu
 
 from slurm_ft.native import Unavailable
 from slurm_ft.train.replicas.healing.transport import PeerGone, TransportError, fabric
+from slurm_ft.train.state import chunks as state_chunks
+from slurm_ft.train.state.chunks import ChunkedTensors
 
 BACKEND = "fabric:tcp"
 
@@ -146,3 +151,66 @@ def disallow_waits_for_the_transfer() -> None:
     trainer.start()
     assert same(receiver.recv_checkpoint(0, donor.metadata(), 3, LONG), big_state(3))
     trainer.join()
+
+
+def gpu_memory_is_staged() -> None:
+    """At either end or both, with chunks that mix host and GPU tensors, and with all slots in use."""
+
+    def chunked(tensors: list[torch.Tensor], staged: bool) -> ChunkedTensors:
+        with mock.patch.object(state_chunks, "on_gpu", lambda tensor: staged and tensor.numel() > 100):
+            return ChunkedTensors(tensors, 1000)
+
+    depth = 3
+    for at_donor, at_receiver in ((True, True), (True, False), (False, True)):
+        sent = [torch.randn(size) for size in (1100, 77, 1000)]
+        received = [torch.zeros_like(tensor) for tensor in sent]
+        exposed = fabric.ExposedMemory("tcp", "127.0.0.1", chunked(received, at_receiver))
+        sender = fabric.Sender(exposed.provider, "127.0.0.1", chunked(sent, at_donor))
+        target = sender.connect(exposed.invitation(depth))
+        assert (None in target.places) == at_receiver
+        assert (target.stage is not None) == at_donor
+        for batch in ((0, 3, 6), (8, 4, 1), (2, 5, 7)):
+            for chunk in batch:
+                target.put(chunk, LONG.seconds)
+            for chunk in batch:
+                exposed.collect(chunk)
+        assert same(received, sent)
+
+
+def host_state_uses_the_card_of_the_ranks_gpu() -> None:
+    cuda = mock.patch.multiple(
+        torch.cuda,
+        is_initialized=lambda: True,
+        device_count=lambda: 8,
+        memory_allocated=lambda index: 100 if index == 5 else 0,
+        get_device_properties=lambda index: SimpleNamespace(pci_domain_id=0, pci_bus_id=index, pci_device_id=0),
+    )
+    data = ChunkedTensors([torch.ones(9)])
+    cards = mock.patch.object(fabric, "nearest_cards", lambda bus_id, _: [f"near {bus_id}"])
+    with cuda, cards, mock.patch.object(fabric, "Port") as port:
+        fabric.Sender("verbs", "front", data)
+    port.assert_called_once_with("verbs", "front", False, ["near 0000:05:00.0"])
+
+
+def software_provider_is_reported(fake: str) -> None:
+    ctypes.CDLL(fake)
+    with TestCase().assertLogs(fabric.logger) as logs:
+        for fabrics, backend in (("tcp verbs", "fabric"), ("tcp", "fabric:tcp"), ("tcp", "fabric")):
+            os.environ["FAKE_FABRICS"] = fabrics
+            fabric.expose_memory(backend, "front", ChunkedTensors([torch.ones(9)]))
+    (warning,) = logs.output
+    assert "falling back to tcp;ofi_rxm" in warning
+
+
+def hung_close_stops_only_the_receiver(fake: str) -> None:
+    ctypes.CDLL(fake)
+    os.environ.update(FAKE_FABRICS="verbs", FAKE_CLOSE_HANGS="1")
+    data = ChunkedTensors([torch.ones(9)])
+    with mock.patch("slurm_ft.native.fabric.CLOSE_SECONDS", 0):
+        fabric.Sender("verbs", "front", data).close()
+        exposed = fabric.expose_memory("fabric", "front", data)
+        assert exposed is not None
+        with expect(TransportError, "a late write"):
+            exposed.close()
+    with expect(TransportError, "a late write"):
+        fabric.expose_memory("fabric", "front", data)

@@ -44,16 +44,18 @@ BY_FABRIC = [
     "donor_survives_a_killed_receiver",
     "unavailable_fabric_falls_back_to_tcp",
     "unregistered_gpu_memory_falls_back_to_tcp",
+    "gpu_memory_is_staged",
+    "host_state_uses_the_card_of_the_ranks_gpu",
     "state_modified_in_transit_is_rejected",
     "disallow_waits_for_the_transfer",
 ]
 
 
-def _by_fabric(name: str, libraries: str) -> None:
+def _by_fabric(name: str, libraries: str, *arguments: str) -> None:
     import fabric_workers
 
     os.environ["SLURM_FT_NATIVE_LIB"] = libraries
-    getattr(fabric_workers, name)()
+    getattr(fabric_workers, name)(*arguments)
 
 
 def _scenario(name: str, *arguments: object) -> None:
@@ -88,3 +90,8 @@ def test_transport_in_a_run(in_fork, scenario, tmp_path):
 @pytest.mark.parametrize("scenario", BY_FABRIC)
 def test_transport_over_libfabric(in_fork, scenario):
     in_fork(_by_fabric, scenario, str(toolchain.library("fabric").parent))
+
+
+@pytest.mark.parametrize("scenario", ["software_provider_is_reported", "hung_close_stops_only_the_receiver"])
+def test_transport_over_fake_libfabric(in_fork, scenario):
+    in_fork(_by_fabric, scenario, str(toolchain.library("fabric").parent), str(toolchain.fake_fabric()))

@@ -16,6 +16,7 @@ from trainings.ways import start_lighthouse
 from slurm_ft.errors import LaunchError
 from slurm_ft.observe import report
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster_config import find_programs
 from tests.waiting import wait_until
 
@@ -112,6 +113,26 @@ def test_transport_measures_every_method(tmp_path):
     times = json.loads(figures.read_text())["seconds"]
     assert len(times) >= 5 and all(len(seconds) == 1 for seconds in times.values())
     assert all(method in out for method in times)
+
+
+@pytest.mark.tier("long")
+@needs_torchft
+def test_heal_measures_each_transport_on_its_own_links(tmp_path: Path) -> None:
+    try:
+        find_programs()
+    except LaunchError as error:
+        pytest.skip(f"{error.message} ({error.hint})")
+    if why := devcluster_network.unavailable_reason():
+        pytest.skip(why)
+    figures = tmp_path / "out.json"
+    out, _ = run("heal", "--quick", "--json", str(figures))
+    results = {result["case"]["transport"]: result for result in json.loads(figures.read_text())["results"]}
+    assert set(results) == {"peer", "http", "pg"} and "torchft PGTransport" in out
+    for transport, result in results.items():
+        slow = result["received"].pop("eth0")
+        fast = sum(result["received"].values())
+        assert (slow if transport == "http" else fast) > 40e6
+        assert 0 < result["transfer"] < result["restart_to_commit"]
 
 
 @pytest.mark.tier("long")

@@ -163,6 +163,8 @@ def _verify(case: Case, records: Sequence[Record], received: dict[str, int]) -> 
             raise DidNotWork(f"rank {rank} has not ended with the same state in both replicas: {ends}")
         if not _select(records, method="recv_checkpoint", rank=rank, restarted=True):
             raise DidNotWork(f"rank {rank} has not healed through {TRANSPORTS[case.transport]}")
+    if _select(records, what="receive", replica=DONOR):
+        raise DidNotWork("the donor has healed too, which distorts its peak memory")
     if sum(received.values()) < case.megabytes * 10**6:
         raise DidNotWork(f"less than the whole state has crossed the links: {received}")
 
@@ -215,13 +217,14 @@ def _row(case: Case, results: Sequence[Result]) -> list[str]:
     def megabytes_on(link: str) -> str:
         return f"{statistics.median(result.received[link] for result in results) / 1e6:.0f}"
 
+    delay = max(median("delay"), 0.0)  # noise in the step time can make it negative
     rate = 8 * case.megabytes / median("transfer")
     return [
         str(case.megabytes),
         TRANSPORTS[case.transport],
         f"{median('restart_to_commit'):.1f}",
-        f"{median('delay'):.1f}",
-        f"{median('delay') / median('step'):.1f}",
+        f"{delay:.1f}",
+        f"{delay / median('step'):.1f}",
         f"{median('transfer'):.2f}",
         f"{rate / (len(FAST_LINKS) * case.fast_rate):.0%}",
         megabytes_on(SLOW_LINK),

@@ -142,6 +142,8 @@ def main() -> None:
     record("allocated")
     manager = make_manager(state)
     record("ready")
+    while LOG.read_text().count('"ready"') < 2 * RANKS:  # or the later replica would begin with a heal
+        time.sleep(0.05)
     train(manager, state)
     checksum = xxhash.xxh3_128()
     for tensor in state.values():

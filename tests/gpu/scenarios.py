@@ -156,7 +156,7 @@ def gpu_follows_the_model(kind):
 
 def transfer_survives_a_killed_donor(backend):
     """The state includes a pinned tensor whose copy is pending. No libfabric provider here supports GPU memory, so
-    `fabric` must fall back to TCP."""
+    `fabric` must stage it."""
     weights = torch.randn(1 << 18)
     addresses = FORK.SimpleQueue()
     options = {"host": "127.0.0.1", "key": bytes(32), "chunk_bytes": 1 << 14, "backend": backend}
@@ -182,6 +182,7 @@ def transfer_survives_a_killed_donor(backend):
         receiver.recv_checkpoint(0, first, 1, LONG)
     receiver.recv_checkpoint(0, second, 1, LONG)
     assert torch.equal(own["device"].cpu(), weights) and torch.equal(own["host"], weights)
+    assert receiver.bytes_put == (0 if backend == "tcp" else receiver.bytes_received)
 
 
 @contextlib.contextmanager

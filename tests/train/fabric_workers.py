@@ -96,18 +96,20 @@ def unavailable_fabric_falls_back_to_tcp() -> None:
         (BACKEND, no_library),
     ):
         receiver = make(backend=backend)
-        with lack:  # type: ignore[attr-defined]
+        with lack, TestCase().assertLogs("slurm_ft") as logs:  # type: ignore[attr-defined]
             arrives(make(), receiver)
+        assert ("a donor sent" if lack is at_the_donor else "receiving the state over TCP") in logs.output[-1]
         assert not receiver.bytes_put and receiver.bytes_received
 
 
-def unregistered_gpu_memory_falls_back_to_tcp() -> None:
+def unregistered_gpu_memory_passes_through_the_host() -> None:
     """No provider on a machine without a GPU can register GPU memory."""
     simulate_gpu()
     receiver = make(backend=BACKEND, into=lambda: own)
     own = big_state(9)
-    arrives(make(chunk_bytes=1000), receiver)
-    assert same(own["user"], big_state(4)["user"]) and not receiver.bytes_put and receiver.bytes_received
+    arrives(make(chunk_bytes=100), receiver)
+    assert same(own["user"], big_state(4)["user"])
+    assert receiver.bytes_put == 4 * 3077
 
 
 def state_modified_in_transit_is_rejected() -> None:

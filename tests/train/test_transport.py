@@ -43,7 +43,7 @@ BY_FABRIC = [
     "transfer_resumes_from_another_donor",
     "donor_survives_a_killed_receiver",
     "unavailable_fabric_falls_back_to_tcp",
-    "unregistered_gpu_memory_falls_back_to_tcp",
+    "unregistered_gpu_memory_passes_through_the_host",
     "gpu_memory_is_staged",
     "host_state_uses_the_card_of_the_ranks_gpu",
     "state_modified_in_transit_is_rejected",

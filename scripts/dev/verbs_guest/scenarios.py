@@ -126,6 +126,7 @@ def staged_gpu_memory() -> None:
     with TestCase().assertLogs(fabric.logger) as logs:
         receive(receiver, donor())
     assert "passes through host memory" in logs.output[0]
+    assert receiver.bytes_put == STATE_BYTES
 
 
 def donor_dies() -> None:

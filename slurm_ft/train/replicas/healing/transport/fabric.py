@@ -89,14 +89,14 @@ class ExposedMemory:
         self._connection = threading.local()
         self.provider = self._port.provider
 
-    def invitation(self, depth: int = 0) -> dict[str, Any]:
+    def invitation(self, depth: int) -> dict[str, Any]:
         """Returns the addresses and memory keys that the donor needs. Send them over an authenticated connection only.
 
-        Staging needs `depth`, the limit on the outstanding requests of this thread's connection, and `collect`.
+        `depth` is the limit on the outstanding requests of this thread's connection.
         """
         address = base64.b64encode(self._port.address).decode()
         places = [self._places.get(number) for number in range(len(self._data.memory))]
-        slots = self._expose_slots(depth) if depth and None in places else []
+        slots = self._expose_slots(depth) if None in places else []
         return {"provider": self.provider, "address": address, "places": places, "slots": slots}
 
     def _expose_slots(self, depth: int) -> list[list[int]]:

@@ -8,6 +8,7 @@ another card if its own has failed (routes.py).
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections import deque
@@ -23,6 +24,8 @@ from slurm_ft.train.replicas.healing.transport.routes import Lane, Route
 from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError, digest
 from slurm_ft.train.state.chunks import ChunkedTensors
 from slurm_ft.train.state.codec import Skeleton, unflatten
+
+logger = logging.getLogger(__name__)
 
 PIPELINE_DEPTH = 16
 """Outstanding requests per connection. They keep the donor busy while the receiving thread waits for a CPU."""
@@ -201,11 +204,13 @@ class Fetch:
         if self._exposed is not None:
             self.wrote = True  # the donor may write at any time from now on
             connection.send([wire.GET.pack(wire.INVITE, wire.NO_CHECKSUM)])
-            connection.send_message(self._exposed.invitation())
+            connection.send_message(self._exposed.invitation(PIPELINE_DEPTH))
 
     def _close_exposed(self) -> None:
         if self._exposed is not None:
             self._exposed.close()
+            if over_tcp := self.bytes_received - self.bytes_put:
+                logger.warning("a donor sent %d bytes over TCP instead of libfabric; its log says why", over_tcp)
 
     def _receive_chunks(self, connection: wire.Connection) -> int:
         """Receives missing chunks over one connection, and returns their number. Raises PeerGone if it breaks before
@@ -247,6 +252,8 @@ class Fetch:
         if kind == wire.SAME and self._checksums.get(chunk) == checksum:
             return
         put = kind == wire.PUT and self._exposed is not None
+        if put and self._exposed is not None:
+            self._exposed.collect(chunk)
         buffers = data.buffers(chunk) if put else data.receive_buffers(chunk)
         expected_size = sum(map(len, buffers))
         if not put and (kind != wire.SENT or size != expected_size):

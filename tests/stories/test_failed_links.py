@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.controller.detect.links import LinkMonitor
+from slurm_ft.controller.detect.links import ABORT_AFTER, LinkMonitor
 from slurm_ft.controller.services.spares import link_backoff
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
@@ -163,6 +163,14 @@ def test_refusals_do_not_count_although_they_abort_the_peers(refuser):
     world.errors[refuser] = ""
     world.fail_sync(20)
     assert world.tests == 0 and not world.state.stop
+
+
+def test_abort_of_a_silent_member_spares_its_later_quorums():
+    """The member may have restarted under the same ID, and be healing."""
+    world = Network(2)
+    world.monitor.advise(0, world._report(0, 5), world.now)
+    commands = world.monitor.take_blocked(world.now + ABORT_AFTER)
+    assert commands == {1: {"type": "abort", "member": "replica_1", "quorum_id": 5}}
 
 
 def test_a_long_pause_between_failures_ends_nothing():

@@ -132,8 +132,8 @@ class FailureDetector:
 
     def _check_links(self, now: float) -> None:
         self.links.check(now)
-        for number, member in self.links.take_blocked(now).items():  # its own ID is in any of its quorums
-            self._peers.send_to_replica(self._supervisor.state.replicas[number], {"type": "abort", "member": member})
+        for number, command in self.links.take_blocked(now).items():
+            self._peers.send_to_replica(self._supervisor.state.replicas[number], command)
 
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress

@@ -24,7 +24,7 @@ from slurm_ft.core.link_blame import Evidence, has_committed
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState
 from slurm_ft.core.timeouts import torchft_defaults
-from slurm_ft.wire.protocol import LinkTest, SyncAdvice, SyncFailed
+from slurm_ft.wire.protocol import Abort, LinkTest, SyncAdvice, SyncFailed
 
 MIN_TEST_TIMEOUT = 10.0
 REPORT_TIMEOUTS = 6
@@ -126,8 +126,8 @@ class LinkMonitor:
             advice["test"] = test
         return advice
 
-    def take_blocked(self, now: float) -> dict[int, str]:
-        """Returns, once, the members that still wait in a failed quorum, with their torchft IDs.
+    def take_blocked(self, now: float) -> dict[int, Abort]:
+        """Returns, once, the members that still wait in a failed quorum, each with the command that releases it.
 
         NCCL does not notice that a peer has given up. Left to their own timeouts, the members would miss each other's
         retries, and no series of failures would have the same members.
@@ -139,7 +139,12 @@ class LinkMonitor:
         self._supervisor.flush_all_commits()
         running = (self._state.replicas[number] for number, _ in unaware.attempts.items() & self._state.running.items())
         blocked = {replica.id for replica in running if not has_committed(replica, unaware.step)}
-        return {number: name for number, name in self._training.progress.members.items() if number in blocked}
+        # A replica keeps its ID when it restarts, and may be healing in a later quorum by now.
+        return {
+            number: Abort(type="abort", member=name, quorum_id=unaware.quorum_id)
+            for number, name in self._training.progress.members.items()
+            if number in blocked
+        }
 
     def check(self, now: float) -> None:
         """Advances the inquiry and the outage, if there are any."""

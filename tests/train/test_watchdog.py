@@ -35,6 +35,15 @@ def test_first_step_of_a_late_starter_may_outlast_the_timeout(start_run):
     assert all(vote["committed"] for vote in votes)
 
 
+def test_replica_heals_through_torchfts_process_group_transport(start_run):
+    run = start_run(2)
+    run.start(workers.heals_through_the_group, 7.0, replica=0)
+    run.agent.wait(lambda event: event["type"] == "voted" and event["committed"])
+    run.start(workers.heals_through_the_group, 0.0, replica=1)
+    votes = run.agent.wait(lambda event: event["type"] == "voted" and event["members"] == 2, count=4)
+    assert {(vote["committed"], vote["value"]) for vote in votes} == {(True, 7.0)}
+
+
 def test_limit_grows_until_a_slow_collective_commits():
     limit = watchdog.StallLimit(60)
     limit.on_vote(committed=True)

@@ -116,12 +116,12 @@ def _manager(kind: str, pg_seconds: float = 10.0, **kwargs: Any) -> Any:
     manager_class = ft.Manager if kind == "patched" else torchft.Manager
     limit = timedelta(seconds=30)
     settings = {"use_async_quorum": False, "state_dict": dict, "load_state_dict": len, "init_sync": False}
+    settings["pg"] = torchft.ProcessGroupGloo(timeout=timedelta(seconds=pg_seconds))
+    settings["checkpoint_transport"] = ft.PeerTransport(limit, host="127.0.0.1")
     return manager_class(
-        pg=torchft.ProcessGroupGloo(timeout=timedelta(seconds=pg_seconds)),
         min_replica_size=1, timeout=limit, quorum_timeout=limit, connect_timeout=limit,
         rank=0, world_size=1, store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1",
         replica_id=f"replica_{os.environ['REPLICA_GROUP_ID']}",
-        checkpoint_transport=ft.PeerTransport(limit, host="127.0.0.1"),
         **{**settings, **kwargs},
     )  # fmt: skip
 
@@ -184,6 +184,28 @@ def late_starter(timeout: float, compilation: float) -> None:
         time.sleep(compilation if manager.syncs == 0 else 0.05)
         manager.allreduce(torch.ones(4)).wait()
         send("voted", committed=manager.should_commit(), members=len(manager.members))
+
+
+def heals_through_the_group(value: float) -> None:
+    """Reports the state with which this replica votes. Replicas that start from other values must heal to agree."""
+    import torch
+    import torchft
+    from torchft.checkpointing.pg_transport import PGTransport
+
+    state = torch.tensor(value)
+    group = torchft.ProcessGroupGloo()
+    manager = _manager(
+        "patched",
+        pg=group,
+        checkpoint_transport=PGTransport(group, timedelta(seconds=60), torch.device("cpu")),
+        state_dict=lambda: [state.view(1)],
+        load_state_dict=lambda received: state.copy_(received[0][0]),
+    )
+    while True:
+        manager.start_quorum()
+        time.sleep(0.05)
+        manager.allreduce(torch.ones(4)).wait()
+        send("voted", committed=manager.should_commit(), members=len(manager.members), value=state.item())
 
 
 DILOCO_SYNCS = 4

@@ -67,23 +67,13 @@ def make_state() -> State:
     return {f"tensor{number}": fill(elements) for number in range(TENSORS)}
 
 
-class PointToPoint:
-    """Gives PGTransport the current gloo group without slurm-ft's watchdog, which is made for collectives."""
-
-    def __init__(self, group: ProcessGroupGloo) -> None:
-        self._group = group
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._group.parent, name)
-
-
 def make_transport(group: ProcessGroupGloo, state: State) -> Any:
     if KIND == "http":
         return HTTPTransport(TIMEOUT, num_chunks=0)
     if KIND == "pg":
         os.environ["GLOO_SOCKET_IFNAME"] = ",".join(FAST_LINKS[RANK % len(FAST_LINKS) :: RANKS])
         in_place = {"user": {"default": state}}
-        return PGTransport(PointToPoint(group), TIMEOUT, torch.device("cpu"), state_dict=lambda: in_place)
+        return PGTransport(group, TIMEOUT, torch.device("cpu"), state_dict=lambda: in_place)
     transport = PeerTransport(TIMEOUT, host=state_address(os.environ))
     transport.prefetch = timed(transport.prefetch)
     return transport

@@ -27,6 +27,15 @@ POLL_INTERVAL = timedelta(seconds=0.25)
 """How often a waiting thread checks whether its group was aborted."""
 
 
+def has_future(work: Work) -> bool:
+    """gloo's sends and receives, which PGTransport uses, have none. They are left to their own timeouts."""
+    try:
+        work.get_future()
+    except RuntimeError:
+        return False
+    return True
+
+
 @dataclass(eq=False)
 class _Group:
     """The collectives of one quorum's process group."""
@@ -43,7 +52,7 @@ class Reductions:
             group = inner_group(group)
         self._owner = group
         self._current = _Group()
-        wrap_work(group, lambda work: AbortableWork(work, self._current))
+        wrap_work(group, lambda work: AbortableWork(work, self._current) if has_future(work) else work)
 
     def begin(self) -> None:
         """Starts tracking the process group of a new quorum."""

@@ -23,6 +23,7 @@ import torch
 from slurm_ft.train.patches.torchft import replace_timeouts
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas.reductions import has_future
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
@@ -128,7 +129,7 @@ class Watchdog:
             self._launching = False
 
     def _track(self, work: Any) -> None:
-        if work is None:
+        if work is None or (self._gloo and not has_future(work)):
             return
         if self._gloo:  # a reference to its Work would keep the connections of an aborted group open
             self._pending.append(work.get_future().done)

@@ -206,3 +206,22 @@ def checkpoint_names(model: Any, name: str) -> set[str]:
     from torch.distributed.checkpoint.state_dict import _get_fqns
 
     return set(_get_fqns(model, name))
+
+
+def runs_collective(function: Callable[[], Any]) -> bool:
+    """Calls a function, and returns whether it has run a collective. torch's CommDebugMode takes a second to import."""
+    from torch.distributed.tensor import DTensor
+    from torch.utils._python_dispatch import TorchDispatchMode
+
+    namespaces = set()
+
+    class Recorder(TorchDispatchMode):  # type: ignore[misc]
+        def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if DTensor in types:  # it then runs its local operators and collectives, which come here
+                return NotImplemented
+            namespaces.add(operator.namespace)
+            return operator(*args, **(kwargs or {}))
+
+    with Recorder():
+        function()
+    return any("c10d" in name or name == "_dtensor" for name in namespaces)

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from slurm_ft import env
+from slurm_ft.train.patches.torch_internals import runs_collective
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
@@ -97,11 +98,7 @@ class Joiner:
             return False
         if self._view.ranks_per_replica == 1:
             return True
-        from torch.distributed.tensor.debug import CommDebugMode
-
-        with CommDebugMode() as collectives:
-            self._view.full_state_dict()
-        return self._ranks.all(not collectives.get_total_counts())
+        return self._ranks.all(not runs_collective(self._view.full_state_dict))
 
     def before_first_quorum(self) -> None:
         """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""

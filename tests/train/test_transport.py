@@ -25,6 +25,8 @@ SCENARIOS = [
     "a_donor_cannot_run_code_here",
     "damaged_skeletons_are_errors",
     "dtensors_arrive",
+    "collectives_in_a_state_dict_are_noticed",
+    "aborted_quorum_ends_the_wait_for_the_donor",
     "moving_transfer_outlasts_the_timeout",
     "heal_corrects_a_striped_prefetch",
     "local_tensors_are_left_out",

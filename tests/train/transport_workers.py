@@ -21,7 +21,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
+from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError, fabric
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.state import chunks as transport_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
@@ -218,6 +218,15 @@ def only_the_requested_step_is_served() -> None:
     assert same(make().recv_checkpoint(0, donor.metadata(), 6, LONG), big_state(6))
     with expect(TransportError, "another transport"):
         make().recv_checkpoint(0, "http://127.0.0.1:80/checkpoint/", 6, LONG)
+
+
+def aborted_quorum_ends_the_wait_for_the_donor() -> None:
+    forever = timedelta(days=1)
+    donor = PeerTransport(forever, host="127.0.0.1", key=KEY)
+    receiver = make()
+    receiver.is_aborted = iter([False, True]).__next__
+    with expect(Refused, "the sync step has failed"):
+        receiver.recv_checkpoint(0, donor.metadata(), 5, forever)
 
 
 class DyingRow(ChunkedTensors):
@@ -462,6 +471,22 @@ def dtensors_arrive() -> None:
         dist.destroy_process_group()
 
 
+def collectives_in_a_state_dict_are_noticed() -> None:
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import DTensor, Shard
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    from slurm_ft.train.patches.torch_internals import runs_collective
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    shard = DTensor.from_local(torch.ones(4), init_device_mesh("cpu", (2,)), [Shard(0)])
+    assert not runs_collective(lambda: shard.detach().clone().to_local())
+    assert runs_collective(shard.full_tensor)
+    assert runs_collective(lambda: shard.softmax(0)), "DTensor gathers it inside the operator"
+    assert runs_collective(lambda: dist.all_reduce(torch.ones(1)))
+
+
 def secret_file_is_validated(folder: str) -> None:
     from slurm_ft.errors import UsageError
     from slurm_ft.run_folder.paths import RunPaths
@@ -524,6 +549,11 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
         mock.patch.object(torchft.Manager, "should_commit", return_value=False),
         expect(RuntimeError, "partly overwritten"),
     ):
+        manager.should_commit()
+    manager._fatal = None
+    manager._checkpoint_transport.torn = False
+    fabric._still_writable.set()  # a port whose close has hung
+    with mock.patch.object(torchft.Manager, "should_commit", return_value=False), expect(RuntimeError, "late write"):
         manager.should_commit()
 
 

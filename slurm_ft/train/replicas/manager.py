@@ -38,7 +38,7 @@ from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner, peers_are_training
 from slurm_ft.train.replicas.healing.catch_up.provider import Provider
 from slurm_ft.train.replicas.healing.single_donor import SingleDonorClient
-from slurm_ft.train.replicas.healing.transport import PeerTransport
+from slurm_ft.train.replicas.healing.transport import PeerTransport, fabric
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.replicas.reductions import Reductions
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
@@ -211,6 +211,8 @@ class Manager(ManagerBase):
         groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
         if watched is not None and isinstance(view.process_group, groups):
             self._watchdog = Watchdog(self, watched)
+        if watched is not None and directory is not None:
+            directory.transport.is_aborted = lambda: watched.aborted
         self._heal_barrier = HealBarrier(self, self._watchdog)
         if watched is not None and has_controller():
             self._failed_syncs = FailedSyncs(view)
@@ -624,6 +626,7 @@ class Manager(ManagerBase):
                 TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
             )
         try:
+            fabric.require_closed()
             self._check_step()
         except RuntimeError as error:
             self._give_up(error)

@@ -129,13 +129,18 @@ class ExposedMemory:
             raise TransportError(STILL_WRITABLE) from error
 
 
+def require_closed() -> None:
+    """Raises TransportError if the memory of an earlier transfer may still be written to."""
+    if _still_writable.is_set():
+        raise TransportError(STILL_WRITABLE)
+
+
 def expose_memory(backend: str, host: str, data: ChunkedTensors) -> ExposedMemory | None:
     """Registers the tensors for remote writes. Returns None if TCP is to be used, with a warning if libfabric
     failed. Raises TransportError if an earlier transfer could not be closed."""
     if not backend.startswith("fabric"):  # auto: no provider has been measured to be faster
         return None
-    if _still_writable.is_set():
-        raise TransportError(STILL_WRITABLE)
+    require_closed()
     requested = backend.partition(":")[2]
     try:
         exposed = ExposedMemory(requested, host, data)

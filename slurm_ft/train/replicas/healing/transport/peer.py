@@ -74,6 +74,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         has_local_state: Whether this rank already has those, so that a heal leaves them out.
         trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
         before_receive: A function that the next `recv_checkpoint` calls first.
+        is_aborted: A function that returns whether the quorum has failed, which ends the wait for a donor's state.
         overlap: Seconds for which the peers compute after a quorum, before they wait for this rank's transfer.
 
     Raises:
@@ -110,6 +111,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.has_local_state = False
         self.trusted = False
         self.before_receive: Callable[[], None] | None = None
+        self.is_aborted: Callable[[], bool] = lambda: False
         self.overlap = 0.0
         self._running: Fetch | None = None
         self._totals = _Totals()
@@ -189,7 +191,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         began = time.monotonic()
         lanes = self._lanes([Peer.parse(donor) for donor in donors])
         expose = functools.partial(expose_memory, self._backend, self._node)
-        fetch = Fetch(lanes, request, began + wait, self.stall, self._partial, expose)
+        fetch = Fetch(lanes, request, began + wait, self.stall, self._partial, expose, self.is_aborted)
         self._running = fetch
         try:
             return fetch.run(own, self.trusted)

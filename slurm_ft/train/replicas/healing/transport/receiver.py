@@ -67,7 +67,7 @@ class Fetch:
     without data end the transfer.
 
     `partial` is what an earlier transfer has received. `expose` optionally opens the target tensors to
-    libfabric writes.
+    libfabric writes. `is_aborted` ends the wait for the donor early.
     """
 
     def __init__(
@@ -78,6 +78,7 @@ class Fetch:
         stall: float,
         partial: PartialState | None,
         expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
+        is_aborted: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lanes = lanes
         self._request = request
@@ -88,6 +89,7 @@ class Fetch:
         self._deadline = deadline
         self._stall = stall
         self._expose = expose
+        self._is_aborted = is_aborted
         self._exposed: ExposedMemory | None = None
         self._opening = threading.Lock()
         self.partial = partial
@@ -108,11 +110,16 @@ class Fetch:
         deadline = self._deadline if first else inf
         seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
         request = {**self._request, "seconds": seconds, "skeleton": first}
-        connection, response = lane.request(request, deadline, self._stall, wait=seconds)
+        connection, response = lane.request(request, deadline, self._stall, lambda: first and self._awaits_step())
         if not response.get("ok"):
             connection.close()
             raise Refused(str(response.get("why", "the donor refused")))
         return connection, response
+
+    def _awaits_step(self) -> bool:
+        if self._is_aborted():  # the donor will not serve this quorum, and may be waiting for this rank in the next
+            raise Refused("the sync step has failed before the donor sent its state")
+        return time.monotonic() < self._deadline
 
     def run(self, own: Any, trusted: bool = False) -> Any:
         """Returns the state. Afterward `partial` holds the chunks that have arrived, even after an error."""

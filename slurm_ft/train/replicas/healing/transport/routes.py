@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import select
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ PROBE_SECONDS = 1.0
 """The time that the best route has alone, and then together with all others. The peer's kernel answers, so a busy
 peer is as fast as an idle one."""
 AVOID_SECONDS = 300.0
+POLL_MILLISECONDS = 500
 
 
 class Route(NamedTuple):
@@ -77,19 +79,22 @@ class Lane:
             self._suspects[self.route] = str(error)
 
     def request(
-        self, message: dict[str, Any], deadline: float, stall: float, wait: float = 0.0
+        self,
+        message: dict[str, Any],
+        deadline: float,
+        stall: float,
+        keeps_waiting: Callable[[], bool] = lambda: False,
     ) -> tuple[wire.Connection, dict[str, Any]]:
-        """Returns an authenticated connection, and the response to `message`, which may take `wait` seconds more.
+        """Returns an authenticated connection, and the response to `message`.
 
+        Silence counts as a stall only once `keeps_waiting()` is false.
         Raises PeerGone, Refused, or TimeoutError if there is no connection at `deadline`.
         """
         connection = self._connect(deadline, stall)
         try:
             self._authenticate(connection, deadline)
             connection.send_message({**message, "watch": self.route.card is not None})
-            connection.stall = wait + stall
-            response = connection.receive_message()
-            connection.stall = stall
+            response = _await_response(connection, keeps_waiting)
         except BaseException:
             connection.close()
             raise
@@ -153,6 +158,20 @@ class Lane:
         self._suspects.clear()
         if news:
             logger.warning("no connection to %s over %s; using %s", self.peer.host, ", ".join(news), _name(self.route))
+
+
+def _await_response(connection: wire.Connection, keeps_waiting: Callable[[], bool]) -> dict[str, Any]:
+    began = time.monotonic()
+    poller = select.poll()
+    poller.register(connection.stream, select.POLLIN)
+    while not poller.poll(POLL_MILLISECONDS) and keeps_waiting():
+        pass
+    try:
+        return connection.receive_message()
+    except PeerGone as error:
+        if error.waited:
+            error.waited = time.monotonic() - began
+        raise
 
 
 def _name(route: Route) -> str:

@@ -17,6 +17,8 @@ from typing import NamedTuple
 import torch
 
 CHUNK_BYTES = 4 << 20
+HUGE_PAGE = 2 << 20
+MADV_HUGEPAGE = 14  # from <linux/mman.h>; some builds of Python lack it
 
 
 class Region(NamedTuple):
@@ -39,6 +41,17 @@ def byte_view(tensor: torch.Tensor) -> memoryview:
     if size == 0:
         return memoryview(b"")
     return memoryview((ctypes.c_char * size).from_address(tensor.data_ptr())).cast("B")
+
+
+def request_huge_pages(tensor: torch.Tensor) -> None:
+    """Prepares a new CPU tensor that is about to be filled. Faults of small pages would take half of that time.
+
+    Only huge pages that lie wholly inside the tensor are requested, so it takes no more memory. The kernel may refuse.
+    """
+    start = -(-tensor.data_ptr() // HUGE_PAGE) * HUGE_PAGE
+    end = (tensor.data_ptr() + tensor.nbytes) // HUGE_PAGE * HUGE_PAGE
+    if tensor.device.type == "cpu" and start < end:
+        ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), MADV_HUGEPAGE)
 
 
 def _region(tensor: torch.Tensor) -> Region:

@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from slurm_ft.train.patches.torch_internals import dtensor_spec
-from slurm_ft.train.state.chunks import on_gpu
+from slurm_ft.train.state.chunks import on_gpu, request_huge_pages
 from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.wire.peer_stream import TransportError
 
@@ -276,4 +276,6 @@ def _reuse_or_allocate(node: Node, own: Any) -> torch.Tensor:
         raise ValueError(f"a tensor has the shape {shape}")
     if isinstance(own, torch.Tensor) and own.dtype == dtype and tuple(own.shape) == shape and _is_writable(own):
         return own.detach()
-    return torch.empty(shape, dtype=dtype)
+    tensor = torch.empty(shape, dtype=dtype)
+    request_huge_pages(tensor)
+    return tensor

@@ -147,8 +147,8 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         heal_seconds = max(seconds, HEAL_TIMEOUT) if _times_heals(options["heals"], is_plain, areas, verbose) else 0.0
         faults, heals = _check_all_hosts(requirements, areas, seconds, heal_seconds)
         value |= heals.to_json() if heals else {}
-        for line in heals.lines() if heals and not as_json else ():
-            click.echo(line)
+        if heals and not as_json:
+            click.echo("\n".join(heals.lines()), err=bool(heals.problem))
     else:
         faults = _check_this_host(requirements, areas, seconds)
     if python:

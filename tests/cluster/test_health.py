@@ -69,7 +69,7 @@ def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, 
     bad = check(devcluster, tmp_path, "--network", "--node", "--gpus", "64", NCCL_SOCKET_IFNAME="hsn7")
     messages = ("0 of 64 GPUs were found", "network interface `hsn7` in NCCL_SOCKET_IFNAME does not exist")
     expected = [f"ERROR: node{number}: {message}" for number in (1, 2, 3) for message in messages]
-    expected.insert(0, "heals were not timed: that needs two healthy nodes")
+    assert "heals were not timed: that needs two healthy nodes" in bad.stderr
     assert [line for line in bad.stdout.splitlines() if "left over" not in line] == expected
     assert bad.returncode == 1
     assert list(tmp_path.iterdir()) == []

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from slurm_ft.errors import UsageError
 from slurm_ft.testing import devcluster, devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -44,18 +45,19 @@ def bursts(cluster: DevCluster) -> dict[str, int]:
 
 def test_links_are_cut_healed_and_slowed_singly_or_together(cluster: DevCluster) -> None:
     command(cluster, "cut", "node2", "--interface=hsn1")
-    assert connects(cluster, "eth0") and connects(cluster, "hsn0")
+    wait_until(lambda: connects(cluster, "eth0") and connects(cluster, "hsn0"))
     assert not connects(cluster, "hsn1")
     command(cluster, "cut", "node2")
     command(cluster, "heal", "node2", "--interface=hsn1")
     assert not connects(cluster, "hsn0")
-    assert connects(cluster, "hsn1")
+    wait_until(lambda: connects(cluster, "hsn1"))
     command(cluster, "slow", "node2", "--rate=800mbit", "--interface=hsn0")
     assert bursts(cluster) == {"hsn0": pytest.approx(1e6, rel=0.01)}
     command(cluster, "slow", "node2", "--rate=10mbit")
     assert set(bursts(cluster)) == {"eth0", "hsn0", "hsn1"}
     command(cluster, "heal", "node2")
-    assert connects(cluster, "hsn0") and not bursts(cluster)
+    wait_until(lambda: connects(cluster, "hsn0"))
+    assert not bursts(cluster)
     with pytest.raises(UsageError, match="unknown interface 'hsn2'"):
         cluster.cut("node2", interface="hsn2")
 

@@ -26,6 +26,7 @@ from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.wire.channel import Server, make_keys
 from tests.cluster.test_training import PROGRAMS, Job
+from tests.networks import bare_network
 from tests.waiting import wait_until
 
 TIMEOUTS = "600,600,5"
@@ -177,10 +178,9 @@ def test_cut_leaves_the_other_nodes_connected_to_slurmctld(cluster: DevCluster) 
 
 
 def test_sweep_removes_only_stale_networks(cluster: DevCluster, tmp_path: Path) -> None:
-    left = devcluster_network.Network(tmp_path, ("node1",), fast_links=1)
-    left.make(left.choose_subnet())
-    assert devcluster_network.sweep(lambda folder: folder != tmp_path) == [left.id]
-    names = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, timeout=20).stdout
+    with bare_network(tmp_path, ("node1",), fast_links=1) as (left, _):
+        assert devcluster_network.sweep(lambda folder: folder != tmp_path) == [left.id]
+        names = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, timeout=20).stdout
     assert left.bridge not in names and cluster.network.bridge in names
     assert is_reachable(cluster, "node1")
 

@@ -1,11 +1,9 @@
 """Heals between two network namespaces with a front-end link and four fast ones. See card_workers.py."""
 
-import fcntl
-import os
-
 import pytest
 
-from slurm_ft.testing import devcluster_config, devcluster_network
+from slurm_ft.testing import devcluster_network
+from tests.networks import bare_network
 
 SCENARIOS = [
     "each_rank_has_its_own_card",
@@ -30,15 +28,5 @@ def _scenario(name, network, subnet):
 def test_heal_over_cards(in_fork, scenario, tmp_path):
     if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
-    # A devcluster that starts meanwhile removes each network whose folder is not in use.
-    (tmp_path / devcluster_config.MARKER).touch()
-    lock = os.open(tmp_path, os.O_RDONLY)
-    fcntl.flock(lock, fcntl.LOCK_EX)
-    network = devcluster_network.Network(tmp_path, ("donor", "receiver"), fast_links=4)
-    subnet = network.choose_subnet()
-    try:
-        network.make(subnet)
+    with bare_network(tmp_path, ("donor", "receiver"), fast_links=4) as (network, subnet):
         in_fork(_scenario, scenario, network, subnet)
-    finally:
-        network.remove()
-        os.close(lock)

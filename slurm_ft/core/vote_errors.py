@@ -57,7 +57,7 @@ def remedy(error: str) -> str:
     if CONNECT.search(error) or is_local(error):
         return NETWORK_SETTINGS
     if TRANSFER.search(error):
-        return "if transfers stall, raise --timeout transfer=DURATION"
+        return "check the links of --state-interface; if transfers stall, raise --timeout transfer=DURATION"
     if TIMEOUT.search(error) or error == ABORTED:
         return "if a replica is slow, raise --timeout collective=DURATION"
     return "see the first error in `slurm-ft logs`"

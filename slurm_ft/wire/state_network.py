@@ -78,7 +78,7 @@ def select_network(
 
 
 def _fallback(why: str) -> StateNetwork:
-    return StateNetwork(warning=f"{why}; state travels over the route to the head node")
+    return StateNetwork(warning=f"{why}; the default route for state is that to the head node")
 
 
 def _listen(folder: Path, address: str, owner: str) -> None:

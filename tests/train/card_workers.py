@@ -14,6 +14,7 @@ from logging.handlers import BufferingHandler
 
 from transport_workers import KEY, OTHER_KEY, big_state, expect, same
 
+from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, routes, wire
 from slurm_ft.train.replicas.healing.transport.cards import Peer
 
@@ -125,6 +126,7 @@ def unreachable_cards_are_avoided(nodes):
     nodes.cut("hsn1", "hsn2")
     assert nodes.heal(receiver) == {"hsn3"}
     assert "over hsn" in nodes.warnings() and "using hsn3" in nodes.warnings()
+    assert "no connection over hsn1, hsn2" in notices._warnings["heal-cards"]
     nodes.cut("hsn0", "hsn3")
     assert nodes.heal(receiver) == {"eth0"}
     nodes.machine.submit(nodes.network.heal, "donor").result()

@@ -17,6 +17,7 @@ import torch
 from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, same, simulate_gpu
 
 from slurm_ft.native import Unavailable
+from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport import PeerGone, TransportError, fabric
 from slurm_ft.train.state import chunks as state_chunks
 from slurm_ft.train.state.chunks import ChunkedTensors
@@ -100,6 +101,7 @@ def unavailable_fabric_falls_back_to_tcp() -> None:
             arrives(make(), receiver)
         assert ("a donor sent" if lack is at_the_donor else "receiving the state over TCP") in logs.output[-1]
         assert not receiver.bytes_put and receiver.bytes_received
+        assert "from libfabric to TCP" in notices._warnings.pop("heal-tcp")
 
 
 def unregistered_gpu_memory_passes_through_the_host() -> None:

@@ -114,7 +114,7 @@ def any_state_arrives() -> None:
         own = unflatten(flatten(state)[0])[0]
         receiver.into = (lambda: own) if in_place else None
         receiver._connections = connections
-        donor._chunk_bytes = chunk
+        donor.chunk_bytes = chunk
         donor.send_checkpoint([1], 7, state, LONG)
         got = receiver.recv_checkpoint(0, donor.metadata(), 7, LONG)
         donor.disallow_checkpoint()

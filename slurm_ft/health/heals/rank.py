@@ -34,6 +34,8 @@ WAIT = timedelta(seconds=10)
 MAX_BYTES = {"cpu": 256 << 20, "cuda": 1 << 30}
 MEMORY_FRACTION = 0.25
 WORD_BYTES = 8
+MIN_CHUNKS = 64
+MIN_CHUNK_BYTES = 64 << 10
 TEXT_CHARS = 300
 """Slurm splits lines of over 1024 bytes."""
 
@@ -82,6 +84,8 @@ class Rank:
         words = size // WORD_BYTES
         if self._is_donor:
             self._state = self._expected(0, words)
+            # The small state for a slow link must spread over the cards as a real one does.
+            self._transport.chunk_bytes = min(max(size // MIN_CHUNKS, MIN_CHUNK_BYTES), CHUNK_BYTES)
             self._transport.send_checkpoint([], 0, [self._state], WAIT)
         else:
             self._state = torch.zeros(words, dtype=torch.int64, device=self._device)
@@ -100,6 +104,7 @@ class Rank:
             "ended": time.monotonic(),
             "used_tcp": transport.bytes_put < transport.bytes_received,
             "cards": sorted(transport.cards),
+            "failed_cards": transport.failed_cards,
         }
 
     def verify(self) -> dict[str, Any]:

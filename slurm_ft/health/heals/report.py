@@ -20,6 +20,7 @@ class Timing:
     interface: str = ""
     provider: str = ""
     cards: list[str] = field(default_factory=list)
+    failed_cards: list[str] = field(default_factory=list)
     rates: list[float] = field(default_factory=list)
     problem: str = ""
 
@@ -38,7 +39,8 @@ class Timing:
         route = f"libfabric's {self.provider}" if self.provider else ", ".join(self.cards)
         if self.problem:
             return f"unavailable over {route}: {self.problem}" if route else f"unavailable: {self.problem}"
-        return f"{self.rate / 1e9:.3g} GB/s over {route or 'the default route'}"
+        failed = f"; no connection over {', '.join(self.failed_cards)}" if self.failed_cards else ""
+        return f"{self.rate / 1e9:.3g} GB/s over {route or 'the default route'}{failed}"
 
 
 @dataclass

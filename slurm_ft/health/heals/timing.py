@@ -124,6 +124,7 @@ class Timer:
         receivers = fetched[self._step.ranks :]
         if timing.transport == "tcp":
             timing.cards = sorted({card for rank in receivers for card in rank["cards"]})
+            timing.failed_cards = sorted({card for rank in receivers for card in rank["failed_cards"]})
         elif any(rank["used_tcp"] for rank in receivers):
             reasons = (f"{rank['fallback']} (on {rank['host']})" for rank in fetched + verified if rank["fallback"])
             raise StepFailed(next(reasons, "the transfer has fallen back to TCP"))

@@ -30,7 +30,7 @@ for line in sys.stdin:
         exec(fault)
     for task in 3, 1, 0, 2:
         response = dict(host=f"n{task // 2}", gpu=task % 2, task=task, limit=2**30, device="cpu", interfaces=[])
-        response |= dict(address="", provider="", cards=[], used_tcp=False, began=0, ended=seconds)
+        response |= dict(address="", provider="", cards=[], failed_cards=["ib1"], used_tcp=False, began=0, ended=seconds)
         print(json.dumps(response), flush=True)
 """
 
@@ -45,6 +45,7 @@ def test_rounds_are_bounded_and_give_the_sum_of_the_ranks_without_setup(rate: fl
     report = simulate(rate)
     assert (report.donor, report.receiver) == ("n0", "n1")
     assert report.timings[0].rates == pytest.approx([2 * rate] * 3, rel=0.1)
+    assert report.timings[0].result.endswith("; no connection over ib1")
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ import torch
 from slurm_ft.native.errors import NativeError, TimedOut, Unavailable
 from slurm_ft.native.fabric import RDMA_PROVIDERS, Port, WriteSegment
 from slurm_ft.node.topology import nearest_cards
+from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport.wire import Refused, TransportError
 from slurm_ft.train.runtime.gpu import bus_id
 from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
@@ -149,6 +150,7 @@ def expose_memory(backend: str, host: str, data: ChunkedTensors) -> ExposedMemor
         return None
     if requested in ("", "verbs") and exposed.provider not in RDMA_PROVIDERS:
         logger.warning("libfabric offers no RDMA through verbs, cxi or efa here; falling back to %s", exposed.provider)
+        notices.warn("heal-rdma", "--state-transport fabric finds no RDMA card; the default transport may be faster")
     return exposed
 
 

@@ -17,6 +17,7 @@ from torchft.checkpointing.transport import CheckpointTransport
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.node.interfaces import Interface, usable_interfaces
+from slurm_ft.train import notices
 from slurm_ft.train.replicas.healing.transport.cards import Peer, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
@@ -106,7 +107,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             stall = default_timeouts().get("transfer", stall)
         self._connections = connections
         self.stall = stall
-        self._chunk_bytes = chunk_bytes
+        self.chunk_bytes = chunk_bytes
         self.local_tensors: Callable[[], list[Any]] = list
         self.has_local_state = False
         self.trusted = False
@@ -150,7 +151,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
 
     def _serve(self, step: int, state: Any, omit: list[Any]) -> ServedState:
         skeleton, tensors = flatten(state, omit)
-        return ServedState(step, skeleton, ChunkedTensors(tensors, self._chunk_bytes))
+        return ServedState(step, skeleton, ChunkedTensors(tensors, self.chunk_bytes))
 
     def disallow_checkpoint(self) -> None:
         """Stops serving the state, and waits until no peer is reading it."""
@@ -224,6 +225,13 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         totals = self._totals
         self._totals = _Totals()
         addresses = {route.card.address if route.card else self._node for _, route in totals.sources}
+        if totals.put:  # libfabric has chosen its own card, and these have carried the requests
+            addresses = {self._node}
+        if self.failed_cards:
+            names = ", ".join(self.failed_cards)
+            notices.warn("heal-cards", f"a heal to {self._node} has had no connection over {names}, and may be slow")
+        if self._backend.startswith("fabric") and totals.put < totals.bytes:
+            notices.warn("heal-tcp", "a heal has fallen back from libfabric to TCP; the ranks' logs say why")
         progress.send(
             "transfer",
             bytes=totals.bytes,
@@ -234,6 +242,11 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             address=min(addresses, default=self._node),
             addresses=sorted(addresses),
         )
+
+    @property
+    def failed_cards(self) -> list[str]:
+        """The names of the network cards over which a peer was unreachable, although it answered on another."""
+        return sorted({route.card.name for route in list(self._avoided) if route.card})
 
     @property
     def receiving(self) -> bool:

@@ -30,7 +30,8 @@ for line in sys.stdin:
         exec(fault)
     for task in 3, 1, 0, 2:
         response = dict(host=f"n{task // 2}", gpu=task % 2, task=task, limit=2**30, device="cpu", interfaces=[])
-        response |= dict(address="", provider="", cards=[], failed_cards=["ib1"], used_tcp=False, began=0, ended=seconds)
+        response |= dict(address="", provider="", cards=[], failed_cards=["ib1"], used_tcp=False)
+        response |= dict(began=0, ended=seconds)
         print(json.dumps(response), flush=True)
 """
 

@@ -212,7 +212,7 @@ class Manager(ManagerBase):
         if watched is not None and isinstance(view.process_group, groups):
             self._watchdog = Watchdog(self, watched)
         if watched is not None and directory is not None:
-            directory.transport.is_aborted = lambda: watched.aborted
+            directory.transport.is_aborted = watched.is_aborted
         self._heal_barrier = HealBarrier(self, self._watchdog)
         if watched is not None and has_controller():
             self._failed_syncs = FailedSyncs(view)

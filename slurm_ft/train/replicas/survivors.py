@@ -116,6 +116,9 @@ class WatchedManager:
                 shut_down(frozenset(open_connections()) - self._preexisting, self.store_port)
             threading.Event().wait(POLL_INTERVAL)
 
+    def is_aborted(self) -> bool:
+        return self.aborted
+
     def traffic(self) -> int:
         """Returns the bytes that have moved over the process group's TCP connections."""
         return bytes_moved(self._connections)

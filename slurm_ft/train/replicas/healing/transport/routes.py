@@ -169,7 +169,7 @@ def _await_response(connection: wire.Connection, keeps_waiting: Callable[[], boo
     try:
         return connection.receive_message()
     except PeerGone as error:
-        if error.waited:
+        if error.waited:  # the silence that `note_failure` judges has passed in poll, not in the failed call
             error.waited = time.monotonic() - began
         raise
 

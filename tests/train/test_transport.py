@@ -25,6 +25,7 @@ SCENARIOS = [
     "a_donor_cannot_run_code_here",
     "damaged_skeletons_are_errors",
     "dtensors_arrive",
+    "heals_where_interfaces_cannot_be_listed",
     "collectives_in_a_state_dict_are_noticed",
     "aborted_quorum_ends_the_wait_for_the_donor",
     "moving_transfer_outlasts_the_timeout",

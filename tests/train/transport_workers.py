@@ -229,6 +229,15 @@ def aborted_quorum_ends_the_wait_for_the_donor() -> None:
         receiver.recv_checkpoint(0, donor.metadata(), 5, forever)
 
 
+def heals_where_interfaces_cannot_be_listed() -> None:
+    from unittest import mock
+
+    with mock.patch.object(socket, "if_nameindex", side_effect=PermissionError):
+        donor = make()
+        donor.send_checkpoint([1], 1, big_state(1), LONG)
+        assert same(make().recv_checkpoint(0, donor.metadata(), 1, LONG), big_state(1))
+
+
 class DyingRow(ChunkedTensors):
     """Kills its process at the seventh requested chunk."""
 

@@ -101,7 +101,11 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self._key = transport_key(os.environ) if key is None else key
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node = host
-        self._cards = allowed_cards(os.environ, usable_interfaces())
+        try:
+            self._cards = allowed_cards(os.environ, usable_interfaces())
+        except OSError as error:  # a sandbox may deny netlink, which must not stop the training
+            notices.warn("heal-interfaces", f"cannot list the network interfaces, so heals use only one: {error}")
+            self._cards = []
         self._avoided: Avoided = {}
         if stall is STALL_SECONDS:
             stall = default_timeouts().get("transfer", stall)

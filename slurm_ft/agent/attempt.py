@@ -19,6 +19,7 @@ from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.startup import StartupWatch
+from slurm_ft.agent.worker_loop import WorkerLoopWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_FAILED
@@ -84,6 +85,7 @@ class Attempt:
         self._link_down_until = -math.inf
         self._serves_mesh = is_mesh_worker(spec.replica.command)  # until its client closes the mesh
         self._waiting_for_calls: set[int] = set()
+        self._worker_loop = WorkerLoopWatch(spec.policy)
         self.finishing = FinishWatch(socket, ranks, sends_heartbeats=self._serves_mesh)
         self.set_ranks_per_host(spec.replica.ranks_per_host)
 
@@ -145,6 +147,8 @@ class Attempt:
             self._on_mesh_worker(rank, cast(rank_packets.MeshWorker, packet))
         elif kind == "mesh_request":
             self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
+        elif kind == "worker_loop":
+            self._worker_loop.on_packet(cast(rank_packets.WorkerLoop, packet), time.monotonic())
         elif kind == "activity":
             self.finishing.on_activity(rank, cast(rank_packets.Activity, packet))
         elif kind == "resume_arguments":
@@ -221,7 +225,16 @@ class Attempt:
         self.unreported_exits -= 1
         self._link.report(report)
 
+    def _check_worker_loop(self) -> None:
+        now = time.monotonic()
+        if (what := self._worker_loop.check(now)) and self._ranks().numbers:
+            report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now), self.first_rank)
+            report["what"] = what
+            report["hung"] = True
+            self._link.report(report)
+
     def add_status(self, heartbeat: Heartbeat) -> None:
+        self._check_worker_loop()
         if savers := self.checkpoints.savers:
             heartbeat["saver"] = savers[min(savers)]
         if jit := self.jit.state:

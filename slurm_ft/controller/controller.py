@@ -185,6 +185,7 @@ class Controller:
         self.preemption = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
         self.stopper.check_preemption = self.preemption.on_signal
         self.stopper.job_ends = lambda: self.state_writer.comment.ends
+        self.stopper.takes_requests = lambda: bool(self.checkpoints.program_defaults)
         is_batch_script = not self.lease.claim.silence and not is_mesh_worker(spec.replica.command)
         self.stopper.is_job_step = bool(job_id) and not is_batch_script
         save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))

@@ -164,6 +164,7 @@ class Startup:
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
         outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
+        roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
         self.supervisor.record(
             Kind.RUN_STARTED,
             session=self.session,
@@ -173,6 +174,7 @@ class Startup:
             cluster=spec.cluster,
             head_host=host,
             replicas=[list(names) for names in layout.replicas],
+            **roles,
             spares=list(layout.spares),
             ranks_per_host=spec.replica.ranks_per_host,
             min_replicas=spec.policy.min_replicas,

@@ -45,6 +45,8 @@ class Stopper:
     """Returns the Unix time of the job's time limit, if it is known."""
     is_job_step: bool = False
     """Whether the head runs outside of the batch script. It then gets the SIGTERM that begins a grace time."""
+    takes_requests: Callable[[], bool] = lambda: False
+    """Returns whether the program writes a checkpoint when the run stops."""
     _unexplained_signal: str = ""
     _last_request: str = ""
 
@@ -73,7 +75,7 @@ class Stopper:
 
     def stop_mesh(self, why: str, code: int) -> None:
         """Stops the run on behalf of a mesh's client, unless it is stopping already."""
-        if not self.supervisor.state.stop:
+        if not self.supervisor.state.stop and not self._is_useless_warning(why, code):
             self.stop(why, code)
             self.check_preemption()  # Slurm may have signaled the client
 
@@ -134,7 +136,14 @@ class Stopper:
         if why and (preemption is None or preemption.is_killing):
             self._obey_signal(why, 128 + signal.SIGTERM)
 
+    def _is_useless_warning(self, why: str, code: int) -> bool:
+        """A Monarch program that would neither save nor be requeued keeps the last minutes of its job."""
+        is_warning = (why, code) == SIGNALS[signal.SIGUSR2]
+        return is_warning and bool(self.supervisor.state.roles) and not (self.policy.requeue or self.takes_requests())
+
     def _obey_signal(self, why: str, code: int) -> None:
+        if self._is_useless_warning(why, code):
+            return
         state = self.supervisor.state
         is_warning = code == EXIT_TRY_AGAIN  # of a time limit or a preemption
         is_local_cancel = self.local and code == 128 + signal.SIGTERM

@@ -200,7 +200,7 @@ class TrainingTracker:
         """Records once that the replicas train separate models, if neither torchft nor a process group links them."""
         state = self._supervisor.state
         independent = not self.uses_torchft(replica) and world_size <= state.replicas[replica].ranks
-        is_news = not (state.uses_torchft or state.separate or state.is_mesh)  # a mesh's program has chosen its layout
+        is_news = not (state.is_one_training or state.separate or state.is_mesh)  # a mesh has chosen its layout
         if independent and len(state.replicas) > 1 and is_news:
             hosts = sum(len(each.hosts) for each in state.replicas)
             self._supervisor.record(Kind.SEPARATE, replicas=len(state.replicas), hosts=hosts)

@@ -198,7 +198,7 @@ def _close_save(now: float, state: RunState, save: saves.Save) -> EndSave | Repe
         return RepeatSave(save)
     if state.awaited_snapshots:
         save = replace(save, snapshot_error=saves.NO_SNAPSHOT_IN_TIME)
-    return EndSave(save.id, saves.outcome(save, state.uses_torchft))
+    return EndSave(save.id, saves.outcome(save, state.is_one_training))
 
 
 def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:

@@ -1,4 +1,4 @@
-"""The restart policy that replicas, meshes and Monarch share: a pure function from a failure to its remedy.
+"""The restart policy that replicas and meshes share: a pure function from a failure to its remedy.
 
 1. A node that is known to be bad is replaced by a spare.
 2. Restarts cost no budget during an outage, and neither does the one that follows giving up a state, or an OOM

@@ -464,6 +464,7 @@ class RunSpec:
             whose newest state does not fit or is not loaded. Ignored when specs are compared.
         layout: Why the run has this number and size of replicas. `slurm-ft run` sets it, and corrects only a layout
             that it has guessed. Ignored when specs are compared.
+        roles: In a Monarch job, the name of each replica's mesh. `SlurmFTJob` sets it.
     """
 
     name: str
@@ -476,6 +477,7 @@ class RunSpec:
     on_event: str = field(default="", compare=False)
     force_resume: bool = field(default=False, compare=False)
     layout: str = field(default="", compare=False)
+    roles: tuple[str, ...] = ()
 
     @property
     def stage(self) -> str:
@@ -523,6 +525,7 @@ class RunSpec:
             (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",
              "use letters, digits and . _ = + -"),
             (self.replicas < 1, f"--replicas is {self.replicas}", "at least 1"),
+            (len(self.roles) not in (0, self.replicas), f"{len(self.roles)} roles are given", "one for each replica"),
             (self.spares < 0, f"--spares is {self.spares}", "0 or more"),
             (not 1 <= minimum <= max(1, self.replicas), f"--min-replicas is {minimum} with {self.replicas} replicas",
              "between 1 and --replicas"),

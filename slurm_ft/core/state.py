@@ -423,6 +423,7 @@ class RunState:
         layout_confirmed: A rank has shown that the guessed layout suits the program.
         relaunch: The number of replicas with which the run is about to start again, if the guess was wrong.
         is_mesh: The run is a process mesh. Its client makes the decisions, and restarts single processes and nodes.
+        roles: In a Monarch job, the name of each replica's mesh. Its one program reports the steps and checkpoints.
         synced: Several replicas have committed together in this job.
         synced_earlier: They have in an earlier job.
         bad_links: How often each node has been blamed for failed sync steps since it last took part in a commit.
@@ -473,6 +474,12 @@ class RunState:
     cut_off: frozenset[int] = frozenset()
     held_writers: frozenset[int] = frozenset()
     saved_state: SavedState | None = None
+    roles: tuple[str, ...] = ()
+
+    @property
+    def is_one_training(self) -> bool:
+        """Whether the steps and the checkpoints of any replica are those of all."""
+        return self.uses_torchft or bool(self.roles)
 
     @property
     def has_ever_synced(self) -> bool:

@@ -92,6 +92,7 @@ def _run_started(_: RunState, event: Event) -> RunState:
         faulty=frozenset(data.get("bad_hosts", ())),
         is_mesh=bool(data.get("mesh")),
         synced_earlier=bool(data.get("synced")),
+        roles=tuple(data.get("roles", ())),
     )
 
 

@@ -90,7 +90,7 @@ class ActorRuntime(Runtime):
         self._check_process()
         with self._stop_lock:
             if not self.stopped:
-                self._outcome = code, why
+                self.outcome = code, why
                 self.stopped = True
                 try:
                     self.loop.run(self._stop(grace))

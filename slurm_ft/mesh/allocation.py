@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import sys
 import tempfile
@@ -231,48 +230,52 @@ class Allocation:
             LaunchError: The mesh cannot be started.
             TryAgain: The job has lost more nodes than a training mesh has spares.
         """
-        if self._is_closed.is_set():
-            raise UsageError("the allocation was released, or its job has ended", "get a new one")
+        self._check_open()
         _validate_types(per_host, preload, environment, policy)
         per_host = dict(per_host or {"gpu": 1})
-        processes_per_host = math.prod(per_host.values())
         _validate_shape(per_host, replicas, spares)
         _validate_options(restart, has_run_options=bool(run_dir or image))
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
-        started = Call(next_id(), extent.region, "mesh startup")
-        config = {
-            "name": name,
-            "labels": extent.labels,
-            "sizes": extent.sizes,
-            "per_host": processes_per_host,
-            "sys_path": [path or os.getcwd() for path in sys.path],
-        }
-        runtime: Runtime
         if restart == "replica":
             paths = RunPaths(run_dir or self._training_directory(name, folder))
             mesh_state = MeshState(name, paths, layout, extent, policy)
             command = (sys.executable, *MESH_WORKER, *preload)
             # A restart must not be given an old copy of a file that the client has rewritten between two calls.
             replica = ReplicaSpec(command, environment=dict(environment or {}), image=image, pin_files=False)
-            run = self._new_training_run(paths, mesh_state.run_spec(replica, self.kind))
-            mesh_state.policy = run.spec.policy  # with the settings
-            runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
-            is_launched = bool(self.environ and self.runs) and not self.is_remote
-            runtime.start(self.address, started, config, writes_job_log=is_launched)
-        else:
-            mesh_id = secrets.token_hex(4)
-            paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
-            mesh_state = MeshState(name, paths, layout, extent, policy)
-            temporary = folder is None and self._is_local and not self.runs
-            config |= {"preload": list(preload), "environment": dict(environment or {}), "temporary": temporary}
-            runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
-            runtime.start(self.address, started)
+            return self._start_run(mesh_state, mesh_state.run_spec(replica, self.kind), owner, fault_hook)
+        mesh_id = secrets.token_hex(4)
+        paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
+        mesh_state = MeshState(name, paths, layout, extent, policy)
+        temporary = folder is None and self._is_local and not self.runs
+        config = _worker_config(mesh_state)
+        config |= {"preload": list(preload), "environment": dict(environment or {}), "temporary": temporary}
+        runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
+        started = Call(next_id(), extent.region, "mesh startup")
+        runtime.start(self.address, started)
+        return self._add_mesh(runtime, started)
+
+    def _check_open(self) -> None:
+        if self._is_closed.is_set():
+            raise UsageError("the allocation was released, or its job has ended", "get a new one")
+
+    def _start_run(self, mesh_state: MeshState, spec: RunSpec, owner: object, fault_hook: Handler) -> ProcessMesh:
+        """Starts a mesh whose processes are the ranks of a run. `SlurmFTJob` uses it too."""
+        self._check_open()
+        run = self._new_training_run(mesh_state.paths, spec)
+        mesh_state.policy = run.spec.policy  # with the settings
+        runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
+        started = Call(next_id(), mesh_state.extent.region, "mesh startup")
+        is_launched = bool(self.environ and self.runs) and not self.is_remote
+        runtime.start(self.address, started, _worker_config(mesh_state), writes_job_log=is_launched)
+        return self._add_mesh(runtime, started)
+
+    def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
         if self.environ and not self.runs:  # the job of a Cluster has its holders already
-            runtime.tether.guard_script(self.hosts, self.environ, paths.root)
+            runtime.tether.guard_script(self.hosts, self.environ, runtime.mesh_state.paths.root)
         self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]
-        return ProcessMesh(runtime, extent.region, started)
+        return ProcessMesh(runtime, runtime.mesh_state.extent.region, started)
 
     def _new_actor_runtime(
         self, mesh_state: MeshState, mesh_id: str, config: dict[str, Any], owner: object, fault_hook: Handler
@@ -311,7 +314,7 @@ class Allocation:
             from slurm_ft.mesh.script_signal import signal_for_run  # slow, and other meshes skip it
 
             environ[env.SIGNAL] = signal_for_run(environ)
-        self._training_runs.append(TrainingRun(paths, spec, self.hosts, environ))
+        self._training_runs.append(TrainingRun(paths, spec, self.hosts[: spec.hosts], environ))
         return self._training_runs[-1]
 
     def _training_directory(self, name: str, folder: str | Path | None) -> Path:
@@ -334,6 +337,16 @@ class Allocation:
             return Path(self.runs, f"mesh-{mesh_id}") if self.runs else Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
         job_environ = self.environ or os.environ
         return Path(self.runs or job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
+
+
+def _worker_config(mesh_state: MeshState) -> dict[str, Any]:
+    return {
+        "name": mesh_state.name,
+        "labels": mesh_state.extent.labels,
+        "sizes": mesh_state.extent.sizes,
+        "per_host": mesh_state.per_host,
+        "sys_path": [path or os.getcwd() for path in sys.path],
+    }
 
 
 def _validate_types(per_host: Any, preload: object, environment: Any, policy: object) -> None:

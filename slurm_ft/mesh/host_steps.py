@@ -1,4 +1,4 @@
-"""Launches, watches and kills the job steps of a mesh or a Monarch job: one for each slot.
+"""Launches, watches and kills the job steps of a mesh: one for each slot.
 
 Everything here runs on the owner's event loop. The owner decides how to recover from a loss (decisions.py).
 """

@@ -85,7 +85,7 @@ class RunClient:
     is_repeatable: bool = False
 
     def __call__(self) -> Any:
-        _replace_submitits_handlers(_raise_stopped)
+        _replace_submitits_handlers(raise_stopped)
         try:
             allocation = replace(self._allocation(), runs=self.runs, is_repeatable=self.is_repeatable)
             repeats = self.is_repeatable and not self.local_nodes
@@ -139,7 +139,7 @@ def _on_time_limit_warning(number: int, frame: object) -> None:
         stop_meshes_of_job(code, why)
 
 
-def _raise_stopped(number: int, frame: object) -> None:
+def raise_stopped(number: int, frame: object) -> None:
     signal.signal(number, lambda *_: None)  # the cleanup must not be interrupted
     raise Stopped(128 + number)
 

@@ -78,7 +78,7 @@ class Runtime(abc.ABC):
         self.loop = _get_loop()
         self._stop_lock = threading.Lock()
         self.stopped = False
-        self._outcome = EXIT_DONE, ""
+        self.outcome = EXIT_DONE, ""
         self._tasks = Tasks(
             lambda error: log.error("mesh %s: internal slurm-ft error", mesh_state.name, exc_info=error)
         )
@@ -105,7 +105,7 @@ class Runtime(abc.ABC):
         if not self.stopped:
             return
         self._has_unreported_end = False
-        code, why = self._outcome
+        code, why = self.outcome
         stopped = f"the mesh {self.mesh_state.name} was stopped"
         if not why:
             raise UsageError(stopped, "create a new one with `Allocation.processes`")

@@ -21,6 +21,7 @@ from slurm_ft.launch.slurm.srun_command import allocation_from, head_argv, step_
 from slurm_ft.mesh.client_port import Client
 from slurm_ft.mesh.own_job import OwnJob, with_job_variables
 from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, stop_mesh_in
+from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import IMAGE_PYTHON
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.run_folder import job_record
@@ -41,6 +42,9 @@ class TrainingRun:
 
     def __init__(self, paths: RunPaths, spec: RunSpec, hosts: Sequence[str], environ: Mapping[str, str]) -> None:
         settings = config.load()
+        if spec.roles and settings.defaults().get("image"):
+            log.warning("SlurmFTJob ignores the setting `image`: its actors run in the environment of its program")
+            settings = settings.without(("image",))
         self.paths = paths
         self.spec = with_settings(spec, settings, environ).validate()
         if self.spec.replica.image:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.state import RunState
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import Action
@@ -42,7 +43,12 @@ CLOSED_EARLY = "the program has closed the mesh before its work was done"
 
 
 class TrainingRuntime(Runtime):
-    """`why_job_ends` blocks, and returns '' unless the mesh's job is ending."""
+    """`why_job_ends` blocks, and returns '' unless the mesh's job is ending.
+
+    Attributes:
+        run: The mesh's run.
+        before_stop: Called first when the mesh is closed, also by its allocation or at the program's exit.
+    """
 
     def __init__(
         self,
@@ -54,11 +60,12 @@ class TrainingRuntime(Runtime):
     ) -> None:
         super().__init__(mesh_state)
         self._resources = contextlib.ExitStack()
-        self._run = run
+        self.run = run
         self._fault_hook = fault_hook
         self._why_job_ends = why_job_ends
         self._news = asyncio.Event()
         self._end_reason = ""
+        self.before_stop: Callable[[], None] = lambda: None
         if hook := getattr(owner, "__supervise__", None):
             self.handlers.append(hook)
 
@@ -66,31 +73,36 @@ class TrainingRuntime(Runtime):
         """Returns once the run's controller is up. Raises SlurmFTError."""
 
         async def listen() -> None:
-            self._tracker = ReplicaTracker(self.mesh_state, self.router, self._run.files, address, self._news.set)
+            self._tracker = ReplicaTracker(self.mesh_state, self.router, self.run.files, address, self._news.set)
             self._tracker.on_failure = lambda failure: self._tasks.spawn(self._notify(failure))
             self._tracker.on_given_up = lambda failure: self._tasks.spawn(run_handler(self._fault_hook, failure))
             self.mesh_state.socket = self._tracker
             self.router.wait_up(started)
 
         try:
-            self._resources.callback(shutil.rmtree, self._run.files.root, ignore_errors=True)
-            self._run.prepare()
-            self.tether = self._resources.enter_context(contextlib.closing(Tether(address, self._run.files.root)))
+            self._resources.callback(shutil.rmtree, self.run.files.root, ignore_errors=True)
+            self.run.prepare()
+            self.tether = self._resources.enter_context(contextlib.closing(Tether(address, self.run.files.root)))
             self.loop.run(listen())
             self._resources.callback(self.loop.schedule, self._tracker.close)
             if writes_job_log:
-                self._resources.enter_context(stream_to_job_log(self._run.paths))
-            offset = self._run.start(self.tether.client, config)
+                self._resources.enter_context(stream_to_job_log(self.run.paths))
+            offset = self.run.start(self.tether.client, config)
         except BaseException as error:
             self._release(getattr(error, "exit_code", EXIT_FAILED))
             raise
         self._files = IOThread("slurm-ft-mesh-files")
-        self.loop.schedule(self._tasks.spawn, self._follow(Follower(self._run.paths.events, offset)))
+        self.loop.schedule(self._tasks.spawn, self._follow(Follower(self.run.paths.events, offset)))
         self._stop_at_exit(True)
+
+    @property
+    def run_state(self) -> RunState:
+        """The state of the run, up to a second ago. Any thread may read it."""
+        return self._tracker.run
 
     def log_of(self, process: MeshProcess) -> Path:
         replica, rank = self.mesh_state.rank_of(process)
-        return self._run.paths.rank_log(replica, process.incarnation + 1, rank)
+        return self.run.paths.rank_log(replica, process.incarnation + 1, rank)
 
     def restart(self, region: Region, call: Call) -> None:
         mesh = self.mesh_state
@@ -113,9 +125,9 @@ class TrainingRuntime(Runtime):
             outcome = await self._await_end(events)
         finally:
             code, why = outcome
-            was_intended = self.stopped and (code == EXIT_DONE or why in (CLOSED_EARLY, self._outcome[1]))
+            was_intended = self.stopped and (code == EXIT_DONE or why in (CLOSED_EARLY, self.outcome[1]))
             if not was_intended:
-                self._outcome = code, why
+                self.outcome = code, why
                 self._has_unreported_end = code != EXIT_DONE
             self.stopped = True
             self.mesh_state.stopping = True
@@ -128,7 +140,7 @@ class TrainingRuntime(Runtime):
             self._resources.close()
         finally:
             self._stop_at_exit(False)
-            self._run.end(code)
+            self.run.end(code)
 
     async def _await_end(self, events: Follower) -> tuple[int, str]:
         """Returns the exit code and its reason, once the head has released the run folder or is gone."""
@@ -136,7 +148,7 @@ class TrainingRuntime(Runtime):
         interval = MIN_POLL_INTERVAL
         queried_at = 0.0
         while True:
-            claim = await self._files.do(partial(lease.newest_if_readable, self._run.paths.lease))
+            claim = await self._files.do(partial(lease.newest_if_readable, self.run.paths.lease))
             with contextlib.suppress(OSError):
                 if self._apply(await self._files.do(events.poll)):
                     return self._result(EXIT_TRY_AGAIN, "another program has taken its run over")
@@ -150,7 +162,7 @@ class TrainingRuntime(Runtime):
                 if claim is not None and claim.ended is not None:  # a full folder has lost the last events
                     return self._result(claim.ended, why or "its run has ended")
                 has_ended = self._tracker.run.ended is not None
-                if why or has_ended or silence > self._run.spec.policy.orphan_timeout:
+                if why or has_ended or silence > self.run.spec.policy.orphan_timeout:
                     return self._result(EXIT_TRY_AGAIN, why or "its run has lost its head")
             interval = min(1.5 * interval, MAX_POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
@@ -187,13 +199,14 @@ class TrainingRuntime(Runtime):
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
         """Waits until an unfinished training has saved. The run also ends if that wait is interrupted."""
         self._check_process()
+        self.before_stop()
         self._stop_at_exit(False)
         with self._stop_lock:
             if not self.stopped:
-                self._outcome = code, why
+                self.outcome = code, why
                 self.stopped = True
                 self.loop.schedule(self._tasks.spawn, self._close(grace, code, why))
-        self._run.ended.wait()
+        self.run.ended.wait()
 
     async def _close(self, grace: float, code: int, why: str) -> None:
         mesh = self.mesh_state
@@ -217,8 +230,8 @@ class TrainingRuntime(Runtime):
 
     async def _request_stop(self, code: int, why: str) -> None:
         """A file needs no running replica, and a message no space in the run folder."""
-        write = partial(request_stop, self._run.files, code, why)
-        while not self._run.ended.is_set() and not await self._files.do(write):
+        write = partial(request_stop, self.run.files, code, why)
+        while not self.run.ended.is_set() and not await self._files.do(write):
             self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "stop_run", "why": why, "code": code})
             await asyncio.sleep(MAX_POLL_INTERVAL)
         self._news.set()
@@ -242,5 +255,5 @@ class TrainingRuntime(Runtime):
 
     async def _until(self, condition: Callable[[], bool], timeout: float) -> None:
         deadline = time.monotonic() + timeout
-        while not condition() and time.monotonic() < deadline and not self._run.ended.is_set():
+        while not condition() and time.monotonic() < deadline and not self.run.ended.is_set():
             await asyncio.sleep(MIN_POLL_INTERVAL)

@@ -6,9 +6,9 @@
     hosts = job.state().trainers                       # a Monarch HostMesh
     procs = hosts.spawn_procs(per_host={"gpus": 8})
 
-Each node of a mesh is a *slot*: a Monarch worker loop in its own job step, secured by mutual TLS. slurm-ft monitors the
-job steps and their heartbeats, and restarts a failed worker loop on the same node or on a spare node. Import
-`SlurmFTJob` before `monarch`, because that import sets up TLS.
+Each node of a mesh is a *slot*: a Monarch worker loop in its own job step, secured by mutual TLS. The job is a run, and
+each slot is one of its replicas. So the controller restarts a failed worker loop on the same node or on a spare node.
+Import `SlurmFTJob` before `monarch`, because that import sets up TLS.
 
 The package works around these limits of Monarch 0.7.0:
 
@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from slurm_ft.monarch.job import SlurmFTJob
-    from slurm_ft.monarch.slots import Slot, SlotLost
+    from slurm_ft.monarch.slots import JobEnded, Slot, SlotLost
 
-_NAMES = {"Slot": "slots", "SlotLost": "slots", "SlurmFTJob": "job"}
+_NAMES = {"JobEnded": "slots", "Slot": "slots", "SlotLost": "slots", "SlurmFTJob": "job"}
 
-__all__ = ["Slot", "SlotLost", "SlurmFTJob"]
+__all__ = ["JobEnded", "Slot", "SlotLost", "SlurmFTJob"]
 
 
 if not TYPE_CHECKING:  # type checkers would accept any misspelled name

@@ -1,41 +1,37 @@
-"""Starts, monitors and replaces Monarch worker loops, each in its own job step.
-
-The work runs on an asyncio loop in a background thread. Any other thread may call the public methods. A slot is lost
-when its job step exits or its heartbeats time out. `slurm_ft.mesh.decisions` then chooses the recovery, as for a node
-of a process mesh.
-"""
+"""The program's view of its worker loops. The run's controller restarts their ranks, and this module only follows."""
 
 from __future__ import annotations
 
-import asyncio
 import concurrent.futures
 import contextlib
-import json
-import sys
+import itertools
+import logging
+import re
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Any
+from typing import Any, cast
 
-from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.errors import LaunchError, RunFailed
-from slurm_ft.launch.base import Launcher
-from slurm_ft.mesh.decisions import Action, Loss, RestartRecord, decide
-from slurm_ft.mesh.host_steps import HostStep, HostSteps, monitor_heartbeats
-from slurm_ft.mesh.tether import Tether
-from slurm_ft.mesh.values import log
-from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.wire.channel import Server, make_keys
-from slurm_ft.wire.protocol import Disconnected, WorkerCommand, WorkerHello
+from slurm_ft.errors import LaunchError, RunFailed, SlurmFTError, UsageError
+from slurm_ft.mesh.errors import SupervisionError
+from slurm_ft.mesh.future import Future
+from slurm_ft.mesh.process_mesh import ProcessMesh
+from slurm_ft.mesh.training_runtime import TrainingRuntime
+from slurm_ft.monarch import rank
+from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER
 
-POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)
-START_TIMEOUT = 60.0
-KILL_TIMEOUT = 5.0
-STOP_GRACE = 10.0
-CHECK_INTERVAL = 0.1
-PAUSE_THRESHOLD = 1.0
+log = logging.getLogger(__name__)
+
+ATTACH_TIMEOUT = 60.0
+POLL_INTERVAL = 0.02
+RETRY_INTERVAL = 1.0
+MAX_CAUSE_LENGTH = 300
+CLOSED = "the job was closed"
+
+
+class JobEnded(LaunchError):
+    """The job's run is ending, as at a stop, a time limit or a preemption. `exit_code` is that of the run."""
 
 
 class SlotLost(RunFailed):
@@ -55,6 +51,7 @@ class Slot:
         heard: The older name of `last_seen`.
         up: A future that completes when the worker loop first reports its address.
         lost: A future that completes with the reason when the worker loop fails or the job is closed.
+        role: The name of its mesh.
     """
 
     number: int
@@ -66,10 +63,12 @@ class Slot:
     up: concurrent.futures.Future[None] = field(default_factory=concurrent.futures.Future)
     lost: concurrent.futures.Future[str] = field(default_factory=concurrent.futures.Future)
     _mesh: Any = None
+    role: str = ""
+    _rank: ProcessMesh | None = field(default=None, repr=False, compare=False)
 
     @property
     def last_seen(self) -> float:
-        """The `time.monotonic()` value at the last heartbeat."""
+        """The `time.monotonic()` value at which its node last counted as reachable."""
         return self.heard
 
     @last_seen.setter
@@ -87,8 +86,8 @@ class Slot:
             from monarch.actor import attach_to_workers
 
             name = f"slot{self.number}i{self.incarnation}"
-            self._mesh = attach_to_workers(ca="trust_all_connections", workers=[self.address], name=name)
-            self.race(self._mesh.initialized, START_TIMEOUT)
+            self._mesh = attach_to_workers(ca=ANY_CERTIFIED_PEER, workers=[self.address], name=name)
+            self.race(self._mesh.initialized, ATTACH_TIMEOUT)
         return self._mesh
 
     def race(self, future: Any, timeout: float | None = None) -> Any:
@@ -110,7 +109,9 @@ class Slot:
             try:
                 outcome.set_result(future.get())
             except BaseException as error:  # re-raised in the calling thread
-                outcome.set_exception(error)
+                self._await_verdict(error)
+                if not self.lost.done():
+                    outcome.set_exception(error)
 
         threading.Thread(target=wait, name="slurm-ft race", daemon=True).start()
         concurrent.futures.wait([outcome, self.lost], timeout, concurrent.futures.FIRST_COMPLETED)
@@ -120,193 +121,167 @@ class Slot:
             raise SlotLost(f"slot {self.number} on {self.host} is lost: {self.lost.result()}")
         raise TimeoutError(f"slot {self.number} did not respond within {timeout:g} s")
 
+    def _await_verdict(self, error: BaseException) -> None:
+        """Waits until it is known whether the slot itself is lost. Monarch may fail a call before that."""
+        is_of_infrastructure = type(error).__name__ == "SupervisionError"  # Monarch has no public name for it
+        if not is_of_infrastructure or self._rank is None:
+            return
+        text = f"an actor of {self._name} has failed: {cause_of(error)}"
+        while not self.lost.done():
+            with contextlib.suppress(SlurmFTError):
+                if self._call(rank.note_actor_failure, self.address, text).get():
+                    return
+            concurrent.futures.wait([self.lost], RETRY_INTERVAL)
 
-def _stop_mesh(mesh: Any, slots: list[Slot]) -> None:
-    try:
-        mesh.stop().get(STOP_GRACE)
-    except TimeoutError:
-        hosts = ", ".join(slot.host for slot in slots)
-        log.warning("Monarch job: killed the processes on %s that had not stopped after %g s", hosts, STOP_GRACE)
-    except Exception as error:  # the program may have shut it down already
-        log.debug("Monarch job: cannot stop a mesh: %s", error)
+    @property
+    def _name(self) -> str:
+        return f"slot {self.number} ({self.role}) on {self.host}"
+
+    def _call(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
+        """Calls a function in this slot's rank. It fails with SlurmFTError if that is not up."""
+        assert self._rank is not None
+        return self._rank.options(wait=False).call_one(function, *args)
+
+    def _send(self, function: Callable[..., Any], *args: Any) -> None:
+        """Like `_call`, for a call that may be lost along with the slot."""
+        with contextlib.suppress(SlurmFTError):
+            self._call(function, *args)
+
+
+def cause_of(error: BaseException | str) -> str:
+    """Returns one line about a failed call. Monarch's messages have the cause at their end."""
+    lines = str(error).strip().splitlines() or [type(error).__name__]
+    return re.sub(r"\s+", " ", lines[-1].strip())[-MAX_CAUSE_LENGTH:]
 
 
 class Slots:
-    """Runs a worker loop on each of the first `count` nodes of `hosts`. The remaining nodes are spares."""
+    """Keeps a worker loop in each rank of `mesh`, with one thread for each. Any thread may call the methods."""
 
-    def __init__(
-        self,
-        paths: RunPaths,
-        launcher: Callable[[], Launcher],
-        hosts: Sequence[str],
-        count: int,
-        address: str,
-        heartbeat_timeout: float = 3.0,
-        notify: Callable[[str], None] = lambda message: None,
-    ) -> None:
-        """Launches the worker loops, which connect back to `address`.
-
-        The background thread calls `notify` with a message whenever a slot starts or fails.
-        """
-        self._paths = paths
-        self._heartbeat_timeout = heartbeat_timeout
-        self._notify = notify
-        self._hosts = hosts[:count]
-        self._spares = list(hosts[count:])
+    def __init__(self, mesh: ProcessMesh) -> None:
+        self.runtime = cast(TrainingRuntime, mesh._runtime)
+        self._ranks = [mesh.slice(replica=number) for number in range(mesh.extent.size)]
         self._slots: dict[int, Slot] = {}
-        self._restarts: list[RestartRecord] = []
-        self._given_up: set[int] = set()
-        self.attached: list[tuple[Any, list[Slot]]] = []
-        """The HostMeshes of `SlurmFTJob.state`, each with its slots."""
-        self._loop = asyncio.new_event_loop()
-        threading.Thread(target=self._loop.run_forever, name="slurm-ft monarch", daemon=True).start()
-        paths.create()
-        (paths.root / "workers").mkdir(exist_ok=True)
-        make_keys(paths)
-        self._run(self._open(launcher, address))
+        self._given_up: dict[int, str] = {}
+        self._at_start: Callable[[Slot], None] = lambda slot: None
+        self._is_closed = False
 
-    def _run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def start(self) -> None:
+        for number in range(len(self._ranks)):
+            threading.Thread(target=self._follow, args=(number,), name="slurm-ft monarch", daemon=True).start()
 
-    async def _open(self, launcher: Callable[[], Launcher], address: str) -> None:
-        self._server = Server[WorkerHello, WorkerCommand](self._paths, address)
-        self.tether = Tether(address)
-        self._steps = HostSteps(launcher(), "Monarch job")
-        self._steps.spawn(self._listen())
-        on_silent = partial(self._on_lost, silent=True)
-        self._steps.spawn(
-            monitor_heartbeats(self._slots.values, self._timeout_of, on_silent, CHECK_INTERVAL, PAUSE_THRESHOLD)
-        )
-        for number, host in enumerate(self._hosts):
-            self._start(Slot(number, 0, host))
+    def live(self) -> list[Slot]:
+        """Returns the slots that are up now, those on reachable nodes first."""
+        slots = [slot for slot in list(self._slots.values()) if not slot.lost.done()]
+        replicas = self.runtime.run_state.replicas
+        return sorted(slots, key=lambda slot: (bool(replicas[slot.number].unreachable), slot.number))
 
-    # --- from any thread -------------------------------------------------------------------------------------
+    def current(self) -> list[Slot]:
+        """Waits until all slots are up and returns them. Raises LaunchError."""
+        return self._wait(dict.fromkeys(range(len(self._ranks)), -1))
 
-    def current(self, timeout: float = START_TIMEOUT) -> list[Slot]:
-        """Waits until all slots are up and returns them.
+    def replacement(self, slot: Slot) -> Slot:
+        """Waits for a running replacement of a lost slot and returns it. Raises LaunchError."""
+        if not concurrent.futures.wait([slot.lost], self._loss_timeout).done:
+            raise LaunchError(f"{slot._name} is not lost", "to replace a running slot, use job.restart")
+        return self._wait({slot.number: slot.incarnation})[0]
 
-        Raises LaunchError if a slot does not start in time or has exhausted its restart budget.
-        """
-        return self._wait(dict.fromkeys(range(len(self._hosts)), -1), timeout)
+    @property
+    def _loss_timeout(self) -> float:
+        """The longest that the controller keeps an unreachable node."""
+        policy = self.runtime.run.spec.policy
+        return policy.head_timeout + policy.agent_timeout + policy.reconnect_timeout
 
-    def replacement(self, slot: Slot, timeout: float = START_TIMEOUT) -> Slot:
-        """Waits for a running replacement of a lost slot and returns it. Raises LaunchError like `current`."""
-        return self._wait({slot.number: slot.incarnation}, timeout)[0]
-
-    def _wait(self, after: dict[int, int], timeout: float) -> list[Slot]:
+    def _wait(self, after: dict[int, int]) -> list[Slot]:
         """Waits until each slot number in `after` is up with a later incarnation than the one given for it."""
-        deadline = time.monotonic() + timeout
         while True:
-            slots = [self._slots[number] for number in after]
-            up = {slot.number for slot in slots if slot.up.done() and not slot.lost.done()}
-            missing = [slot.number for slot in slots if slot.number not in up or slot.incarnation <= after[slot.number]]
+            up = {slot.number: slot for slot in self.live() if slot.incarnation > after.get(slot.number, -1)}
+            missing = [number for number in after if number not in up]
             if not missing:
-                return slots
-            given_up = [number for number in missing if number in self._given_up]
-            if given_up or time.monotonic() > deadline:
-                reason = "exhausted their restart budget" if given_up else f"did not come up within {timeout:g} s"
-                numbers = given_up or missing
-                raise LaunchError(
-                    f"the worker loops of slots {numbers} {reason}", f"see {self._paths.root / 'workers'}"
-                )
-            time.sleep(0.02)
+                return [up[number] for number in after]
+            if error := self.end():
+                raise error
+            for number in missing:
+                if why := self._given_up.get(number):
+                    role = self.runtime.run.spec.roles[number]
+                    hint = f"see `slurm-ft report {self.runtime.run.paths.root}`"
+                    raise LaunchError(f"slot {number} ({role}) was given up: {why}", hint)
+            time.sleep(POLL_INTERVAL)
 
-    def close(self) -> None:
-        """Stops all worker loops and their job steps."""
-        if self._loop.is_running():
-            try:
-                self._stop_actors()
-            finally:
-                self._run(self._close())
-                self._loop.call_soon_threadsafe(self._loop.stop)
-
-    def _stop_actors(self) -> None:
-        """Lets Monarch end its processes in order. The exit of a worker loop kills them, with their unflushed files."""
-        single = [(slot._mesh, [slot]) for slot in self._slots.values() if slot._mesh is not None]
-        intact = [(mesh, slots) for mesh, slots in self.attached + single if not any(s.lost.done() for s in slots)]
-        threads = [threading.Thread(target=_stop_mesh, args=each, daemon=True) for each in intact]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-
-    # --- in the background thread ----------------------------------------------------------------------------
-
-    def _start(self, slot: Slot) -> None:
-        slot.last_seen = time.monotonic()
-        self._slots[slot.number] = slot
-        name = f"{slot.number}-{slot.incarnation}"
-        paths = self._paths
-        options = [f"--run-dir={paths.root}", f"--slot={slot.number}", f"--incarnation={slot.incarnation}"]
-        argv = [sys.executable, "-m", "slurm_ft.monarch.worker", *options, f"--client={json.dumps(self.tether.client)}"]
-        step = HostStep(paths, f"sft-monarch-{name}", (slot.host,), paths.root / "workers" / f"{name}.log", argv)
-        on_lost = partial(self._on_lost, slot)
-        self._steps.launch(slot.number, step, on_exit=lambda ended: on_lost(ended.what), on_error=on_lost)
-
-    async def _listen(self) -> None:
-        async for name, message in self._server.messages():
-            self._on_message(name, message)
-
-    def _on_message(self, name: bytes, message: WorkerHello | Disconnected) -> None:
-        number, incarnation = (int(part) for part in name.decode().split("."))
-        slot = self._slots.get(number)
-        if slot is None or slot.incarnation != incarnation or slot.lost.done():
-            self._server.send(name, {"type": "leave"})  # the sender has been declared lost
-            return
-        slot.last_seen = time.monotonic()
-        if message["type"] == "hello" and not slot.up.done():
-            slot.address = str(message["address"])
-            slot.pid = int(message["pid"])
-            slot.up.set_result(None)
-            self._notify(f"slot {number} is up on {slot.host}")
-        self._server.send(name, {"type": "alive"})
-
-    def _timeout_of(self, slot: Slot) -> float | None:
-        if slot.lost.done():
+    def end(self) -> JobEnded | None:
+        """Returns the error for the program if the run is stopping or has ended."""
+        state = self.runtime.run_state
+        if not (state.stop or self.runtime.stopped):
             return None
-        return self._heartbeat_timeout if slot.up.done() else START_TIMEOUT
+        code, why = (state.stop_code, state.stop) if state.stop else self.runtime.outcome
+        if not code:
+            return JobEnded(CLOSED)
+        error = JobEnded(f"the job has ended: {why}")
+        error.exit_code = code  # type: ignore[misc]  # so that a program can exit as its run has
+        return error
 
-    def _on_lost(self, slot: Slot, reason: str, silent: bool = False) -> None:
-        if slot.lost.done():
-            return
-        slot.lost.set_result(reason)
-        self._notify(f"slot {slot.number} on {slot.host} is lost: {reason}")
-        loss = Loss(slot.number, None, silent, launch=not slot.up.done())
-        decision = decide(time.monotonic(), loss, self._restarts, POLICY, len(self._spares))
-        if decision.action is Action.PROPAGATE:
-            self._given_up.add(slot.number)
-            self._notify(f"slot {slot.number} will not be restarted: {decision.why}")
-            return
-        self._restarts.append(decision.record(time.monotonic(), loss))
-        host = self._spares.pop(0) if decision.action is Action.REPLACE else slot.host
-        self._steps.spawn(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
+    def send_at_each_start(self, function: Callable[..., Any], *args: Any) -> None:
+        """Calls a function in the rank of each slot, now and in its replacements."""
+        self._at_start = lambda slot: slot._send(function, *args)
+        for slot in self.live():
+            self._at_start(slot)
 
-    async def _replace(self, old: Slot, new: Slot, delay: float, silent: bool) -> None:
-        step = self._steps.retire(old.number, unreachable=silent)
-        if step is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(START_TIMEOUT):  # wait_for could swallow the cancellation from close()
-                    await step.kill()  # its exit was the loss, so there is nothing to wait for
-        await asyncio.sleep(delay)
-        self._start(new)
+    def shut_down(self) -> None:
+        """Ends the worker loops, after their actors have finished their files."""
+        self._is_closed = True
+        calls = []
+        for slot in self.live():
+            with contextlib.suppress(SlurmFTError):
+                calls.append((slot, slot._call(rank.shut_down)))
+        deadline = time.monotonic() + 2 * rank.STOP_GRACE
+        for slot, call in calls:
+            with contextlib.suppress(SlurmFTError, TimeoutError):
+                if not call.get(max(0.0, deadline - time.monotonic())):
+                    log.warning("killed the actors of %s that had not stopped after %g s", slot._name, rank.STOP_GRACE)
 
-    async def _close(self) -> None:
-        for slot in self._slots.values():
-            if not slot.lost.done():
-                slot.lost.set_result("the job was closed")
-                self._server.send(f"{slot.number}.{slot.incarnation}".encode(), {"type": "leave"})
-        exits = [asyncio.ensure_future(handle.wait()) for handle in self._steps.current.values()]
-        if exits:
-            await asyncio.wait(exits, timeout=2.0)
-        await asyncio.gather(*(handle.kill() for handle in self._steps.current.values()), return_exceptions=True)
-        for task in list(self._steps.tasks.running):
-            task.cancel()
-        # The other tasks are the launcher's kill requests.
-        if kills := asyncio.all_tasks() - self._steps.tasks.running - {asyncio.current_task()}:
-            await asyncio.wait(kills, timeout=KILL_TIMEOUT)
-        remaining = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in remaining:
-            task.cancel()
-        await asyncio.gather(*remaining, return_exceptions=True)
-        self._server.close()
-        self.tether.close()
+    def _follow(self, number: int) -> None:
+        for incarnation in itertools.count():
+            slot = self._start_loop(number, incarnation)
+            if slot is None or self._is_closed:
+                return
+            slot.up.set_result(None)
+            self._given_up.pop(number, None)
+            self._slots[number] = slot
+            self._at_start(slot)
+            slot.lost.set_result(self._await_loss(slot))
+
+    def _start_loop(self, number: int, incarnation: int) -> Slot | None:
+        """Returns None if the job ends first. The call waits while the controller restarts the rank."""
+        run = self.runtime.run
+        process = self._ranks[number]
+        while not (self._is_closed or self.end()):
+            try:
+                call = process.call_one(rank.start, str(run.files.secret), run.spec.replica.environment)
+                host, address, pid = call.get()
+            except (SupervisionError, UsageError):
+                time.sleep(POLL_INTERVAL)
+            except SlurmFTError as error:
+                self._given_up[number] = error.message
+                time.sleep(RETRY_INTERVAL)  # a node may return
+            else:
+                role = run.spec.roles[number]
+                return Slot(number, incarnation, host, address, pid, time.monotonic(), role=role, _rank=process)
+        return None
+
+    def _await_loss(self, slot: Slot) -> str:
+        """Returns why the slot is lost."""
+        why = "its worker loop was shut down"
+        try:
+            call = slot._call(rank.watch, slot.address)
+            while not call.done():
+                if not self.runtime.run_state.replicas[slot.number].unreachable:
+                    slot.last_seen = time.monotonic()
+                with contextlib.suppress(TimeoutError):
+                    call.get(rank.WATCH_INTERVAL)
+            call.get()
+        except SupervisionError as error:
+            why = error.failure.cause
+        except SlurmFTError as error:
+            why = error.message
+        if end := self.end():
+            return end.message
+        return CLOSED if self._is_closed else why

@@ -20,12 +20,16 @@ from pathlib import Path
 import trustme
 
 from slurm_ft.errors import UsageError
-from slurm_ft.node.interfaces import usable_interfaces
-from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 from slurm_ft.util.files import write_atomic
 
 VARIABLES = ("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA")
 """The environment variables from which Monarch reads the paths of the certificate, key and authority."""
+ANY_CERTIFIED_PEER = "trust_all_connections"
+"""The only value of `ca` that Monarch supports. The certificates control who may attach."""
+
+
+def url(address: str, port: int) -> str:
+    return f"tls://[{address}]:{port}" if ":" in address else f"tls://{address}:{port}"
 
 
 def prepare_client(environ: Mapping[str, str]) -> Path:
@@ -33,6 +37,10 @@ def prepare_client(environ: Mapping[str, str]) -> Path:
 
     Raises UsageError if Monarch has already been imported.
     """
+    # These imports are slow, and the workers skip them.
+    from slurm_ft.node.interfaces import usable_interfaces
+    from slurm_ft.submit.placement import LOOPBACK, allocation_placement
+
     if "monarch" in sys.modules:
         raise UsageError("monarch was imported before slurm_ft.monarch", "import slurm_ft.monarch first")
     folder = Path(tempfile.mkdtemp(prefix="slurm-ft-monarch-"))

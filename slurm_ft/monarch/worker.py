@@ -1,7 +1,7 @@
-"""Runs the Monarch worker loop of one slot. SlurmFTJob starts this program in a job step.
+"""Runs Monarch's worker loop on a node, or shuts it down. The node's rank starts this program (rank.py).
 
-The main thread runs the worker loop. A second thread sends heartbeats with the loop's address to the client. If the
-client sends "leave", is lost or stays suspended, this process exits immediately, along with its Monarch children.
+python -m slurm_ft.monarch.worker KEYS IP --serve FD             writes the loop's address to FD
+python -m slurm_ft.monarch.worker KEYS IP --shut-down ADDRESS
 """
 
 from __future__ import annotations
@@ -12,24 +12,13 @@ if __name__ == "__main__":
     own_python.import_without_working_directory("slurm_ft.monarch.worker")
 
 import argparse
-import asyncio
-import json
 import os
+import signal
 import socket
-import threading
-import time
+from pathlib import Path
 
-from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.mesh import client_port
-from slurm_ft.mesh.wire import PEER_TIMEOUT_MS
-from slurm_ft.monarch.tls import use_certificate
-from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.wire.channel import HEARTBEAT, Client
-from slurm_ft.wire.peer_stream import address_towards
-from slurm_ft.wire.protocol import WorkerCommand, WorkerHello
-
-CLIENT_TIMEOUT = PEER_TIMEOUT_MS / 1000
-SEND_INTERVAL = HEARTBEAT / 2
+from slurm_ft import env
+from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER, url, use_certificate
 
 
 def free_port(address: str) -> int:
@@ -40,52 +29,38 @@ def free_port(address: str) -> int:
         return int(probe.getsockname()[1])
 
 
-async def _exchange_heartbeats(paths: RunPaths, name: str, loop_address: str) -> None:
-    client = Client[WorkerCommand, WorkerHello](paths, name.encode())
-    last_seen = time.monotonic()
+def serve(ip: str, descriptor: int) -> None:
+    from monarch.actor import run_worker_loop_forever
+    from monarch.job import new_service_proc_id, service_proc_addr
 
-    async def send_heartbeats() -> None:
-        while time.monotonic() - last_seen < CLIENT_TIMEOUT:
-            # Every heartbeat repeats the address, because any one of them may be lost.
-            client.send({"type": "hello", "address": loop_address, "pid": os.getpid()})
-            await asyncio.sleep(SEND_INTERVAL)
-        os._exit(EXIT_TRY_AGAIN)
+    if os.environ.get(env.SIGNALS_ALL):  # the rank gets a preemption's signal too, and decides
+        signal.signal(signal.SIGTERM, lambda *_: None)
+    address = service_proc_addr(url(ip, free_port(ip)), new_service_proc_id())
+    with open(descriptor, "w") as pipe:
+        pipe.write(address)
+    run_worker_loop_forever(address=address, ca=ANY_CERTIFIED_PEER)
 
-    sender = asyncio.ensure_future(send_heartbeats())
-    while not sender.done():
-        message = await client.receive()
-        last_seen = time.monotonic()
-        if message is not None and message["type"] == "leave":
-            os._exit(0)
+
+def shut_down(ip: str, address: str) -> None:
+    """Stops the loop's actors in order. Only a client can ask for that: a signal kills them with their open files."""
+    from monarch.actor import attach_to_workers, enable_transport
+
+    enable_transport(url(ip, 0))
+    attach_to_workers(ca=ANY_CERTIFIED_PEER, workers=[address]).shutdown().get()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--run-dir", required=True)
-    parser.add_argument("--slot", type=int, required=True)
-    parser.add_argument("--incarnation", type=int, required=True)
-    parser.add_argument("--host", help="Node name. Set by the local launcher.")
-    parser.add_argument("--client", type=json.loads, required=True)
+    parser.add_argument("keys", type=Path)
+    parser.add_argument("ip")
+    parser.add_argument("--serve", type=int)
+    parser.add_argument("--shut-down")
     options = parser.parse_args()
-    client_port.Client(*options.client).watch(lambda: os._exit(EXIT_TRY_AGAIN))
-    paths = RunPaths(options.run_dir)
-    address = address_towards(paths.endpoint.read_text())
-    name = f"{options.slot}.{options.incarnation}"
-    use_certificate(paths.secret, [address], f"worker-{name}")
-
-    from monarch.actor import run_worker_loop_forever
-    from monarch.job import new_service_proc_id, service_proc_addr
-
-    url_host = f"[{address}]" if ":" in address else address
-    loop_address = service_proc_addr(f"tls://{url_host}:{free_port(address)}", new_service_proc_id())
-
-    def run_heartbeats() -> None:
-        asyncio.run(_exchange_heartbeats(paths, name, loop_address))
-        os._exit(EXIT_TRY_AGAIN)
-
-    threading.Thread(target=run_heartbeats, name="slurm-ft", daemon=True).start()
-    # The TLS certificates control who may attach. Monarch supports no other value for `ca` yet.
-    run_worker_loop_forever(address=loop_address, ca="trust_all_connections")
+    use_certificate(options.keys, [options.ip], f"worker-{options.ip}-{os.getpid()}")
+    if options.shut_down:
+        shut_down(options.ip, options.shut_down)
+    else:
+        serve(options.ip, options.serve)
 
 
 if __name__ == "__main__":

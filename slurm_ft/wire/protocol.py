@@ -235,6 +235,7 @@ class RankFailed(_RankReport):
     job_oom: NotRequired[bool]  # as in `Cleared`; the kill behind `oom` may have hit another job
     injected: NotRequired[bool]
     requested: NotRequired[bool]  # by `ProcessMesh.restart`
+    hung: NotRequired[bool]  # a frozen worker loop of Monarch; the controller finds all other hangs
     refused: NotRequired[bool]  # see train/runtime/refusal.py; the rank waits to be killed
     behind_wrapper: NotRequired[bool]  # its wrapper still runs, so there is no code
 
@@ -871,20 +872,3 @@ class RankExited(TypedDict):
 
 
 LauncherPacket = LaunchRequest | RankSpawned | RankExited
-
-
-# --- Monarch workers, which use the same channel ---------------------------------------------------------------------
-
-
-class WorkerHello(TypedDict):
-    """The heartbeat of a Monarch worker that listens at `address`."""
-
-    type: Literal["hello"]
-    address: str
-    pid: int
-
-
-class WorkerCommand(TypedDict):
-    """Acknowledges a `WorkerHello` (`alive`), or makes the worker exit (`leave`)."""
-
-    type: Literal["alive", "leave"]

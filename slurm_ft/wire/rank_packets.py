@@ -77,8 +77,15 @@ class CallError(TypedDict):
     traceback: str
 
 
+class WorkerLoop(_Packet):
+    """A rank of a Monarch job repeats this while its worker loop runs, and sends it once more when that has ended."""
+
+    type: Literal["worker_loop"]
+    runs: bool
+
+
 class MeshRequest(_Packet):
-    """Comes from the node's relay, on behalf of the mesh's client."""
+    """Comes from the node's relay or a Monarch job's rank, on behalf of the mesh's client."""
 
     type: Literal["mesh_request"]
     request: Literal["restart", "close"]

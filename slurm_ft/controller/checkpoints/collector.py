@@ -67,7 +67,7 @@ class Collector:
         # saved() reports only the end of a write, which may have started at any time since the previous one.
         earliest_start = max(state.started, self._previous.get(replica, 0.0))
         since = now - message["age"] if message["timed"] else earliest_start
-        shared = torchft or state.uses_torchft or len(state.replicas) == 1
+        shared = torchft or state.is_one_training or len(state.replicas) == 1
         write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since))
         write.since = min(write.since, since)
         if "results" in message:

@@ -67,7 +67,7 @@ class Schedule:
             self._without_saver(state, interval, now)
             return
         writing = {owner_of(event) for event in state.writes.active(running)}
-        shared = state.uses_torchft or len(state.replicas) == 1
+        shared = state.is_one_training or len(state.replicas) == 1
         owners = {SHARED: list(running)} if shared else {replica: [replica] for replica in running}
         for owner, replicas in owners.items():
             if owner not in writing and self._is_due(owner, state, interval, now):

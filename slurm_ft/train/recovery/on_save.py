@@ -29,10 +29,7 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
     Raises:
         UsageError: `every` or `keep` is invalid.
     """
-    if interval.parse_interval(str(every)) is None:
-        raise UsageError(f"on_save: every is {every!r}", interval.HINT)
-    if not isinstance(keep, int) or keep < 0:
-        raise UsageError(f"on_save: keep is {keep!r}", "give a number of checkpoints, or 0 to keep all")
+    check_save_options(every, keep)
     saver = local_saver()
     if saver is not None:
         saver.used_by_script = True
@@ -40,6 +37,13 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
         saver.register(str(every), keep)
         saver.callback = save
         progress.step_reported.subscribe(saver.at_step)
+
+
+def check_save_options(every: str | int, keep: int) -> None:
+    if interval.parse_interval(str(every)) is None:
+        raise UsageError(f"on_save: every is {every!r}", interval.HINT)
+    if not isinstance(keep, int) or keep < 0:
+        raise UsageError(f"on_save: keep is {keep!r}", "give a number of checkpoints, or 0 to keep all")
 
 
 def save_requested() -> bool:

@@ -1,0 +1,109 @@
+"""Decides when a Monarch program saves, and reports its checkpoints through one of the ranks."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import time
+
+from slurm_ft.core.interval import Interval, parse_interval
+from slurm_ft.core.saves import Save
+from slurm_ft.errors import RunFailed, SlurmFTError
+from slurm_ft.monarch import rank_reports
+from slurm_ft.monarch.rank_reports import Checkpoint
+from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
+from slurm_ft.train.recovery.last_save import LastSave
+from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.recovery.saver import NOT_FINITE, Callback
+from slurm_ft.util import secrets
+
+log = logging.getLogger(__name__)
+
+
+class Checkpoints:
+    """The arguments are those of `SlurmFTJob.on_save`. `newest` is the last checkpoint that this object has written."""
+
+    def __init__(self, slots: Slots, callback: Callback, every: str, keep: int) -> None:
+        self.newest: LastSave | None = None
+        self._slots = slots
+        self._callback = callback
+        self._interval = parse_interval(slots.runtime.run.spec.policy.save_every or every) or Interval()
+        self._tried_at = time.monotonic()
+        self._last_step: int | None = None
+        self._is_finite = True
+        self._answered = ""  # the ID of a request
+        slots.send_at_each_start(rank_reports.accept_requests, slots.runtime.tether.client, every, keep)
+
+    @property
+    def request(self) -> Save | None:
+        """The request that the run waits for, unless it has been answered."""
+        request = self._slots.runtime.run_state.save
+        return request if request and request.id != self._answered else None
+
+    def at_step(self, step: int, loss: float | None) -> None:
+        """Saves if a checkpoint is due. A failure does not stop the training."""
+        if loss is not None:
+            self._is_finite = math.isfinite(loss)
+        is_due = self._has_passed_interval(step) or self.request
+        self._last_step = step
+        if not is_due:
+            return
+        try:
+            self.save(step)
+        except Exception:
+            log.exception("the checkpoint of step %d has failed", step)
+
+    def _has_passed_interval(self, step: int) -> bool:
+        seconds, steps = self._interval
+        if not steps:
+            return 0 < seconds <= time.monotonic() - self._tried_at
+        before = max(0, step - 1) if self._last_step is None else self._last_step
+        return step // steps > before // steps
+
+    def save(self, step: int) -> None:
+        """Calls the program's function, and raises what that raises. The result answers an open request."""
+        request = self.request
+        checkpoint = Checkpoint(request.id if request else secrets.token_hex(6), step, bool(request))
+        reporters = [slot for slot in self._slots.live() if not request or slot.number in request.attempts]
+        for slot in reporters[:1]:
+            slot._send(rank_reports.begin, checkpoint)
+        try:
+            path = self._write(step)
+        except Exception as error:
+            self._report(checkpoint, reporters, "", describe(error))
+            raise
+        self.newest = LastSave(step, path, time.time())
+        self._report(checkpoint, reporters, path, "")
+        self._await_move(checkpoint, reporters)
+
+    def _write(self, step: int) -> str:
+        if not self._is_finite:  # the program might overwrite its last good checkpoint
+            raise RunFailed(NOT_FINITE)
+        path = self._callback(step)
+        return os.path.abspath(path) if isinstance(path, str | os.PathLike) and path else ""
+
+    def _report(self, checkpoint: Checkpoint, reporters: list[Slot], path: str, error: str) -> None:
+        """The first rank that responds counts as the writer."""
+        self._tried_at = time.monotonic()
+        if checkpoint.is_requested:
+            self._answered = checkpoint.id
+        for writer in [*reporters, *self._slots.live()]:
+            with contextlib.suppress(SlurmFTError):
+                writer._call(rank_reports.finish, checkpoint, path, error).get()
+                break
+        else:
+            log.warning("no node is left to record the checkpoint of step %d in the run", checkpoint.step)
+            return
+        for slot in reporters:
+            if checkpoint.is_requested and slot is not writer:
+                slot._send(rank_reports.leave_to_others, checkpoint)
+
+    def _await_move(self, checkpoint: Checkpoint, moving: list[Slot]) -> None:
+        """Holds the program until a slot that this checkpoint was for has left its node, so that no step is lost."""
+        while not all(slot.lost.done() for slot in moving):
+            move = self._slots.runtime.run_state.moves.current
+            if move is None or move.id != checkpoint.id:
+                return
+            time.sleep(POLL_INTERVAL)

@@ -1,0 +1,150 @@
+"""What the client of a Monarch job calls in the rank of each node.
+
+The rank runs the worker loop as its child, and fails with it. `start` and `watch` occupy the main thread, so the other
+functions are async. An `address` names the loop that a call is meant for, because it may reach a restarted rank.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from typing import NoReturn
+
+from slurm_ft import env
+from slurm_ft.mesh.worker_context import context
+from slurm_ft.train.runtime import progress, sigterm
+from slurm_ft.util import procfs
+from slurm_ft.util.processes import die_with_parent
+
+STOP_GRACE = 10.0
+"""Seconds that the actors have to stop."""
+WATCH_INTERVAL = 0.5
+WARNING_DELAY = 2.0
+"""Seconds in which the program may restart the slot after an actor's failure, which records it as an incident."""
+
+
+class _Loop:
+    """A worker loop. Create it in the main thread, whose end kills it."""
+
+    def __init__(self, keys: str, variables: Mapping[str, str]) -> None:
+        self._argv = [sys.executable, "-m", "slurm_ft.monarch.worker", keys, context().address]
+        self._environ = _node_environment() | dict(variables)
+        self._lock = threading.Lock()
+        self.is_ending = False
+        reader, writer = os.pipe()
+        self.process = subprocess.Popen(
+            [*self._argv, f"--serve={writer}"],
+            env=self._environ,
+            pass_fds=[writer],
+            process_group=0,  # the agent's SIGTERM must not kill the actors
+            # A rank is bound to the CPUs of one GPU, but the actors use the whole node.
+            preexec_fn=die_with_parent(os.getpid(), cpus=os.sched_getaffinity(os.getppid())),
+        )
+        os.close(writer)
+        with open(reader) as pipe:
+            self.address = pipe.read()
+
+    @property
+    def is_running(self) -> bool:
+        stat = procfs.live_stat(self.process.pid)
+        return stat is not None and not stat.is_stopped
+
+    def shut_down(self) -> bool:
+        """Ends the loop. Returns False if it had to kill actors."""
+        with self._lock:
+            self.is_ending = True
+            try:
+                return not self.is_running or self._ask_to_stop()
+            finally:
+                self.process.kill()
+
+    def _ask_to_stop(self) -> bool:
+        with subprocess.Popen([*self._argv, f"--shut-down={self.address}"], env=self._environ) as request:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(STOP_GRACE)
+            request.kill()
+        return self.process.returncode is not None
+
+
+_loop: _Loop | None = None
+
+
+def _node_environment() -> dict[str, str]:
+    """Returns the variables of the job step, which the agent has. Actors are no ranks, and must not pass for one."""
+    variables = {"PYTHONUNBUFFERED": "1", **procfs.environ(os.getppid())}
+    del variables[env.MESH_ID]
+    # By these, the agent finds the processes that an attempt has left behind.
+    return variables | {name: os.environ[name] for name in (env.RUN, env.HOST, env.ATTEMPT)}
+
+
+def _find(address: str) -> _Loop | None:
+    return _loop if _loop is not None and _loop.address == address else None
+
+
+def _exit_like(code: int) -> NoReturn:
+    """Ends this rank as its worker loop has ended, so that the agent reports that cause."""
+    if code < 0:
+        with contextlib.suppress(OSError):  # SIGKILL has no handler
+            signal.signal(-code, signal.SIG_DFL)
+        signal.raise_signal(-code)
+    os._exit(code)
+
+
+def start(keys: str, variables: Mapping[str, str]) -> tuple[str, str, int]:
+    """Starts a worker loop, and returns its node, address and process ID."""
+    global _loop
+    _loop = _Loop(keys, variables)
+    if not _loop.address:
+        _exit_like(_loop.process.wait())
+    sigterm.delay_for(_loop.shut_down)
+    sigterm.outlive_preemption()
+    return context().host, _loop.address, _loop.process.pid
+
+
+def watch(address: str) -> None:
+    """Returns once the loop was shut down, by `shut_down` or by the program's `HostMesh.shutdown`."""
+    if (loop := _find(address)) is None:
+        return
+    while (code := loop.process.poll()) is None:
+        if loop.is_running:
+            progress.send("worker_loop", runs=True)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            loop.process.wait(WATCH_INTERVAL)
+    progress.send("worker_loop", runs=False)
+    if code and not loop.is_ending:
+        _exit_like(code)
+    if sigterm.received and loop.is_ending:  # the controller names the cause, once this rank has died
+        threading.Event().wait()
+
+
+async def shut_down() -> bool:
+    """Ends the loop. Returns False if it had to kill actors."""
+    return _loop is None or await asyncio.to_thread(_loop.shut_down)
+
+
+async def fail(address: str, what: str, traceback: str) -> None:
+    """Reports a failure of this rank, on which the controller restarts it."""
+    if loop := _find(address):
+        loop.is_ending = True
+        error = {"rank": 0, "what": what, "traceback": traceback}
+        progress.send("mesh_request", request="restart", attempt=int(os.environ[env.ATTEMPT]), error=error)
+
+
+async def note_actor_failure(address: str, text: str) -> bool:
+    """Warns of a failed actor, unless its loop is to blame. Returns whether that is still running."""
+    loop = _find(address)
+    if loop is None or loop.is_ending or not loop.is_running:
+        return False
+
+    def warn() -> None:
+        if not loop.is_ending:
+            progress.send("warning", key=text, text=text)
+
+    asyncio.get_running_loop().call_later(WARNING_DELAY, warn)
+    return True

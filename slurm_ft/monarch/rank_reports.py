@@ -1,0 +1,76 @@
+"""Passes the steps and checkpoints of a Monarch program on to the controller. The client calls this in the ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from slurm_ft.mesh import holder
+from slurm_ft.mesh.client_port import Client
+from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
+from slurm_ft.train.runtime import pause, progress
+
+
+class Checkpoint(NamedTuple):
+    """A checkpoint of the program. If it `is_requested`, it has the ID of the request."""
+
+    id: str
+    step: int
+    is_requested: bool
+
+    def pending(self) -> PendingCheckpoint:
+        return PendingCheckpoint(self.id, self.step, own=not self.is_requested, final=False, removable=True)
+
+
+class _Requests:
+    """The client reads save requests from the run's events. Once it is gone, this refuses them, so that none waits."""
+
+    def __init__(self, client: Client) -> None:
+        self._latest = ""
+        self._has_client = True
+        threading.Thread(target=self._await_loss, args=(client,), name="slurm-ft-client", daemon=True).start()
+
+    def receive(self, command: Mapping[str, Any]) -> None:
+        if not command.get("periodic"):
+            self._latest = command["id"]
+            self._refuse_without_client()
+
+    def _await_loss(self, client: Client) -> None:
+        holder.hold(client, os.environ.get("SLURM_JOB_ID", ""))
+        self._has_client = False
+        self._refuse_without_client()
+
+    def _refuse_without_client(self) -> None:
+        if self._latest and not self._has_client:
+            checkpoint = Checkpoint(self._latest, progress.latest.get("step", 0), is_requested=True)
+            checkpoint.pending().finish(wrote=False, error=CLIENT_IS_GONE)
+
+
+_requests_of = functools.cache(_Requests)
+
+
+async def accept_requests(client: Client, every: str, keep: int) -> None:
+    progress.COMMANDS["save"] = _requests_of(client).receive
+    pause.announce(pause.CHECKPOINT)
+    progress.send("can_save", every=every, keep=keep)
+
+
+async def report(step: int, loss: float | None, total_steps: int | None) -> None:
+    progress.report(step, loss, total_steps=total_steps)
+
+
+async def begin(checkpoint: Checkpoint) -> None:
+    checkpoint.pending().announce()
+
+
+async def finish(checkpoint: Checkpoint, path: str, error: str) -> None:
+    await asyncio.to_thread(checkpoint.pending().finish, path, wrote=not error, error=error)
+
+
+async def leave_to_others(checkpoint: Checkpoint) -> None:
+    checkpoint.pending().finish(wrote=False)

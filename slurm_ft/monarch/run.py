@@ -1,0 +1,51 @@
+"""Starts the run of a Monarch job: a training mesh with one replica of one rank for each worker loop."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.core.spec import Policy, ReplicaSpec
+from slurm_ft.launch.node_assignment import assign
+from slurm_ft.mesh.allocation import Allocation, default_fault_hook
+from slurm_ft.mesh.extent import Extent
+from slurm_ft.mesh.process_mesh import ProcessMesh
+from slurm_ft.mesh.state import MeshState
+from slurm_ft.node.rank_command import MESH_WORKER
+from slurm_ft.run_folder.paths import RunPaths
+
+NAME = "monarch"
+
+_taken: set[Path] = set()
+"""The default folders of this program's jobs."""
+
+
+def default_folder(allocation: Allocation) -> Path:
+    """Returns a new folder. Only a program that is called again gets its folders twice, in the same order."""
+    if not (allocation.job_id or allocation.runs):
+        return Path(tempfile.mkdtemp(prefix="slurm-ft-monarch-"))
+    runs = allocation.runs or os.environ.get(env.RUNS) or "runs"
+    stem = f"{NAME}-{allocation.job_id or f'L{os.getpid()}'}"
+    may_exist = allocation.is_repeatable and bool(allocation.job_id)
+    folders = (Path(runs, stem if number == 1 else f"{stem}-{number}") for number in itertools.count(1))
+    folder = next(each for each in folders if each not in _taken and (may_exist or not RunPaths(each).spec.exists()))
+    _taken.add(folder)
+    return folder
+
+
+def start_ranks(
+    allocation: Allocation, paths: RunPaths, roles: tuple[str, ...], spares: int, policy: Policy
+) -> ProcessMesh:
+    """Returns once the run's controller is up."""
+    policy = replace(policy, requeue=policy.requeue and allocation.is_repeatable)
+    layout = assign(allocation.hosts[: len(roles) + spares], len(roles), 1, spares)
+    mesh_state = MeshState(NAME, paths, layout, Extent(("replica",), (len(roles),)), policy)
+    # These ranks train nothing themselves. Without a zygote, their parent is the agent (rank.py).
+    replica = ReplicaSpec((sys.executable, *MESH_WORKER), zygote=False, hooks=False, compile_cache=False)
+    spec = replace(mesh_state.run_spec(replica, allocation.kind), roles=roles)
+    return allocation._start_run(mesh_state, spec, None, default_fault_hook)

@@ -41,7 +41,7 @@ def prepare_environment(program: str) -> None:
         from tests.gpu.environment import available, emulated_gpu
 
         if not available():
-            raise SystemExit("trainer-fsdp needs the emulated GPU: see CONTRIBUTING.md")
+            raise SystemExit("trainer-fsdp needs the emulated GPU: see tests/README.md")
         os.environ.update(emulated_gpu("rocm"))
 
 

@@ -34,7 +34,7 @@ def files() -> list[Path]:
 
 
 def is_ours(name: str) -> bool:
-    hidden = name.startswith(".") and name not in (".ci", ".gitignore")
+    hidden = name.startswith(".") and name not in (".ci", ".github", ".gitignore")
     return not (hidden or name in SKIPPED or name == "__pycache__" or name.endswith(".egg-info"))
 
 
@@ -220,6 +220,8 @@ def test_every_page_is_reached_from_the_readme() -> None:
         targets = re.findall(r"\]\(([^)#:]+)\)", prose_and_code(path)[0])
         left += [(path.parent / target).resolve() for target in targets]
     assert not [path for path in PAGES if path.is_relative_to(ROOT / "docs") and path not in reached]
+    for name in ("ARCHITECTURE.md", "CONTRIBUTING.md", "scripts/README.md", "tests/README.md"):
+        assert ROOT / name in reached
 
 
 def test_all_tables_of_contents_have_every_page_in_one_order() -> None:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         MeshFailure,
         NotPicklable,
         PayloadTooLarge,
+        RestoreError,
         ResultError,
         SupervisionError,
         TrainingFinished,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from slurm_ft.mesh.memory import lasting_memory
     from slurm_ft.mesh.process_mesh import ProcessMesh
     from slurm_ft.mesh.rank import as_rank
+    from slurm_ft.mesh.restore import Restore
     from slurm_ft.mesh.values import ValueMesh
     from slurm_ft.mesh.worker_context import Context, MeshView, context, current_mesh, current_rank
 
@@ -63,6 +65,8 @@ __all__ = [
     "Point",
     "ProcessMesh",
     "Region",
+    "Restore",
+    "RestoreError",
     "ResultError",
     "Stream",
     "SupervisionError",
@@ -90,6 +94,7 @@ _MODULES = {
         "MeshFailure",
         "NotPicklable",
         "PayloadTooLarge",
+        "RestoreError",
         "ResultError",
         "SupervisionError",
         "TrainingFinished",
@@ -99,6 +104,7 @@ _MODULES = {
     "memory": ("lasting_memory",),
     "process_mesh": ("ProcessMesh",),
     "rank": ("as_rank",),
+    "restore": ("Restore",),
     "values": ("ValueMesh",),
     "worker_context": ("Context", "MeshView", "context", "current_mesh", "current_rank"),
 }

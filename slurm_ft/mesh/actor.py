@@ -21,7 +21,7 @@ class Actor:
             async def status(self): ...
 
     An actor's state is lost when its process fails. The restarted process constructs the actor again with the original
-    arguments, so the constructor must restore any state that it needs.
+    arguments, so the constructor must restore any state that it needs, or else a hook: `ProcessMesh.with_restore`.
     """
 
 
@@ -39,6 +39,14 @@ def endpoint(method: F) -> F:
     """
     setattr(method, _ENDPOINT_ATTRIBUTE, True)
     return method
+
+
+async def await_calls(actor: int) -> None:
+    """Waits in a worker for the async calls of an actor, whose tasks have its number as their name."""
+    import asyncio  # slow, and the definition of an actor does not need it
+
+    if tasks := [task for task in asyncio.all_tasks() if task.get_name() == str(actor)]:
+        await asyncio.wait(tasks)
 
 
 def find_endpoints(cls: type) -> dict[str, bool]:

@@ -58,7 +58,10 @@ class ActorMesh(MeshBase):
         self._endpoints = endpoints
 
     def _with_region(self, region: Region) -> Self:
-        return type(self)(self._runtime, region, self._record, self.name, self._endpoints)
+        actors = type(self)(self._runtime, region, self._record, self.name, self._endpoints)
+        actors._restorable = self._restorable
+        actors._hook_run = self._hook_run
+        return actors
 
     def __getattr__(self, name: str) -> Endpoint:
         if name in self.__dict__.get("_endpoints", ()):

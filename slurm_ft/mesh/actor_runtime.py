@@ -104,6 +104,7 @@ class ActorRuntime(Runtime):
         async def end() -> dict[str, Any]:
             self.mesh_state.stopping = True
             await self._tasks.cancel_all()
+            self.mesh_state.return_spares()
             self._history.end(code, why)
             return self._history.status()
 

@@ -7,8 +7,8 @@ import os
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -33,7 +33,7 @@ from slurm_ft.mesh.ignored import USED_FIELDS, used_policy, valid_settings, warn
 from slurm_ft.mesh.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.run_files import RunFiles
-from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
+from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, get_loop, outcome_of
 from slurm_ft.mesh.state import Handler, MeshState, run_name
 from slurm_ft.mesh.training_run import TrainingRun
 from slurm_ft.mesh.training_runtime import TrainingRuntime
@@ -58,6 +58,14 @@ def default_fault_hook(failure: MeshFailure) -> None:
 
 
 @dataclass(frozen=True)
+class _SparePool:
+    """The spares that the parts of an allocation share, and those among them that no mesh has taken."""
+
+    hosts: tuple[str, ...] = ()
+    free: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
 class Allocation:
     """A set of nodes on which process meshes can be started. Get one from `Cluster.allocate`, `here` or `local`.
 
@@ -72,6 +80,8 @@ class Allocation:
         runs: The directory for the run folders of its meshes. Empty for the default of `processes`.
         is_remote: Whether this process runs outside of the job.
         is_repeatable: Whether its program is called again after a requeue or the loss of its node.
+        name: The name of a part from `split`, and otherwise empty.
+        job_hosts: For a part, the nodes of the whole allocation.
         resources: What `release` closes after it has stopped the meshes.
     """
 
@@ -83,11 +93,15 @@ class Allocation:
     runs: str = ""
     is_remote: bool = False
     is_repeatable: bool = False
+    name: str = ""
+    job_hosts: tuple[str, ...] = field(default=(), repr=False)
     resources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack, init=False, repr=False, compare=False)
     _owner: int = field(default_factory=os.getpid, init=False, repr=False, compare=False)
     _is_closed: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
     _meshes: list[Runtime] = field(default_factory=list, init=False, repr=False, compare=False)
     _training_runs: list[TrainingRun] = field(default_factory=list, init=False, repr=False, compare=False)
+    _parts: list[Allocation] = field(default_factory=list, init=False, repr=False, compare=False)
+    _pool: _SparePool = field(default_factory=_SparePool, init=False, repr=False, compare=False)
 
     @property
     def environ(self) -> Mapping[str, str] | None:
@@ -147,8 +161,41 @@ class Allocation:
         job = site_allocation(self.environ or os.environ)
         return SrunLauncher(job, environ=self.environ if self.is_remote else None)
 
+    def split(self, *, spares: int = 0, **nodes: int) -> dict[str, Allocation]:
+        """Divides the nodes into parts whose meshes share no GPUs, as in `split(trainers=4, generators=2, spares=1)`.
+
+        Leftover nodes are shared spares. A default mesh takes one when it needs it. A training mesh has only those that
+        it reserves, with `processes(spares=...)`. A mesh gives them back when it stops.
+
+        Args:
+            spares: The minimum number of leftover nodes.
+            **nodes: The number of nodes for each part.
+
+        Returns:
+            The parts by name. Releasing one stops only its meshes. A pickled copy of one has no shared spares.
+
+        Raises:
+            UsageError: The parts do not fit, or the allocation has running meshes or unreleased parts.
+        """
+        self._check_open()
+        _validate_parts(nodes, spares, len(self.hosts))
+        if not all(runtime.stopped for runtime in self._meshes):
+            raise UsageError("a mesh is running on this allocation", "split it first, or stop the mesh")
+        leftover = self.hosts[sum(nodes.values()) :]
+        pool = _SparePool(leftover, list(leftover)) if leftover else self._pool
+        self._parts.clear()
+        start = 0
+        for name, count in nodes.items():
+            hosts = self.hosts[start : start + count]
+            start += count
+            part = replace(self, hosts=hosts, name=name, job_hosts=self.job_hosts or self.hosts)
+            object.__setattr__(part, "_pool", pool)
+            object.__setattr__(part, "_training_runs", self._training_runs)  # a requeue waits for all of them
+            self._parts.append(self.resources.enter_context(part))
+        return {part.name: part for part in self._parts}
+
     def release(self) -> None:
-        """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it."""
+        """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it, except in a part."""
         self.__exit__()
 
     def check_job(self) -> None:
@@ -167,6 +214,8 @@ class Allocation:
 
     def _close(self, code: int, why: str) -> None:
         self._is_closed.set()
+        for part in self._parts:
+            part._close(code, why)
         for runtime in list(self._meshes):
             runtime.stop(STOP_GRACE, code, why)
 
@@ -204,8 +253,9 @@ class Allocation:
         Args:
             per_host: The dimensions within a node and their sizes. Default: `{"gpu": 1}`.
             replicas: The number of equal groups into which the nodes are divided. Leftover nodes become spares.
-            spares: The number of nodes reserved to replace failed ones.
-            name: The name of the mesh in logs and errors.
+            spares: The number of nodes reserved to replace failed ones. A part takes them from the shared spares, if
+                `split` has left any.
+            name: The name of the mesh in logs and errors. In a part, the default is the name of the part.
             preload: Modules to import once per node before the workers are forked, such as `("torch",)`.
             environment: Extra environment variables for every worker.
             policy: Restart budgets and timeouts. Default: `Policy()`.
@@ -226,7 +276,7 @@ class Allocation:
 
         Raises:
             SpecError: The shape is invalid or needs more nodes. The error lists every problem.
-            UsageError: The allocation was released, or its job has ended.
+            UsageError: The allocation was released or split, or its job has ended.
             LaunchError: The mesh cannot be started.
             TryAgain: The job has lost more nodes than a training mesh has spares.
         """
@@ -235,7 +285,11 @@ class Allocation:
         per_host = dict(per_host or {"gpu": 1})
         _validate_shape(per_host, replicas, spares)
         _validate_options(restart, has_run_options=bool(run_dir or image))
-        layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
+        if self.name and name == "mesh":
+            name = self.name
+        shared = self._shared_spares(spares)
+        own = spares - shared
+        layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - own) // replicas), own)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         policy = policy or Policy()
         if restart == "replica":
@@ -244,14 +298,15 @@ class Allocation:
             command = (sys.executable, *MESH_WORKER, *preload)
             # A restart must not be given an old copy of a file that the client has rewritten between two calls.
             replica = ReplicaSpec(command, environment=dict(environment or {}), image=image, pin_files=False)
-            return self._start_run(mesh_state, mesh_state.run_spec(replica, self.kind), owner, fault_hook)
+            return self._start_run(mesh_state, mesh_state.run_spec(replica, self.kind), owner, fault_hook, shared)
         mesh_id = secrets.token_hex(4)
         paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
         mesh_state = MeshState(name, paths, layout, extent, policy)
         temporary = folder is None and self._is_local and not self.runs
         config = _worker_config(mesh_state)
         config |= {"preload": list(preload), "environment": dict(environment or {}), "temporary": temporary}
-        runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
+        with self._reserving(mesh_state, shared):
+            runtime = self._new_actor_runtime(mesh_state, mesh_id, config, owner, fault_hook)
         started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
         return self._add_mesh(runtime, started)
@@ -259,11 +314,44 @@ class Allocation:
     def _check_open(self) -> None:
         if self._is_closed.is_set():
             raise UsageError("the allocation was released, or its job has ended", "get a new one")
+        if parts := ", ".join(part.name for part in self._parts if not part._is_closed.is_set()):
+            raise UsageError(f"the allocation is split into {parts}", "use one of these parts, or release them all")
 
-    def _start_run(self, mesh_state: MeshState, spec: RunSpec, owner: object, fault_hook: Handler) -> ProcessMesh:
+    def _shared_spares(self, spares: int) -> int:
+        """Returns how many of a mesh's spares are not among `hosts`."""
+        available = len(self._pool.hosts)
+        if 0 < available < spares:
+            raise UsageError(f"spares is {spares}, but the parts share only {available}", "leave more over in `split`")
+        return spares if available else 0
+
+    @contextlib.contextmanager
+    def _reserving(self, mesh_state: MeshState, count: int) -> Iterator[None]:
+        """Reserves shared spares, unless the block raises. An earlier failure must not keep a mesh from starting."""
+
+        async def reserve() -> None:
+            mesh_state.shared_spares = self._pool.free
+            mesh_state.borrow_spares(count)
+
+        get_loop().run(reserve())
+        if missing := count - len(mesh_state.borrowed):
+            log.warning("mesh %s lacks %d of its spares, which other meshes have taken", mesh_state.name, missing)
+        try:
+            yield
+        except BaseException:
+            mesh_state.return_spares()
+            raise
+
+    def _start_run(
+        self, mesh_state: MeshState, spec: RunSpec, owner: object, fault_hook: Handler, shared_spares: int = 0
+    ) -> ProcessMesh:
         """Starts a mesh whose processes are the ranks of a run. `SlurmFTJob` uses it too."""
         self._check_open()
-        run = self._new_training_run(mesh_state.paths, spec)
+        if self._pool.free and not (spec.spares or shared_spares):
+            log.warning("mesh %s uses no shared spare, unless it reserves one with spares=1", mesh_state.name)
+        with self._reserving(mesh_state, shared_spares):
+            hosts = (*self.hosts[: spec.hosts], *mesh_state.borrowed)
+            spec = replace(spec, spares=spec.spares + len(mesh_state.borrowed))
+            run = self._new_training_run(mesh_state.paths, spec, hosts)
         mesh_state.policy = run.spec.policy  # with the settings
         runtime = TrainingRuntime(mesh_state, run, owner, fault_hook, self._why_job_ends)
         started = Call(next_id(), mesh_state.extent.region, "mesh startup")
@@ -273,7 +361,7 @@ class Allocation:
 
     def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
         if self.environ and not self.runs:  # the job of a Cluster has its holders already
-            runtime.tether.guard_script(self.hosts, self.environ, runtime.mesh_state.paths.root)
+            runtime.tether.guard_script(self.job_hosts or self.hosts, self.environ, runtime.mesh_state.paths.root)
         self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]
         return ProcessMesh(runtime, runtime.mesh_state.extent.region, started)
 
@@ -296,7 +384,8 @@ class Allocation:
             "rank_settings": _rank_settings(mesh_state.policy),
         }
         write_json(paths.mesh, config | own, 0o600)
-        session = Session(mesh_id, self.job_id or f"L{os.getpid()}", self.hosts, task=array_task(self.environ or {}))
+        hosts = (*self.hosts, *self._pool.hosts)
+        session = Session(mesh_id, self.job_id or f"L{os.getpid()}", hosts, task=array_task(self.environ or {}))
         files = RunFiles(mesh_state, self.kind, session)
         runtime = ActorRuntime(
             mesh_state, files, mesh_id, self.launcher(), owner, fault_hook, config["temporary"], self._why_job_ends
@@ -306,7 +395,7 @@ class Allocation:
         runtime.supervisor.job = None if self._is_local else OwnJob(self.environ or os.environ)
         return runtime
 
-    def _new_training_run(self, paths: RunPaths, spec: RunSpec) -> TrainingRun:
+    def _new_training_run(self, paths: RunPaths, spec: RunSpec, hosts: Sequence[str]) -> TrainingRun:
         if any(run.paths.root == paths.root and not run.ended.is_set() for run in self._training_runs):
             raise UsageError(f"another mesh is running in {paths.root}", "give each its own run_dir")
         environ = dict(self.environ or os.environ)
@@ -314,8 +403,9 @@ class Allocation:
             from slurm_ft.mesh.script_signal import signal_for_run  # slow, and other meshes skip it
 
             environ[env.SIGNAL] = signal_for_run(environ)
-        self._training_runs.append(TrainingRun(paths, spec, self.hosts[: spec.hosts], environ))
-        return self._training_runs[-1]
+        run = TrainingRun(paths, spec, hosts, environ)
+        self._training_runs.append(run)
+        return run
 
     def _training_directory(self, name: str, folder: str | Path | None) -> Path:
         """Only a program that is called again gets the same folder twice. Any other may train something else."""
@@ -359,6 +449,20 @@ def _validate_types(per_host: Any, preload: object, environment: Any, policy: ob
             raise UsageError(f"the variable {name} in environment is {value!r}", "pass a string")
     if policy and not isinstance(policy, Policy):
         raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
+
+
+def _validate_parts(nodes: Mapping[str, int], spares: int, available: int) -> None:
+    by_gpus = "to divide a node's GPUs, start one mesh, and spawn each role on a slice: `mesh.slice(gpu=slice(0, 4))`"
+    if not nodes:
+        raise UsageError("split needs at least one part", "name each, as in `split(trainers=2, generators=1)`")
+    if not isinstance(spares, int) or spares < 0:
+        raise UsageError(f"spares is {spares!r}", "use 0 or more")
+    for name, count in nodes.items():
+        if not isinstance(count, int) or count < 1:
+            raise UsageError(f"the part {name} has {count!r} nodes", f"use 1 or more whole nodes; {by_gpus}")
+    needed = sum(nodes.values()) + spares
+    if needed > available:
+        raise UsageError(f"the split needs {needed} nodes, but has {available}", f"allocate more nodes; {by_gpus}")
 
 
 def _validate_options(restart: str, has_run_options: bool) -> None:

@@ -17,6 +17,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.mesh.call import Call, Response, Responses, to_single_value, to_value_mesh
 from slurm_ft.mesh.extent import Extent, Point, Region
 from slurm_ft.mesh.future import Future
+from slurm_ft.mesh.gate import HookRun, Restorable, this_thread
 from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.state import ProcessState
@@ -63,6 +64,8 @@ class MeshBase:
 
     _runtime: Runtime
     _region: Region
+    _restorable: Restorable | None = None
+    _hook_run: HookRun | None = None
 
     def _with_region(self, region: Region) -> Self:
         raise NotImplementedError
@@ -166,7 +169,10 @@ class MeshBase:
         call = Call(next_id(), self._region, description, on_response)
         full_header = {**header, **self._call_header(call.number, description, options)}
         runtime = self._runtime
-        runtime.loop.schedule(runtime.router.submit, call, full_header, payload, options.timeout, options.wait)
+        hook_run = self._hook_run or this_thread.hook_run
+        runtime.loop.schedule(
+            runtime.router.submit, call, full_header, payload, options.timeout, options.wait, hook_run
+        )
         return call
 
     def _call_header(self, number: int, description: str, options: Options) -> dict[str, Any]:
@@ -175,13 +181,16 @@ class MeshBase:
         return {"k": "call", "i": number, "what": description, "region": region_fields, "limit": options.limit}
 
     def _check_usable(self) -> None:
-        """Raises UsageError if the mesh was stopped, or the MeshFailure of an unrecovered process in this region."""
+        """Raises UsageError if the mesh was stopped, or the error of an unrecovered process or actor in this region."""
         self._runtime.check()
         failed = self._runtime.mesh_state.failed
         if failed:
             for index in self._region:
                 if index in failed:
                     raise failed[index]
+        actor = self._restorable
+        if actor and (error := actor.error) and not actor.unrestored.isdisjoint(self._region):
+            raise error.with_traceback(None)
 
     def _cancel(self, call: Call) -> Callable[[], None]:
         return lambda: self._runtime.loop.schedule(self._runtime.router.cancel, call)
@@ -224,6 +233,7 @@ class Caller:
             NotPicklable: The arguments cannot be pickled.
             PayloadTooLarge: The pickled arguments exceed `Options.limit`.
             MeshFailure: A process failed earlier and was not recovered.
+            RestoreError: The restore hook of one of the actors has failed.
             UsageError: The mesh was stopped.
         """
         call = self._mesh._submit(self._description, self._header, self._payload(args, kwargs), self._options)
@@ -261,6 +271,8 @@ class Caller:
             raise UsageError(
                 "this mesh has no running processes", "call restart(), or create a new mesh with `Allocation.processes`"
             )
+        if (actor := self._mesh._restorable) and actor.unrestored:
+            up = [index for index in up if index not in actor.unrestored] or up
         index = random.choice(up or starting)
         target = self._mesh._with_region(Region((), (), (), index))
         return Caller(target, self._description, self._header, self._options, self._function).call_one(*args, **kwargs)
@@ -270,8 +282,12 @@ class Caller:
         self._mesh._check_usable()
         runtime = self._mesh._runtime
         payload = self._payload(args, kwargs)
+        hook_run = self._mesh._hook_run or this_thread.hook_run
+        if hook_run and (actor := self._mesh._restorable) and actor.run is hook_run:
+            hook_run.calls.append(self._mesh._submit(self._description, self._header, payload, self._options))
+            return
         header = {**self._header, **self._mesh._call_header(next_id(), self._description, self._options), "quiet": True}
-        runtime.loop.schedule(runtime.router.broadcast, self._mesh._region, header, payload)
+        runtime.loop.schedule(runtime.router.broadcast, self._mesh._region, header, payload, hook_run)
 
     def stream(self, *args: Any, **kwargs: Any) -> Stream:
         """Runs the call in every process and returns a `Stream` of the results in order of arrival."""

@@ -6,6 +6,7 @@
     ├── SupervisionError   the process failed before it responded
     ├── TrainingFinished   the replica was stopped, because its torchft peers have finished
     ├── MeshFailure        describes a failed process or node
+    ├── RestoreError       the restore hook of a recreated actor has failed
     └── CallTimeout        a process did not respond in time
     UsageError
     ├── NotPicklable
@@ -127,6 +128,10 @@ class TrainingFinished(MeshError):
             "use the result of a replica that has finished; give another training a new Lighthouse",
         )
         self.point = point
+
+
+class RestoreError(MeshError):
+    """The restore hook of a recreated actor has raised or timed out. No process has received the call."""
 
 
 class CallTimeout(MeshError, TimeoutError):

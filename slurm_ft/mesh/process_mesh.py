@@ -18,6 +18,8 @@ from slurm_ft.mesh.call import Call, to_value_mesh
 from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options, Stream, next_id
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
+from slurm_ft.mesh.gate import Restorable
+from slurm_ft.mesh.restore import RestoreHook, run_hook
 from slurm_ft.mesh.router import ActorRecord
 from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
 from slurm_ft.mesh.serialization import dump
@@ -33,14 +35,22 @@ class ProcessMesh(MeshBase):
     mesh in a `with` or `async with` block to stop it on exit.
     """
 
-    def __init__(self, runtime: Runtime, region: Region, started: Call, options: Options | None = None) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        region: Region,
+        started: Call,
+        options: Options | None = None,
+        restore: tuple[RestoreHook, float | None] | None = None,
+    ) -> None:
         self._runtime = runtime
         self._region = region
         self._started = started
         self._options = options or Options()
+        self._restore = restore
 
     def _with_region(self, region: Region) -> Self:
-        return type(self)(self._runtime, region, self._started, self._options)
+        return type(self)(self._runtime, region, self._started, self._options, self._restore)
 
     def options(self, **changes: Unpack[OptionChanges]) -> Self:
         """Returns a handle for the same processes with different call options.
@@ -48,7 +58,7 @@ class ProcessMesh(MeshBase):
         Args:
             **changes: New values for `timeout`, `limit` or `wait`. See `Options`.
         """
-        return type(self)(self._runtime, self._region, self._started, replace(self._options, **changes))
+        return type(self)(self._runtime, self._region, self._started, replace(self._options, **changes), self._restore)
 
     @property
     def name(self) -> str:
@@ -129,6 +139,26 @@ class ProcessMesh(MeshBase):
 
     # Actors.
 
+    def with_restore(self, hook: RestoreHook, timeout: float | None = 600.0) -> Self:
+        """Returns a handle whose `spawn` creates actors that `hook` restores after each restart.
+
+        From the loss of such an actor until the hook has returned, other calls to all processes of that `spawn` wait.
+        If the hook fails, or one of its calls to a recreated actor, calls that include the actor raise `RestoreError`.
+
+        Args:
+            hook: Receives a `Restore` in a thread of this program, once the lost processes are back and the survivors
+                have finished their calls. It may call any mesh. It runs again if a process is lost meanwhile.
+            timeout: Seconds for the constructors, the survivors' calls and the hook. None waits indefinitely.
+
+        Raises:
+            UsageError: `hook` is not a function, or `timeout` is not a positive number.
+        """
+        if not callable(hook):
+            raise UsageError(f"the restore hook is {hook!r}", "pass a function that takes a `Restore`")
+        if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
+            raise UsageError(f"timeout is {timeout!r}", "pass a positive number of seconds")
+        return type(self)(self._runtime, self._region, self._started, self._options, (hook, timeout))
+
     def spawn(self, name: str, cls: type[Actor], *args: Any, **kwargs: Any) -> ActorMesh:
         """Creates an actor in every process, and creates it again whenever a process restarts.
 
@@ -152,8 +182,12 @@ class ProcessMesh(MeshBase):
         spawn_call = Call(number, self._region, f"{name} ({cls.__name__})")
         header = {**self._call_header(number, spawn_call.description, self._options), "k": "spawn", "a": number}
         record = ActorRecord(number, header, payload, spawn_call)
-        self._runtime.loop.schedule(self._runtime.router.spawn, record)
-        return ActorMesh(self._runtime, self._region, record, name, find_endpoints(cls))
+        actors = ActorMesh(self._runtime, self._region, record, name, find_endpoints(cls))
+        if self._restore:
+            hook, timeout = self._restore
+            actors._restorable = Restorable(name, spawn_call, partial(run_hook, hook, actors), timeout)
+        self._runtime.loop.schedule(self._runtime.router.spawn, record, actors._restorable)
+        return actors
 
     # Supervision.
 

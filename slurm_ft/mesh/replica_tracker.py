@@ -211,6 +211,7 @@ class ReplicaTracker:
             process.failure = failure
             process.state = ProcessState.RECOVERING
             process.pid = 0
+            self._router.gate.on_lost(process)
         if lost:
             self._mesh.generation += 1
             self._mesh.send(range(self._mesh.extent.size), {"k": "lost", "indices": [each.index for each in lost]})

@@ -16,6 +16,7 @@ from slurm_ft.mesh.call import Call, Response
 from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
+from slurm_ft.mesh.gate import Gate, HookRun, Request, Restorable
 from slurm_ft.mesh.state import TERMINAL_STATES, LossError, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
 
@@ -58,8 +59,17 @@ class CallRouter:
         self._actors: dict[int, ActorRecord] = {}
         self._rendezvous: dict[str, Rendezvous] = {}
         self._startup_waiters: list[Call] = []
+        self.gate = Gate(mesh_state, self._send_request)
 
-    def submit(self, call: Call, header: Header, payload: bytes, timeout: float | None, wait: bool) -> None:
+    def submit(
+        self,
+        call: Call,
+        header: Header,
+        payload: bytes,
+        timeout: float | None,
+        wait: bool,
+        hook_run: HookRun | None = None,
+    ) -> None:
         """Sends a call to the processes that are up. Queues it for starting ones and, if `wait`, restarting ones."""
         if not self._register(call):
             return
@@ -70,18 +80,26 @@ class CallRouter:
             return
         if timeout is not None:
             call.cancel_timer = asyncio.get_running_loop().call_later(timeout, self._on_timeout, call, timeout).cancel
-        self._distribute(call, call.indices, header, payload, wait)
+        if self.gate.is_needed or hook_run:
+            self.gate.submit(Request(call, call.indices, header, payload, wait, hook_run))
+        else:
+            self._distribute(call, call.indices, header, payload, wait)
         call.complete_if_ready()
 
-    def broadcast(self, region: Region, header: Header, payload: bytes) -> None:
+    def broadcast(self, region: Region, header: Header, payload: bytes, hook_run: HookRun | None = None) -> None:
         """Sends a call without tracking responses."""
         if self._state.stopping:
             return
-        self._distribute(None, region, header, payload, True)
+        if self.gate.is_needed or hook_run:
+            self.gate.submit(Request(None, list(region), header, payload, True, hook_run))
+        else:
+            self._distribute(None, region, header, payload, True)
 
-    def spawn(self, record: ActorRecord) -> None:
+    def spawn(self, record: ActorRecord, restorable: Restorable | None = None) -> None:
         """Creates an actor in its processes, now and after each restart."""
         self._actors[record.number] = record
+        if restorable:
+            self.gate.actors[record.number] = restorable
         if not self._register(record.spawn_call):
             return
         states = {index: self._state.processes[index].state for index in record.spawn_call.indices}
@@ -90,11 +108,13 @@ class CallRouter:
         for index, state in states.items():
             if state in TERMINAL_STATES:
                 self._give_up_call(record.spawn_call, index)
+                self.gate.on_lost(self._state.processes[index])
         record.spawn_call.complete_if_ready()
 
     def drop(self, number: int) -> None:
         """Deletes an actor from its processes and fails the calls that are queued for it."""
         record = self._actors.pop(number, None)
+        self.gate.drop(number)
         if record is not None and not self._state.stopping:
             self._state.send(record.spawn_call.indices, {"k": "drop", "i": 0, "a": number}, [b""])
             for process in [self._state.processes[index] for index in record.spawn_call.indices]:
@@ -153,9 +173,11 @@ class CallRouter:
         for call in self._startup_waiters:
             call.add_response(process.index, Response(PICKLED_NONE))
         self._startup_waiters = [call for call in self._startup_waiters if not call.done]
+        self.gate.update_soon()
 
     def on_lost(self, process: MeshProcess, failure: MeshFailure, error: LossError = SupervisionError) -> None:
         """Fails the calls in flight to a failed process. Queued calls wait for its replacement."""
+        self.gate.on_lost(process)
         sent = process.sent
         process.sent = {}
         for call in sent.values():
@@ -170,6 +192,7 @@ class CallRouter:
         for call in [*sent.values(), *self._calls.values()]:
             if process.index in call.waiting:
                 self._give_up_call(call, process.index)
+        self.gate.on_lost(process)
 
     def on_result(self, slot: MeshSlot, header: Header, payload: bytes) -> None:
         index = slot.number * self._state.per_host + header["local"]
@@ -190,6 +213,8 @@ class CallRouter:
 
     def fail_all(self) -> None:
         """Fails all outstanding calls because the mesh has stopped."""
+        for number in self._actors:
+            self.gate.drop(number)
         for call in list(self._calls.values()):
             self._fail_stopped(call)
 
@@ -212,6 +237,16 @@ class CallRouter:
         self._calls[number] = call
         call.raw.add_done_callback(lambda _: self._calls.pop(number, None))
         return not call.done
+
+    def _send_request(self, request: Request) -> None:
+        """While the gate has held it, its actor may have been stopped, or some of its processes given up."""
+        call, indices, header, payload, wait, _ = request
+        indices = [index for index in indices if call is None or index in call.waiting]
+        if "a" not in header or header["a"] in self._actors:
+            self._distribute(call, indices, header, payload, wait)
+        elif call is not None:
+            for index in indices:
+                call.add_response(index, _actor_stopped_response(header))
 
     def _distribute(
         self, call: Call | None, indices: Iterable[int], header: Header, payload: bytes, wait: bool

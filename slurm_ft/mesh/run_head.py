@@ -24,9 +24,10 @@ from slurm_ft.util.processes import redirect_output
 def supervise(paths: RunPaths) -> int:
     config = read_json(paths.mesh_files(os.environ).mesh)
     spec = RunSpec.from_json(config["spec"])
+    hosts = tuple(config["hosts"])
     if not backend_of(spec.cluster).uses_slurm:
-        return supervise_run(paths, local_placement(spec, f"L{os.getpid()}"), spec=spec)
-    location = replace(allocation_placement(os.environ), hosts=tuple(config["hosts"]))
+        return supervise_run(paths, replace(local_placement(spec, f"L{os.getpid()}"), hosts=hosts), spec=spec)
+    location = replace(allocation_placement(os.environ), hosts=hosts)
     alarm = failover_alarm(spec.policy, array_task(os.environ) or location.job_id)
     return supervise_run(paths, location, *alarm, spec=spec, requeues=False)
 

@@ -51,7 +51,7 @@ _shared_loop: LoopThread | None = None
 _lock = threading.Lock()
 
 
-def _get_loop() -> LoopThread:
+def get_loop() -> LoopThread:
     global _shared_loop
     with _lock:
         if _shared_loop is None or _shared_loop.pid != os.getpid():
@@ -75,7 +75,7 @@ class Runtime(abc.ABC):
         self.router = CallRouter(mesh_state)
         self.handlers: list[Handler] = []
         self._has_unreported_end = False
-        self.loop = _get_loop()
+        self.loop = get_loop()
         self._stop_lock = threading.Lock()
         self.stopped = False
         self.outcome = EXIT_DONE, ""

@@ -89,6 +89,7 @@ class MeshState:
 
     `failed` maps process indices to propagated failures, and user threads read it. `generation` counts restarts and
     shrinks. `coupled` has the replicas whose processes are the ranks of a training (stand_in.py), and so fail together.
+    `shared_spares` is one list for all meshes of a split allocation. Only the event loop removes nodes from it.
     """
 
     def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
@@ -98,6 +99,8 @@ class MeshState:
         self.policy = policy
         self.slots = [MeshSlot(number, host) for number, host in enumerate(itertools.chain(*layout.replicas))]
         self.spares = list(layout.spares)
+        self.shared_spares: list[str] = []
+        self.borrowed: list[str] = []
         self.replicas = len(layout.replicas)
         self.per_host = extent.size // len(self.slots)
         self.processes = [MeshProcess(index) for index in range(extent.size)]
@@ -112,6 +115,22 @@ class MeshState:
         """Returns the spec of a run that has this mesh's shape."""
         replica = replace(replica, hosts=len(self.slots) // self.replicas, ranks_per_host=self.per_host)
         return RunSpec(run_name(self.name), replica, self.replicas, len(self.spares), cluster, self.policy)
+
+    @property
+    def spare_count(self) -> int:
+        return len(self.spares) + len(self.shared_spares)
+
+    def borrow_spares(self, count: int) -> None:
+        """Makes up to `count` shared spares this mesh's own."""
+        hosts = self.shared_spares[:count]
+        del self.shared_spares[: len(hosts)]
+        self.borrowed += hosts
+        self.spares += hosts
+
+    def return_spares(self) -> None:
+        """Follows the end of the mesh. They go last, because they may have failed."""
+        while self.borrowed:
+            self.shared_spares.append(self.borrowed.pop())
 
     def processes_of(self, slot: MeshSlot) -> list[MeshProcess]:
         return self.processes[slot.number * self.per_host : (slot.number + 1) * self.per_host]

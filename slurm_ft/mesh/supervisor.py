@@ -325,7 +325,7 @@ class Supervisor:
         for handler in [*reversed(self.handlers), *([hook] if hook is not None else [])]:
             result = await run_handler(handler, failure)
             decision = decide_from_handler(
-                result, time.monotonic(), loss, mesh_state.restarts, mesh_state.policy, len(mesh_state.spares)
+                result, time.monotonic(), loss, mesh_state.restarts, mesh_state.policy, mesh_state.spare_count
             )
             if decision is not None:
                 return decision
@@ -336,7 +336,7 @@ class Supervisor:
         now = time.monotonic()
         replica = mesh_state.replica_of_slot(mesh_state.slots[loss.slot])
         if replica not in mesh_state.coupled:
-            return decide(now, loss, mesh_state.restarts, mesh_state.policy, len(mesh_state.spares))
+            return decide(now, loss, mesh_state.restarts, mesh_state.policy, mesh_state.spare_count)
         # Chance decides which rank of a failing training exits first, so they share one budget.
         shared = [
             replace(past, slot=loss.slot, index=None if past.index is None else loss.index)
@@ -344,7 +344,7 @@ class Supervisor:
             if mesh_state.replica_of_slot(mesh_state.slots[past.slot]) == replica
         ]
         progressed = now - self._history.seconds_since_progress(replica)
-        return decide(now, loss, shared, mesh_state.policy, len(mesh_state.spares), progressed)
+        return decide(now, loss, shared, mesh_state.policy, mesh_state.spare_count, progressed)
 
     def _execute(self, loss: Loss, action: Action) -> None:
         """Restarts a process or node. It does not charge the restart budget, so manual restarts use it too."""
@@ -358,6 +358,8 @@ class Supervisor:
             return
         self._begin_incarnation(slot)
         if action is Action.REPLACE:
+            if not self._state.spares:
+                self._state.borrow_spares(1)
             spare = self._state.spares.pop(0)
             self._history.replaced(slot, spare)
             slot.host = spare

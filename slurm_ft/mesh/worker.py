@@ -238,7 +238,7 @@ class Worker:
 
     def _start_task(self, context: contextvars.Context, header: Header, coroutine: Any) -> None:
         call: int = header["i"]
-        task = self._loop.create_task(self._await(header, coroutine), context=context)
+        task = self._loop.create_task(self._await(header, coroutine), name=header.get("a"), context=context)
         self._tasks[call] = task
         task.add_done_callback(lambda _: self._tasks.pop(call, None))
         if call in self._cancelled:

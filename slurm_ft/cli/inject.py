@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import json
 import random
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import click
@@ -13,6 +15,7 @@ from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.control.campaign import InjectionResult, request_injector, run_campaign
 from slurm_ft.control.commands import Deadline
+from slurm_ft.core.roles import replicas_of, role_of, with_role
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
@@ -49,6 +52,7 @@ def _fault_list() -> str:
 )
 @common.run_argument
 @click.option("--replica", type=click.IntRange(min=0), metavar="R", help="Target replica, if the run has several.")
+@click.option("--role", metavar="NAME", help="Target the first running replica of this mesh of a Monarch job.")
 @click.option("--rank", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
               help="Target rank within the replica. Node faults hit this rank's node.")  # fmt: skip
 @click.option("--kind", "kinds", callback=_validate_kinds, multiple=True, metavar="KIND",
@@ -77,6 +81,7 @@ def inject_command(
     run: str | None,
     runs_folder: str,
     replica: int | None,
+    role: str | None,
     rank: int,
     kinds: tuple[str, ...],
     at_step: int | None,
@@ -91,12 +96,16 @@ def inject_command(
 
     Returns without waiting for the recovery. --every picks replicas at random, but never the last healthy one.
     """
+    if role is not None and (replica is not None or every is not None):
+        raise UsageError("--role selects the target replica", "remove --replica and --every, or --role")
     deadline = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
     if every is None:
         kind = _single_kind(kinds)
         paths = control.await_run(run, runs_folder, deadline)
         if replica is None and parse_fault(kind)[0].target is not Target.RUN:
-            replica = _only_replica(paths, kind, deadline)
+            replica = _choose_replica(paths, kind, role, deadline)
+        elif role is not None:
+            raise UsageError(f"the fault `{kind}` affects the whole run", "remove --role")
         _inject_once(paths, control.injection_request(replica, rank, kind, seconds), at_step, deadline, dry_run)
         return
     if replica is not None or at_step is not None or seconds is not None:
@@ -112,7 +121,8 @@ def inject_command(
     watch = RunWatch(paths)
     control.await_step(watch, None, None, deadline)
     replica_spec = RunSpec.from_json(read_json(paths.spec)).replica
-    run_campaign(schedule, watch, replica_spec.ranks, replica_spec.hosts, request_injector(paths, watch), _print_result)
+    on_result = partial(_print_result, watch.ledger.state.roles)
+    run_campaign(schedule, watch, replica_spec.ranks, replica_spec.hosts, request_injector(paths, watch), on_result)
 
 
 def _single_kind(kinds: tuple[str, ...]) -> str:
@@ -123,11 +133,16 @@ def _single_kind(kinds: tuple[str, ...]) -> str:
     return kinds[0]
 
 
-def _only_replica(paths: RunPaths, kind: str, deadline: Deadline) -> int:
+def _choose_replica(paths: RunPaths, kind: str, role: str | None, deadline: Deadline) -> int:
     watch = RunWatch(paths)
     control.await_step(watch, None, None, deadline)
+    roles = watch.ledger.state.roles
+    if role is not None:
+        replicas = replicas_of(roles, role)
+        return next(filter(watch.is_running, replicas), replicas[0])
     if len(watch.ledger.state.replicas) > 1:
-        raise UsageError(f"the fault `{kind}` needs a target replica", "select one with --replica")
+        options = "--replica or --role" if roles else "--replica"
+        raise UsageError(f"the fault `{kind}` needs a target replica", f"select one with {options}")
     return 0
 
 
@@ -145,6 +160,7 @@ def _inject_once(
     control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + duration))
     has_several = len(watch.ledger.state.replicas) > 1
     target = _describe_target(kind, request["replica"] if has_several else None, request["rank"])
+    target = with_role(target, role_of(watch.ledger.state.roles, request["replica"]))
     common.print_message(f"{kind}: injected into {target} of run {paths.root.name}")
 
 
@@ -157,10 +173,11 @@ def _describe_target(kind: str, replica: int | None, rank: int) -> str:
     return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a node of replica {replica}"
 
 
-def _print_result(result: InjectionResult) -> None:
+def _print_result(roles: Sequence[str], result: InjectionResult) -> None:
     target = (
         _describe_target(result.fault.kind, result.replica, result.rank) if result.replica is not None else "the run"
     )
+    target = with_role(target, role_of(roles, result.replica))
     outcome = f"not injected: {result.error}" if result.error else f"injected into {target}"
     common.print_message(f"{result.fault.at:8.1f} s  {result.fault.kind}: {outcome}")
 

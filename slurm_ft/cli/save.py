@@ -52,6 +52,8 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if ended is None:
         raise RunFailed(f"run {paths.root.name} ended before the checkpoint was saved", "see `slurm-ft status`")
     if not ended.data.get("complete"):
-        raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}",
-                        "see slurm_ft.train.on_save in `slurm-ft docs checkpoints`")  # fmt: skip
+        hint = "see slurm_ft.train.on_save in `slurm-ft docs checkpoints`"
+        if status.roles:
+            hint = "a Monarch program saves in job.report, with the function that it has passed to job.on_save"
+        raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}", hint)
     click.echo(f"step {ended.data['step']}" + (f" {ended.data['path']}" if ended.data.get("path") else ""))

@@ -30,7 +30,7 @@ QUEUE_POLL_SECONDS = 1.0
 @click.option("-f", "--follow", "following", is_flag=True, help="Print events until the run ends.")
 @click.option("--verbose", "-v", is_flag=True, help="With --follow, also print routine events, such as rank exits.")
 @click.option("--format", "columns", metavar="COL,...",
-              help="Columns to show; +COL,... adds LOSS_STEP, TOKENS, PHASE, QUORUM or TIME.")  # fmt: skip
+              help="Columns to show; +COL,... adds LOSS_STEP, TOKENS, PHASE, QUORUM, TIME or ROLE.")  # fmt: skip
 @click.option("--noheader", is_flag=True, help="Omit the run summary and the column headers.")
 @common.json_option
 @click.pass_context

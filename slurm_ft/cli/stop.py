@@ -8,7 +8,7 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.control import commands as control
-from slurm_ft.errors import RunFailed
+from slurm_ft.errors import EXIT_TRY_AGAIN, RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
 from slurm_ft.observe.jobs import job_of, other_jobs, was_cancelled
 from slurm_ft.observe.text import exit_meaning
@@ -64,6 +64,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         return
     if code is None:
         raise RunFailed(f"run {paths.root.name} lost its controller before it could stop", "see `slurm-ft status`")
-    common.print_message(f"run {paths.root.name} has ended with exit code {code}: {exit_meaning(code)}")
+    meaning = "unfinished" if status.roles and code == EXIT_TRY_AGAIN else exit_meaning(code)
+    common.print_message(f"run {paths.root.name} has ended with exit code {code}: {meaning}")
     for line in results.stop_lines(ledger.ledger_of(paths)):
         common.print_message(line)

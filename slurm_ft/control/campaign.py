@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from slurm_ft.control.commands import POLL_SECONDS, RESPONSE_TIMEOUT, Deadline, Now, Wait, inject, injection_request
-from slurm_ft.core.state import State
+from slurm_ft.core.state import RANKS_RUN, State
 from slurm_ft.errors import RunFailed
 from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.faults.planning import PlannedFault, choose_target
@@ -73,5 +73,6 @@ def run_campaign(
 
 
 def healthy_replicas(watch: RunWatch) -> list[int]:
-    """Returns the replicas that are currently training."""
-    return [replica.id for replica in watch.ledger.state.replicas if replica.state is State.TRAINING]
+    """Returns the replicas that are currently training. A Monarch program need not report that."""
+    states = RANKS_RUN if watch.ledger.state.roles else {State.TRAINING}
+    return [replica.id for replica in watch.ledger.state.replicas if replica.state in states]

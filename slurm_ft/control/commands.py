@@ -24,6 +24,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.faults.kinds import NEEDS_COLLECTIVES
 from slurm_ft.head import requeue
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import liveness, runs
@@ -136,6 +137,11 @@ def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, deadlin
     Raises RunFailed if the request is rejected or times out. An unanswered request is deleted, so that the fault is not
     injected later.
     """
+    if watch.ledger.state.roles and request["kind"] in NEEDS_COLLECTIVES:
+        raise RunFailed(
+            f"`{request['kind']}` does not apply to a Monarch job, whose actors communicate without slurm-ft",
+            "`kill` ends a worker loop with its actors, and `partition` freezes a node",
+        )
     path = request_path(paths, request)
     try:
         write_json(path, request)

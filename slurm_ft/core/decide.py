@@ -43,6 +43,7 @@ ALL_RANKS_DONE = "all ranks exited with code 0"
 
 Decision = tuple[list[Action], dict[int, str]]
 """The actions to perform now, and a status message for each replica that is not simply training."""
+RUNS_WORKER_LOOP = "it runs a Monarch worker loop; actors are not watched for hangs"
 
 
 def decide(now: float, state: RunState, policy: Policy) -> Decision:
@@ -71,7 +72,7 @@ def decide(now: float, state: RunState, policy: Policy) -> Decision:
 def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int, str]:
     """Adds status messages for the training replicas to those that `decide` returned."""
     training = {
-        replica.id: f"training for {now - replica.since:.0f} s"
+        replica.id: RUNS_WORKER_LOOP if state.roles else f"training for {now - replica.since:.0f} s"
         for replica in state.replicas
         if replica.state is State.TRAINING
     }
@@ -274,6 +275,8 @@ def _advance(now: float, replica: Replica, state: RunState, policy: Policy) -> C
             left = missing_nodes.reconnect_deadline(replica, state, policy) - now
             hosts = ", ".join(replica.unreachable)
             return None, f"{hosts} is unreachable; its ranks are kept for another {left:.0f} s"
+        case State.RUNNING | State.TRAINING if state.roles:
+            return None, RUNS_WORKER_LOOP
         case State.RUNNING:
             return None, f"its ranks started {now - replica.since:.0f} s ago and have reported no progress yet"
         case State.TRAINING:

@@ -196,6 +196,8 @@ class RunProgress:
         monitored for hangs."""
         if state.stop or state.save or state.ended is not None or replica.jit.writing or state.is_mesh:
             return decided
+        if state.roles:  # the steps are the program's, and say nothing about one replica
+            return decided
         if self.is_outside_training(replica) and not replica.unreachable:
             return "its processes have finished, or are outside of as_rank(): not watched for hangs"
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:

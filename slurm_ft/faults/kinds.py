@@ -60,6 +60,7 @@ FAULTS = {
 NEEDS_SLURM = frozenset({"srun"})
 NEEDS_LIMIT = frozenset({"oom"})
 NEEDS_SPARE = frozenset({"host", "partition", "link"})
+NEEDS_COLLECTIVES = frozenset({"comm-abort", "replica-abort", "link", "lighthouse"})
 ON_REQUEST = NEEDS_SLURM | NEEDS_LIMIT | NEEDS_SPARE | {"replica-abort"}
 """Another default kind would change the schedule of every seed."""
 DEFAULT_FAULTS = tuple("exit:1" if name == "exit" else name for name in FAULTS if name not in ON_REQUEST)

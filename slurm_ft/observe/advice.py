@@ -10,7 +10,7 @@ from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import story
 from slurm_ft.observe.goodput import Goodput
-from slurm_ft.observe.incidents import VOTES, Incident
+from slurm_ft.observe.incidents import ACTOR_FAILURE, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import RunStatus
 from slurm_ft.run_folder.preserved import STARTED_OVER
@@ -24,6 +24,8 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     if ledger.state.is_mesh:  # they name options of `slurm-ft run`
         return []
     incidents = ledger.incidents.all
+    if ledger.state.roles:
+        return list(filter(None, (_same_host(incidents, status), _slot_given_up(ledger))))
     started_over = [text for key, text in ledger.training.warnings.items() if key.startswith(STARTED_OVER)][:1]
     given_up = _given_up(ledger)
     mpi_hint = story.mpi_hint(ledger) if given_up else ""
@@ -65,7 +67,7 @@ def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str:
 def _may_be_due_to_node(incident: Incident) -> bool:
     """An exception is more likely the program's, also if only one rank raises it, unless it is of a known kind."""
     is_known_error = incident.failure is not None and bool(incident.failure.cause)
-    is_exception = incident.cause.startswith("exit ") and not is_known_error
+    is_exception = incident.cause.startswith(("exit ", ACTOR_FAILURE)) and not is_known_error
     return bool(incident.host) and not incident.injected and not is_exception
 
 
@@ -93,6 +95,16 @@ def _given_up(ledger: Ledger) -> str:
         remedy = "After a fix, submit again with the same --run-dir"
         return f"{subject} failed in the same way each time: see `slurm-ft logs{target}`. {remedy}"
     return f"{subject} was given up: raise --restarts-in-place or --restarts-by-step to retry more"
+
+
+def _slot_given_up(ledger: Ledger) -> str:
+    """Like `_given_up`, for a Monarch job, which the options of `slurm-ft run` do not apply to."""
+    for incident in reversed(ledger.incidents.of_job):
+        if incident.lacked_nodes:
+            return f"replica {incident.label} lacked a node: raise `spares` of SlurmFTJob"
+        if incident.outcome == "given up":
+            return f"replica {incident.label} was given up: see `slurm-ft logs {incident.replica}`"
+    return ""
 
 
 def _slow_imports(incidents: Sequence[Incident]) -> str:

@@ -17,11 +17,19 @@ from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, oc
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.roles import role_of
 from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import SPARE, Replica, RunState, State, with_node_names
 from slurm_ft.core.transitions import observe
 from slurm_ft.observe import story
-from slurm_ft.observe.event_text import FORMATTERS, Data, describe_progress, describe_save, describe_source
+from slurm_ft.observe.event_text import (
+    FORMATTERS,
+    Data,
+    describe_progress,
+    describe_run_end,
+    describe_save,
+    describe_source,
+)
 from slurm_ft.observe.incidents import IncidentTracker
 from slurm_ft.observe.ledger import MALFORMED, Ledger
 from slurm_ft.observe.lost_updates import LostUpdateCounter
@@ -34,6 +42,8 @@ NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
 ALWAYS_ROUTINE = frozenset({Kind.HOST_PLACED, Kind.RANK_DONE, Kind.QUORUM, Kind.JIT_STARTED, Kind.STEP_LAUNCHED})
 EVIDENCE = frozenset({Kind.RANK_FAILED, Kind.HANG_LOCATED, Kind.STEP_EXITED, Kind.PROGRESSED})
 """Events that count only as far as they change an incident, provided that the run's state is known."""
+OF_PROGRAM = frozenset({Kind.PROGRESS, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED})
+"""Events that a replica of a Monarch job only passes on."""
 
 
 class EventFormatter:
@@ -48,6 +58,7 @@ class EventFormatter:
         self.start: float | None = None
         self._state = RunState()  # empty if the events begin in the middle of a job
         self._replicas = 0
+        self._roles: tuple[str, ...] = ()
         self._incidents = IncidentTracker()
         self._printed_at: dict[tuple[Kind, int | None], float] = {}
         self._quorum: Any = None
@@ -68,6 +79,7 @@ class EventFormatter:
         if ledger.sessions:
             self.start = ledger.sessions[-1].started
             self._replicas = len(ledger.state.replicas)
+            self._roles = ledger.state.roles
             self._committed.update(ledger.attempts_before(t))
 
     def continue_from(self, ledger: Ledger, mid_job: bool) -> None:
@@ -96,8 +108,11 @@ class EventFormatter:
         else:
             parts = self._parts(event, message)
         prefix = pad(f"{event.t - self.start:.1f}s", 8, right=True)
+        replica = None if self._roles and event.kind in OF_PROGRAM else event.replica
         if self._replicas != 1:
-            prefix += " " + pad("-" if event.replica is None else str(event.replica), 3, right=True)
+            prefix += " " + pad("-" if replica is None else str(replica), 3, right=True)
+        if self._roles:
+            prefix += " " + pad(clean(role_of(self._roles, replica)), max(map(len, self._roles)))
         return "\n".join(f"{prefix}  {clean(part)}" for part in parts if part) or None
 
     def _parts(self, event: Event, message: str | None) -> list[str]:
@@ -129,6 +144,7 @@ class EventFormatter:
             self._state = observe(before, event)
             self._incidents.add(before, event, self._state, occurred_at(event), ())
         self._replicas = len(self._state.replicas) or self._replicas
+        self._roles = self._state.roles or self._roles
 
     # Incidents
 
@@ -267,7 +283,9 @@ class EventFormatter:
         if kind is Kind.PROGRESS:
             return self._progress(event)
         if kind is Kind.SAVE_ENDED:
-            return describe_save(data, names_writer=self._replicas != 1)
+            return describe_save(data, names_writer=self._replicas != 1 and not self._roles)
+        if kind is Kind.RUN_ENDED:
+            return describe_run_end(data, bool(self._roles))
         return FORMATTERS[kind](data) if kind in FORMATTERS else None
 
     def _commit(self, event: Event) -> str | None:
@@ -301,7 +319,7 @@ class EventFormatter:
         total_steps = self._pace.total_steps
         eta = self._pace.seconds_left(step, total_steps)
         lost = self._lost_updates.total
-        shown_lost = lost if self._has_failed or lost.at_least else None
+        shown_lost = lost if (self._has_failed or lost.at_least) and not self._roles else None
         loss = get_float(event.data, "loss")
         return describe_progress(step, total_steps, eta, loss, shown_lost, get_int(event.data, "loss_step"))
 

@@ -159,14 +159,15 @@ def _keeper(data: Data) -> str | None:
     return f"the keeper{where} {data.get('what', '?')}: {data.get('why', NO_REASON)}"
 
 
-def _run_ended(data: Data) -> str:
-    return f"run ended with {describe_end(get_int(data, 'code'), str(data.get('why', '')), 'mesh' in data)}"
+def describe_run_end(data: Data, has_roles: bool = False) -> str:
+    is_mesh = has_roles or "mesh" in data
+    return f"run ended with {describe_end(get_int(data, 'code'), str(data.get('why', '')), is_mesh)}"
 
 
 def describe_end(code: int | None, why: str, is_mesh: bool = False) -> str:
     """Describes the outcome of a run."""
     meaning = "unknown" if code is None else exit_meaning(code)
-    if is_mesh and code == EXIT_TRY_AGAIN:  # nothing resumes it
+    if is_mesh and code == EXIT_TRY_AGAIN:  # whether it resumes is up to its program
         meaning = "unfinished"
     return f"exit code {code} ({meaning})" + (f": {why}" if why else "")
 
@@ -288,6 +289,6 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.PROTECTION: lambda data: " ".join(lines_of(data)),
     Kind.WEIGHTS: lambda data: str(data.get("what", "")),
     Kind.NOTE: lambda data: str(data.get("text", "")),
-    Kind.RUN_ENDED: _run_ended,
+    Kind.RUN_ENDED: describe_run_end,
     **moves.FORMATTERS,
 }

@@ -12,6 +12,7 @@ from typing import Any
 from slurm_ft.core import lending, missing_nodes
 from slurm_ft.core.events import Event
 from slurm_ft.core.restart_levels import used
+from slurm_ft.core.roles import with_role
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of
@@ -34,6 +35,7 @@ class Explained:
     next: str
     failure: Failure | None
     jit_checkpoint: Event | None = None
+    role: str = ""
 
 
 def explain(
@@ -50,7 +52,7 @@ def explain(
         next_action = what_next(now, replica, policy, ledger.state) if replica and not ended else ""
         first = next((incident.failure for incident in story.failures_of(row.id, ledger)), None)
         reason = row.reason or reasons.get(row.id) or "reason unknown"
-        explained.append(Explained(row.id, row.state, reason, next_action, first, last_jit.get(row.id)))
+        explained.append(Explained(row.id, row.state, reason, next_action, first, last_jit.get(row.id), row.role))
     return explained
 
 
@@ -62,7 +64,7 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     if r.jit.writing:
         return f"they are stopped when it is complete, or after {policy.jit_timeout:g} s without progress"
     if r.state in RANKS_RUN:
-        return f"if a rank fails, {_next_restart(now, r, policy, state)}"
+        return f"if {'it' if state.roles else 'a rank'} fails, {_next_restart(now, r, policy, state)}"
     if r.state is State.PARKED:
         return _after_parking(r, state)
     return {
@@ -78,6 +80,8 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
 
 
 def _after_parking(replica: Replica, state: RunState) -> str:
+    if missing_nodes.is_stranded(replica, state) and state.roles:
+        return "it cannot run again in this job"
     if missing_nodes.is_stranded(replica, state):
         return "it runs again in the next job. For that, `slurm-ft stop` the run and submit it with the same --run-dir"
     if any(map(state.is_gone, replica.suspects)):
@@ -130,12 +134,13 @@ def _what_happened(status: RunStatus, ledger: Ledger, alive: bool | None, queue:
     output = story.outcome_lines(status, ledger.end_reason) + note_lines(status)
     if status.queued:
         return output
+    may_have_lost_actors = bool(status.roles and (status.warnings or ledger.earlier_warnings))
     if status.started is None:
         what = "the run never started" if status.never_ran else "the run has not started yet"
         output.append(text.clean(f"{what}: {queue}" if queue else what))
     elif status.state(alive) == "DEAD":
         output.append("the run is dead: its job ended, or its head process was killed")
-    elif not ledger.incidents.all and not status.problems and not status.ended:
+    elif not (ledger.incidents.all or status.problems or status.ended or may_have_lost_actors):
         output.append("nothing has failed")
     return output
 
@@ -150,6 +155,8 @@ def _recovery(incident: Incident) -> str:
 
 def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[str]:
     if status.state(alive) == "DEAD" and not ledger.state.is_mesh and not status.queued:
+        if status.roles:
+            return []
         return ["its last known state follows; to resume, submit it again with the same --run-dir"]
     incidents = ledger.incidents.all
     advice = advise(ledger, measure(ledger), status)
@@ -162,7 +169,7 @@ def _state_line(item: Explained, names_replica: bool) -> str:
     subject = f"replica {item.replica}" if names_replica else "the run"
     next_action = f"; next: {item.next}" if item.next else ""
     state = "WAITING" if item.state == State.PARKED and not names_replica else item.state
-    return text.clean(f"{subject} is {state}: {item.reason}{next_action}")
+    return text.clean(f"{with_role(subject, item.role)} is {state}: {item.reason}{next_action}")
 
 
 def lost_host_lines(state: RunState, is_probed: bool = True) -> list[str]:
@@ -187,6 +194,7 @@ def to_json(explained: list[Explained], lost: Mapping[str, LostHost]) -> dict[st
         "replicas": [
             {
                 "replica": item.replica,
+                **({"role": item.role} if item.role else {}),
                 "state": item.state,
                 "reason": item.reason,
                 "next": item.next,

@@ -94,7 +94,7 @@ class Goodput:
 def measure(ledger: Ledger) -> Goodput:
     """Computes the goodput of a run so far."""
     basis = _basis(ledger)
-    if ledger.state.is_mesh and basis == "time":  # nothing tells whether its calls were useful
+    if ledger.state.roles or (ledger.state.is_mesh and basis == "time"):  # nothing tells whether its calls were useful
         return Goodput(basis, 0.0, 0.0, 0.0, 0.0, 0.0, None, None)
     possible = 0.0
     finished = 0.0

@@ -18,6 +18,7 @@ from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.roles import ACTOR_FAILED, role_of, with_role
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Failure, Replica, RunState, State, with_node_names
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
@@ -36,6 +37,8 @@ STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "hea
 
 COMM_ABORT = "comm-abort"
 """An injected fault that is an incident by itself, because torchft recovers from it without a restart."""
+ACTOR_FAILURE = "actor failed"
+"""The cause of a failure that a Monarch program has reported."""
 INJECTION_WINDOW = 600.0
 """The first failure within this many seconds of an injected fault is attributed to that fault."""
 
@@ -79,6 +82,7 @@ class Incident:
         failure: The failure of the replica, or None if the incident concerns the whole run.
         needs_job: Whether it was unresolved when its job ended with exit code 75, and still is.
         recovered_in: The ID of the later job in which the replica trained again, if it took one.
+        role: In a Monarch job, the name of the replica's mesh.
     """
 
     replica: int
@@ -106,19 +110,22 @@ class Incident:
     failure: Failure | None = field(default=None, repr=False, compare=False)
     needs_job: bool = False
     recovered_in: str = ""
+    role: str = ""
     _may_retry: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
     def label(self) -> str:
-        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `head`, `weights` or `votes`."""
+        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `2 (trainers)`, `head`, `weights` or `votes`."""
         if self.replica < 0:
             return {HEAD: "head", WEIGHTS: "weights", VOTES: "votes"}[self.replica]
+        if self.role:
+            return with_role(self.replica, self.role)
         return str(self.replica) if self.rank is None else f"{self.replica}-{self.rank}"
 
     @property
     def short_label(self) -> str:
         """Like `label`, for a run with one replica: `rank 0`, or '' if the failure is not of one rank."""
-        if self.replica < 0:
+        if self.replica < 0 or self.role:
             return self.label
         return "" if self.rank is None else f"rank {self.rank}"
 
@@ -206,7 +213,7 @@ KNOWN_CAUSES = (
     *CAUSES, "agent lost", "head lost", "evicted", "hang", "out of memory", "failed", "exit 1", "exit 2",
     "SIGABRT", "SIGBUS", "SIGFPE", "SIGHUP", "SIGILL", "SIGINT", "SIGKILL", "SIGSEGV", "SIGTERM",
 )  # fmt: skip
-"""The values of `Incident.cause`, except for unusual exit codes and signals."""
+"""The values of `Incident.cause`, except for unusual exit codes and signals, and for ACTOR_FAILURE."""
 
 OUTCOMES = {
     "open": "recovering",
@@ -236,6 +243,7 @@ class IncidentTracker:
         self._failover: Incident | None = None  # the latest
         self._recent: deque[Vote] = deque(maxlen=MAX_RECENT_VOTES)
         self._uses_torchft = False
+        self._expects_progress = False  # a Monarch program need not report steps
         self._injected_at: dict[int, float] = {}
         self._closed: list[Incident] = []
         """Closed incidents that still count votes: recent ones, since commits are logged late, and those of replicas
@@ -249,6 +257,7 @@ class IncidentTracker:
     def add(self, before: RunState, event: Event, after: RunState, t: float, votes: Sequence[Vote]) -> None:
         """Applies an event that occurred at `t` and changed the run's state from `before` to `after`."""
         self._uses_torchft = after.uses_torchft
+        self._expects_progress |= event.kind is Kind.PROGRESSED or bool(after.replicas and not after.roles)
         self._votes(votes, event)
         commit = votes[0].commits if votes else None
         if event.kind is Kind.RUN_ENDED:
@@ -274,7 +283,8 @@ class IncidentTracker:
                 self._open_incident(Incident(event.replica, attempt, t, what, COMM_ABORT, rank=rank, injected=True))
         previous = before.replicas[event.replica]
         current = after.replicas[event.replica]
-        if event.kind is Kind.PROGRESSED or current.state is State.DONE:
+        recovery = Kind.PROGRESSED if self._expects_progress else Kind.RANKS_STARTED
+        if event.kind is recovery or current.state is State.DONE:
             self._recover_inherited(event.replica)
         if current.failure is not None and current.failure is not previous.failure:
             self._track_failure(event, current, after, previous.since)
@@ -325,7 +335,8 @@ class IncidentTracker:
             failover.record_stage("committed", commit.began)
         elif event.kind is Kind.PROGRESS and not self._uses_torchft:
             failover.record_stage("progressed", event.t)
-        if "adopted" in failover.stages and failover.stages.keys() & {"committed", "progressed"}:
+        has_progressed = failover.stages.keys() & {"committed", "progressed"}
+        if "adopted" in failover.stages and (has_progressed or not self._expects_progress):
             self._close(HEAD, "healed", "")
 
     def _track_divergence(self, event: Event, after: RunState) -> None:
@@ -451,7 +462,7 @@ class IncidentTracker:
             incident.relaunched_attempt = data.get("attempt")
             incident.rung = incident.rung or (IN_PLACE if data.get("rung") == IN_PLACE else "")
             incident.record_stage("relaunched", t)
-            if data.get("recovered"):  # the processes of a mesh need not report progress
+            if data.get("recovered") or not self._expects_progress:  # the processes of a mesh need not report progress
                 self._close(incident.replica, "healed", "")
         if incident.relaunched_attempt is None or data.get("attempt") != incident.relaunched_attempt:
             return
@@ -486,6 +497,9 @@ def _set_cause(incident: Incident, event: Event, replica: Replica, state: RunSta
         return
     incident.what = with_node_names(failure.what, state.nodes)
     incident.cause = root_cause.NODE_LOST if state.is_mesh and failure.lost_node else failure.category
+    incident.role = role_of(state.roles, replica.id)
+    if incident.role and failure.what.startswith(ACTOR_FAILED):  # no process has exited
+        incident.cause = ACTOR_FAILURE
     incident.rank = failure.rank
     incident.host = _failed_node(event, replica, state)
     is_injected = event.data.get("injected") is True and not event.data.get("requested")

@@ -115,6 +115,8 @@ class Ledger:
         """The end of the latest session's last checkpoint request."""
         self.protection: dict[str, Any] | None = None
         """The latest statement of protection, of any session."""
+        self.earlier_warnings: list[str] = []
+        """Those of a Monarch run's earlier jobs. They are the only record of actors that failed without a restart."""
         self.transfers = Transfers()
         self.moves: list[Event] = []
         """The end of each completed move."""
@@ -170,6 +172,8 @@ class Ledger:
     def _new_session(self, before: RunState, event: Event) -> None:
         if self.sessions:
             self.sessions[-1].restarts = sum(len(replica.restarts) for replica in before.replicas)
+        if before.roles:
+            self.earlier_warnings += self.training.warnings.values()
         self.began = event.t if self.began is None else self.began
         self.run_info = dict(event.data)
         self.end_reason = ""

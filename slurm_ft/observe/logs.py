@@ -2,7 +2,7 @@
 
 Logs are handled as bytes because ranks may write invalid UTF-8. Only complete lines are printed until a log ends, so
 the output of different ranks never mixes within a line. When several logs are shown, each line starts with its replica
-and rank: `2/0 |`.
+and rank: `2/0 |`, or `2/0 (trainers) |` in a Monarch job.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
+from slurm_ft.core.roles import role_of, with_role
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.observe.text import selected
 from slurm_ft.run_folder.paths import RunPaths
@@ -59,9 +60,8 @@ class Log:
     rank: int
     path: Path
 
-    @property
-    def label(self) -> bytes:
-        return f"{self.replica}/{self.rank} | ".encode()
+    def label(self, roles: Sequence[str] = ()) -> bytes:
+        return with_role(f"{self.replica}/{self.rank}", role_of(roles, self.replica)).encode() + b" | "
 
 
 def available(paths: RunPaths, target: LogTarget | None = None) -> list[Log]:
@@ -178,11 +178,11 @@ class LogReader:
             self._partial = b""
 
 
-def show(logs: list[Log], out: BinaryIO, lines: int | None = None) -> None:
+def show(logs: list[Log], out: BinaryIO, lines: int | None = None, roles: Sequence[str] = ()) -> None:
     """Prints logs one after another, labeling each line if there are several logs."""
     for log in logs:
         for line in LogReader(log, lines).poll(last=True):
-            out.write((log.label if len(logs) > 1 else b"") + line)
+            out.write((log.label(roles) if len(logs) > 1 else b"") + line)
     out.flush()
 
 
@@ -203,6 +203,7 @@ def follow(
     lines: int | None = None,
     wait: Callable[[float], None] = time.sleep,
     notify: Callable[[str], None] = lambda message: None,
+    roles: Sequence[str] = (),
 ) -> None:
     """Prints new log lines, switching to new attempts as they start, until `until` returns True.
 
@@ -219,7 +220,8 @@ def follow(
         for log in chosen:
             if log.path not in readers:
                 readers[log.path] = LogReader(log, lines if first else None)
-                notify(f"following replica {log.replica} rank {log.rank}, attempt {log.attempt}")
+                replica = with_role(log.replica, role_of(roles, log.replica))
+                notify(f"following replica {replica} rank {log.rank}, attempt {log.attempt}")
             readers[log.path].log = log
         current = {log.path for log in chosen}
         attempts = {log.path.parent for log in chosen}
@@ -228,7 +230,7 @@ def follow(
             if not superseded and reader.log.path not in current:
                 continue
             for line in reader.poll(last or superseded):
-                out.write((reader.log.label if labeled else b"") + line)
+                out.write((reader.log.label(roles) if labeled else b"") + line)
             if superseded:
                 del readers[reader.log.path]
         out.flush()

@@ -7,6 +7,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_state import Method
+from slurm_ft.core.roles import role_of, with_role
 from slurm_ft.observe import text
 
 Data = Mapping[str, Any]
@@ -48,9 +49,12 @@ FORMATTERS: Mapping[Kind, Callable[[Data], str]] = {
 }
 
 
-def lines(moves: Sequence[Event]) -> list[str]:
+def lines(moves: Sequence[Event], roles: Sequence[str] = ()) -> list[str]:
     """Formats the MOVE_ENDED events of completed moves."""
-    described = (f"replica {move.replica} {_ended(move.data)}: {move.data.get('why', '')}" for move in moves)
+    described = []
+    for move in moves:
+        replica = with_role(move.replica, role_of(roles, move.replica))
+        described.append(f"replica {replica} {_ended(move.data)}: {move.data.get('why', '')}")
     return [f"planned moves: {len(moves)}", *(f"  {text.clean(line)}" for line in described)] if moves else []
 
 

@@ -29,7 +29,7 @@ def features(spec: RunSpec, ledger: Ledger) -> set[Feature]:
     """Returns what a run uses. Several replicas count as using torchft until they have shown otherwise."""
     several_replicas = (len(ledger.state.replicas) or spec.replicas) > 1
     has_manager = ledger.state.uses_torchft or bool(ledger.training.members)
-    torchft = has_manager or (several_replicas and not ledger.state.separate)
+    torchft = has_manager or (several_replicas and not ledger.state.separate and not spec.roles)
     keeper = spec.replica.keeper != "off" or spec.replica.on_demand_copies > 0
     backend = backend_of(spec.cluster)
     used = {
@@ -73,7 +73,7 @@ def lines(policy: Policy, ledger: Ledger, used: set[Feature]) -> list[str]:
         output.append(_line(name, f"{budget.restarts} in {budget.seconds:g} s: {meaning}"))
     ordered = ordered_timeouts(policy, ledger) if Feature.TORCHFT in used else []
     shown_in_order = {timeout.name for timeout in ordered}
-    output.append("timeouts, set by --timeout NAME=DURATION:")
+    output.append("timeouts:" if ledger.state.roles else "timeouts, set by --timeout NAME=DURATION:")
     for field, name in TIMES.items():
         if applies(name, used) and name not in shown_in_order:
             output.append(_timeout_line(name, getattr(policy, field)))

@@ -146,7 +146,7 @@ class RankOutput:
             reader = self._readers[name]
             lines = reader.poll(last or has_ended)
             for line in reader.omissions.apply(lines) if self._is_brief else lines:
-                yield log.label + line if self._labeled else line
+                yield log.label() + line if self._labeled else line
             self.position.offsets[name] = reader.line_start
             if has_ended:
                 del self._readers[name], self.position.offsets[name]

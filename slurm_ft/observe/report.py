@@ -48,6 +48,7 @@ from slurm_ft.run_folder.paths import RunPaths
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "TRAIN_STEP", "LOSS", "COMMITTED", "TOKENS")
 REPLICA_KEYS = (
     "replica",
+    "role",
     "state",
     "hosts",
     "attempt",
@@ -180,6 +181,8 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
     status = from_ledger(ledger, ledger.last or 0.0, policy)
     goodput = measure(ledger)
     incidents = tuple(ledger.incidents.all)
+    earlier_warnings = (f"in an earlier job: {warning}" for warning in ledger.earlier_warnings)
+    status = replace(status, warnings=(*earlier_warnings, *status.warnings))
     failed = [r for r in ledger.state.replicas if r.state is State.FAILED]
     firsts = [first for replica in failed for first in story.failures_of(replica.id, ledger)[:1]]
     return Report(
@@ -255,7 +258,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         synchronized = False
     for incident in report.incidents:
         output += incident_lines(incident, synchronized and incident.replica >= 0, has_several)
-    output += moves.lines(report.moves)
+    output += moves.lines(report.moves, status.roles)
     output += transfers.lines(report.transfers)
     output += jit.lines(report.jit_checkpoints, has_several)
     output += filter(None, [_goodput_line(report), *_time_lines(report)])
@@ -305,7 +308,7 @@ def incident_lines(incident: Incident, survivors: bool, has_several: bool = True
 def _goodput_line(report: Report) -> str:
     percent = report.goodput.percent
     parts = []
-    if report.was_interrupted:
+    if report.was_interrupted and not report.status.roles:
         parts.append("goodput: not measured" if percent is None else f"goodput: {percent:.1f} %")
     if report.tokens:
         parts.append(f"tokens {report.tokens}")
@@ -349,6 +352,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "sessions": report.sessions,
             "restarts": status.restarts,
             "notes": list(status.problems),
+            **({"warnings": list(status.warnings)} if status.roles else {}),
             "final_model": report.final_model,
             "checkpoints": results.to_json(report.checkpoints),
             **whole_run_json(status, status.t or 0.0, alive),
@@ -356,7 +360,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         },
         "training": training.to_json(_training(report, alive)),
         "replicas": [
-            {name: row[name] for name in REPLICA_KEYS}
+            {name: row[name] for name in REPLICA_KEYS if name in row}
             | {"first_failure": failure_json(dict(report.failures).get(row["replica"]))}
             for row in map(row_json, status.replicas)
         ],

@@ -20,7 +20,7 @@ from slurm_ft import env
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.observe.ledger import Ledger, ledger_of
-from slurm_ft.observe.status import STALE_SECONDS, RunStatus, describe_queue, from_ledger, from_state
+from slurm_ft.observe.status import STALE_SECONDS, RunStatus, describe_queue, from_ledger, from_state, with_roles
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
 from slurm_ft.run_folder import job_record, outcome
@@ -197,10 +197,18 @@ def policy_of(paths: RunPaths) -> tuple[Policy, str]:
         return Policy(), f"{error.message.splitlines()[0]}: assuming the default policy"
 
 
+def roles_of(paths: RunPaths) -> tuple[str, ...]:
+    """Returns the roles in `run.json`, or none if the file is unreadable."""
+    try:
+        return tuple(map(str, read_json(paths.spec).get("roles", ())))
+    except (RunFolderError, TypeError):
+        return ()
+
+
 def read(paths: RunPaths, now: float) -> RunReading:
     """Reads a run's status from `state.json`, or from the event log if that file is missing or damaged."""
     try:
-        status = from_state(read_json(paths.state))
+        status = with_roles(from_state(read_json(paths.state)), roles_of(paths))
     except RunFolderError as error:
         if not os.path.isfile(paths.events):
             return RunReading(with_name(RunStatus(t=None), paths), (error.message,) if paths.state.exists() else ())

@@ -15,6 +15,7 @@ from typing import Any
 from slurm_ft.core import divergence, nonfinite
 from slurm_ft.core.decide import decide, explain, explain_mesh
 from slurm_ft.core.events import get_float, get_int, get_number
+from slurm_ft.core.roles import role_of
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN, RunFolderError, UsageError
@@ -39,6 +40,7 @@ RIGHT = (
     "QUORUM",
     "TIME",
 )
+TRAINING_COLUMNS = frozenset({"TRAIN_STEP", "STEP", "COMMITTED", "LOSS", "LOSS_STEP", "TOKENS"})
 JOB_COLUMNS = ("JOB", "STARTED", "WAITED", "ELAPSED", "RESTARTS", "END")
 RECENT_JOBS = 5
 STALE_SECONDS = 10.0
@@ -64,6 +66,7 @@ class ReplicaRow:
         reason: Why it is in this state, for display.
         quorum_id: The ID of its latest torchft quorum.
         loss_step: The training step that has produced `loss`.
+        role: In a Monarch job, the name of its mesh. `step` and `loss` are then those of the program.
     """
 
     id: int
@@ -80,6 +83,7 @@ class ReplicaRow:
     reason: str = ""
     quorum_id: int | None = None
     loss_step: int | None = None
+    role: str = ""
 
 
 @dataclass(frozen=True)
@@ -154,13 +158,18 @@ class RunStatus:
     is_mesh: bool = False
 
     @property
+    def roles(self) -> tuple[str, ...]:
+        """The role of each of `replicas` in a Monarch job; otherwise empty."""
+        return tuple(row.role for row in self.replicas if row.role)
+
+    @property
     def bad_loss(self) -> tuple[str, ...]:
         """One warning if the loss of an active replica is NaN or infinite; otherwise empty."""
         rows = (row for row in self.replicas if row.state not in (State.FAILED, State.PARKED))
         bad = next((row for row in rows if not math.isfinite(row.loss or 0.0)), None)
         if bad is None:
             return ()
-        subject = f"the loss of replica {bad.id}" if len(self.replicas) > 1 else "the loss"
+        subject = f"the loss of replica {bad.id}" if len(self.replicas) > 1 and not bad.role else "the loss"
         return (f"{subject} is {bad.loss}",)
 
     @property
@@ -289,7 +298,11 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Run
         stalls=ledger.training.stall_notes(ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),
     )
-    return with_jobs(status, ledger)
+    return with_jobs(with_roles(status, ledger.state.roles), ledger)
+
+
+def with_roles(status: RunStatus, roles: Sequence[str]) -> RunStatus:
+    return replace(status, replicas=tuple(replace(row, role=role_of(roles, row.id)) for row in status.replicas))
 
 
 def with_jobs(status: RunStatus, ledger: Ledger) -> RunStatus:
@@ -471,11 +484,14 @@ def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
         "PHASE": row.phase or text.NOTHING,
         "QUORUM": text.number(row.quorum_id, 0),
         "TIME": text.elapsed(since),
+        "ROLE": row.role or text.NOTHING,
     }
 
 
 def columns_for(status: RunStatus, columns: Sequence[str]) -> list[str]:
     """Drops the default columns that say nothing about this run, and adds the loss's step if that is an earlier one."""
+    if status.roles:
+        return role_columns(columns)
     rows = status.replicas
     unused = {"REPLICA"} if len(rows) == 1 else set()
     unused |= set() if len(rows) > 1 or any(row.committed for row in rows) else {"COMMITTED"}
@@ -483,6 +499,12 @@ def columns_for(status: RunStatus, columns: Sequence[str]) -> list[str]:
     if any(row.loss_step not in (None, row.step) for row in rows):
         shown.insert(shown.index("LOSS") + 1, "LOSS_STEP")
     return shown
+
+
+def role_columns(columns: Sequence[str]) -> list[str]:
+    """Returns the columns for a Monarch job. Its step and loss belong to no replica, and appear above the table."""
+    first, *others = (name for name in columns if name not in TRAINING_COLUMNS)
+    return [first, "ROLE", *others]
 
 
 def table(
@@ -553,6 +575,7 @@ def jobs_json(status: RunStatus) -> list[dict[str, Any]]:
 def row_json(row: ReplicaRow) -> dict[str, Any]:
     return {
         "replica": row.id,
+        **({"role": row.role} if row.role else {}),
         "state": row.state,
         "hosts": list(row.hosts),
         "step": row.step,

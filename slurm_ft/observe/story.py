@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from slurm_ft.core.preset import REHEARSAL
+from slurm_ft.core.roles import with_role
 from slurm_ft.core.root_cause import REFUSED
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_end
@@ -47,7 +48,8 @@ def last(incidents: Sequence[Incident]) -> Incident | None:
 def outcome_lines(status: RunStatus, end_reason: str) -> list[str]:
     """Returns how the latest job has ended and why the next one waits, as far as that applies."""
     subject = "the last job ended with " if status.queued else ""
-    end = "" if status.ended is None else subject + describe_end(status.ended, end_reason, status.is_mesh)
+    is_mesh = status.is_mesh or bool(status.roles)
+    end = "" if status.ended is None else subject + describe_end(status.ended, end_reason, is_mesh)
     return [text.clean(line) for line in (describe_queue(status), end) if line]
 
 
@@ -68,7 +70,7 @@ def last_failure_lines(ledger: Ledger) -> list[str]:
 
 def heading(ordinal: str, incident: Incident, ledger: Ledger) -> str:
     names_replica = len(ledger.state.replicas) > 1 and incident.replica >= 0
-    return f"{ordinal} failure" + (f" of replica {incident.replica}" if names_replica else "")
+    return with_role(f"{ordinal} failure" + (f" of replica {incident.replica}" if names_replica else ""), incident.role)
 
 
 def failures_of(replica: int, ledger: Ledger) -> list[Incident]:
@@ -130,6 +132,7 @@ def given_up_lines(replica: int, ledger: Ledger) -> list[str]:
 def incident_json(incident: Incident) -> dict[str, Any]:
     return {
         "replica": None if incident.replica < 0 else incident.replica,
+        **({"role": incident.role} if incident.role else {}),
         "rank": incident.rank,
         "attempt": incident.attempt,
         "host": incident.host,

@@ -65,6 +65,6 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     if failed or code not in {EXIT_TRY_AGAIN, *STOP_CODES}:  # tracebacks must not push the outcome out of sight
         lines += [
             *([""] if failed else []),
-            f"run ended with {describe_end(code, ledger.end_reason, ledger.state.is_mesh)}",
+            f"run ended with {describe_end(code, ledger.end_reason, ledger.state.is_mesh or bool(ledger.state.roles))}",
         ]
     return lines

@@ -28,6 +28,7 @@ class Training:
         has_failed: Whether the run has had a failure or has lost updates. If not, views show no cost of failures.
         protection: The latest statement of protection (core/protection.py).
         loss_step: The highest training step with a loss.
+        has_roles: Whether the run is a Monarch job. Only its program knows what a failure has undone.
     """
 
     step: int | None = None
@@ -38,6 +39,7 @@ class Training:
     has_failed: bool = False
     protection: dict[str, Any] | None = None
     loss_step: int | None = None
+    has_roles: bool = False
 
 
 def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> Training:
@@ -57,6 +59,8 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
         lost = lost._replace(exact=False)
     if ledger.state.is_mesh and lost.at_least:  # it does not learn which checkpoint a restart has loaded
         lost = LostUpdates(exact=False)
+    if status.roles:
+        lost = LostUpdates(exact=not has_failed)
     training = Training(
         step=step,
         total_steps=total_steps,
@@ -66,6 +70,7 @@ def summarize(ledger: Ledger, status: RunStatus, alive: bool | None = None) -> T
         has_failed=has_failed,
         protection=ledger.protection,
         loss_step=newest.loss_step if newest else None,
+        has_roles=bool(status.roles),
     )
     return of_dead_run(training) if status.state(alive) == "DEAD" else training
 
@@ -99,7 +104,7 @@ def _awaits_resume(ledger: Ledger) -> bool:
 
 def lines(training: Training) -> list[str]:
     """Returns the leading block of `status`, `report`, `top` and the report page."""
-    lost = training.lost if training.has_failed else None
+    lost = training.lost if training.has_failed and not training.has_roles else None
     progress = describe_progress(
         training.step, training.total_steps, training.eta, training.loss, lost, training.loss_step
     )

@@ -65,7 +65,7 @@ class Alerts:
     def check(self, state: RunState, training: RunProgress, now: float) -> None:
         if state.stop or state.ended is not None:
             return
-        self._check_loss(training, now)
+        self._check_loss(state, training, now)
         self._skip_finished(state, training, now)
         counts = {number: _count(progress) for number, progress in training.replicas.items()}
         finishing = state.uses_torchft and state.first_done is not None
@@ -73,7 +73,7 @@ class Alerts:
         if has_trained and not finishing:
             paused = any(_paused(state, replica) for replica in state.replicas)
             self._check_stall(None, sum(counts.values()), paused, training, now)
-        if state.uses_torchft or None not in self._timers:
+        if state.is_one_training or None not in self._timers:
             return
         # Independent replicas also stall one by one, and are not always restarted for it.
         for replica in state.replicas:
@@ -85,7 +85,10 @@ class Alerts:
     def _skip_finished(self, state: RunState, training: RunProgress, now: float) -> None:
         """Restarts the timers of scripts that continue after their training."""
         finished: set[int | None] = {r.id for r in state.replicas if AFTER_TRAINING in r.phases.values()}
-        finished.update(r.id for r in state.replicas if training.is_outside_training(r))
+        if not state.roles:  # the ranks of a Monarch job always look idle
+            finished.update(r.id for r in state.replicas if training.is_outside_training(r))
+        elif any(map(_has_reached_end, training.replicas.values())):
+            finished.add(None)
         if finished and all(r.id in finished or r.state in FINAL for r in state.replicas):
             finished.add(None)
         for replica in finished & self._timers.keys():
@@ -106,7 +109,7 @@ class Alerts:
         if replica is None or others_move:  # otherwise the run's alert covers this replica
             self._note(replica, **notes.stalled(f"{subject} is stalled: no progress for {seconds:.0f} s", seconds))
 
-    def _check_loss(self, training: RunProgress, now: float) -> None:
+    def _check_loss(self, state: RunState, training: RunProgress, now: float) -> None:
         bad = next((n for n, progress in training.replicas.items() if not math.isfinite(progress.loss or 0.0)), None)
         if bad is None or self._bad_loss is None:  # on the first check, an earlier controller has reported it
             self._bad_loss = bad is not None
@@ -114,9 +117,13 @@ class Alerts:
             self._bad_loss = True
             self._loss_noted = now
             progress = training.of(bad)
-            subject = f"the loss of replica {bad}" if len(training.replicas) > 1 else "the loss"
+            subject = f"the loss of replica {bad}" if len(training.replicas) > 1 and not state.roles else "the loss"
             step = progress.loss_step or progress.step
-            self._note(bad, **notes.bad_loss(f"{subject} is {progress.loss} at step {step}"))
+            self._note(None if state.roles else bad, **notes.bad_loss(f"{subject} is {progress.loss} at step {step}"))
+
+
+def _has_reached_end(progress: ReplicaProgress) -> bool:
+    return (progress.step or 0) >= progress.step_facts.get("total_steps", math.inf)
 
 
 def _count(progress: ReplicaProgress) -> int:

@@ -19,6 +19,7 @@ from slurm_ft import env
 from slurm_ft.core import notes
 from slurm_ft.core.events import Event, Kind, get_reason
 from slurm_ft.core.reasons import Reason
+from slurm_ft.core.roles import role_of, with_role
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
 from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
@@ -44,7 +45,7 @@ NOTE_KINDS: dict[notes.Topic | None, str] = {
 def notice(event: Event, before: RunState) -> tuple[str, str] | None:
     """Returns the kind and message of an event's notification, or None. `before` is the state before the event."""
     data = event.data
-    replica = event.replica
+    replica = with_role(event.replica, role_of(before.roles, event.replica))
     match event.kind:
         case Kind.STEP_ENDING if data["then"] == State.FAILED:
             known = before.replica_of(event)
@@ -95,6 +96,7 @@ class Notifier:
             "job_id": job_id,
             "kind": kind,
             "replica": event.replica,
+            **({"role": role_of(before.roles, event.replica) or None} if before.roles else {}),
             "what": message[:MAX_MESSAGE_LENGTH],
             "time": datetime.fromtimestamp(event.t, UTC).isoformat(timespec="seconds").replace("+00:00", "Z"),
             "exit_code": event.data["code"] if event.kind is Kind.RUN_ENDED else None,

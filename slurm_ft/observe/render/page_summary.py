@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from slurm_ft.core.roles import with_role
 from slurm_ft.errors import EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.observe import report, story, text
 from slurm_ft.observe.report import Report
@@ -46,7 +47,9 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         if status.ended == 0:
             return answer("good", "It was stopped gracefully" if status.stop else "Yes, it finished successfully", why)
         if status.ended == EXIT_TRY_AGAIN:
-            return answer("warn", "It has ended and can be resumed", detail)
+            return answer(
+                "warn", "It has ended unfinished" if status.roles else "It has ended and can be resumed", detail
+            )
         if state == "STOPPED" or status.ended in STOP_CODES:
             return answer("", "It was stopped", detail)
         return answer("bad", "No, it has failed", detail)
@@ -59,16 +62,16 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     age = status.age(now) or 0.0
     if age > 3 * STALE_SECONDS:
         return answer("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
-    down = [row for row in rows if row.state not in ("TRAINING", "DONE", "FINISHED")]
+    active = "running" if status.roles else "training"  # a Monarch program need not report steps
+    down = [row for row in rows if row.state not in (active.upper(), "TRAINING", "DONE", "FINISHED")]
     if not down and status.notes:
         return answer("warn", "It is training, but slowed by a straggler", status.notes[0])
     if not down:
-        return answer(
-            "good", f"Yes, {'it is training' if len(rows) == 1 else f'all {len(rows)} replicas are training'}"
-        )
-    reason = (f"replica {down[0].id}: " if len(rows) > 1 else "") + (down[0].reason or down[0].state)
+        return answer("good", f"Yes, {'it is' if len(rows) == 1 else f'all {len(rows)} replicas are'} {active}")
+    first = with_role(down[0].id, down[0].role)
+    reason = (f"replica {first}: " if len(rows) > 1 else "") + (down[0].reason or down[0].state)
     if len(down) < len(rows):
-        return answer("warn", f"{len(rows) - len(down)} of {len(rows)} replicas are training", reason)
+        return answer("warn", f"{len(rows) - len(down)} of {len(rows)} replicas are {active}", reason)
     starting = not data.incidents and all(row.state != "FAILED" for row in rows)
     if starting:
         return answer("warn", "It is starting", reason)
@@ -86,7 +89,8 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
         return Answer(
             question, "An earlier job", "it ended without saving its last updates, or without a record of its end"
         )
-    prefix = f"Replica {last.replica}: " if last.replica >= 0 and len(data.status.replicas) > 1 else ""
+    names_replica = last.replica >= 0 and len(data.status.replicas) > 1
+    prefix = f"Replica {with_role(last.replica, last.role)}: " if names_replica else ""
     detail = "; ".join(filter(None, (f"{utc_time(last.failed)}: {story.outcome(last)}", story.consequence(last))))
     level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "warn" if last.needs_job else "bad")
     return Answer(question, text.fit(prefix + story.cause(last), MAX_HEADLINE_WIDTH), detail, level)
@@ -95,6 +99,8 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
 def failure_cost(data: Report) -> Answer:
     question = "What did failures cost?"
     goodput = data.goodput
+    if data.status.roles:
+        return Answer(question, "Not measured", "only the Monarch program knows which work was lost")
     if goodput.percent is None:
         return Answer(question, "Not known yet", "training has not started")
     lost = {name: getattr(goodput, name) for name in report.SHARES if name != "useful"}

@@ -267,30 +267,31 @@ class Top(App[None]):
     def _show_rows(self, view: View) -> None:
         """Updates only the cells that changed, which keeps tables with hundreds of replicas fast."""
         table = self.screen_stack[0].query_one(Replicas)
-        rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in status.shown_rows(view.status)]
-        widths = self._column_widths(rows)
+        columns = status.role_columns(COLUMNS) if view.status.roles else COLUMNS
+        rows = [tuple(text.cells(columns, status.values(row))) for row in status.shown_rows(view.status)]
+        widths = self._column_widths(columns, rows)
         if len(rows) != len(self._rows) or widths != self._widths:
             selected = table.cursor_row
             table.clear(columns=True)
-            for name, width in zip(COLUMNS, widths, strict=True):
+            for name, width in zip(columns, widths, strict=True):
                 table.add_column(Text(name), width=width)
-            table.add_rows([Text() for _ in COLUMNS] for _ in rows)
+            table.add_rows([Text() for _ in columns] for _ in rows)
             table.move_cursor(row=selected)
-            self._rows = [("",) * len(COLUMNS)] * len(rows)
+            self._rows = [("",) * len(columns)] * len(rows)
             self._widths = widths
         for index, (row, before) in enumerate(zip(rows, self._rows, strict=True)):
             for column, cell in enumerate(row):
                 if cell != before[column]:
-                    shown = styled(COLUMNS[column], cell, widths[column])
+                    shown = styled(columns[column], cell, widths[column])
                     table.update_cell_at(Coordinate(index, column), shown)
         self._rows = rows
 
-    def _column_widths(self, rows: Sequence[tuple[str, ...]]) -> list[int]:
+    def _column_widths(self, columns: Sequence[str], rows: Sequence[tuple[str, ...]]) -> list[int]:
         """Returns the column widths. Columns never shrink, except the last, which takes the remaining space."""
-        *widths, _ = (max(map(text.width, column)) for column in zip(COLUMNS, *rows, strict=True))
-        widths[COLUMNS.index("HOSTS")] = min(widths[COLUMNS.index("HOSTS")], MAX_HOSTS_WIDTH)
+        *widths, _ = (max(map(text.width, column)) for column in zip(columns, *rows, strict=True))
+        widths[columns.index("HOSTS")] = min(widths[columns.index("HOSTS")], MAX_HOSTS_WIDTH)
         widths = [max(pair) for pair in zip(widths, self._widths or widths, strict=False)]
-        return [*widths, max(len(COLUMNS[-1]), self.size.width - sum(widths) - 2 * len(COLUMNS) - 1)]
+        return [*widths, max(len(columns[-1]), self.size.width - sum(widths) - 2 * len(columns) - 1)]
 
     # -- keys
 

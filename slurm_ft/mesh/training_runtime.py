@@ -140,6 +140,7 @@ class TrainingRuntime(Runtime):
             self._resources.close()
         finally:
             self._stop_at_exit(False)
+            self.mesh_state.return_spares()
             self.run.end(code)
 
     async def _await_end(self, events: Follower) -> tuple[int, str]:

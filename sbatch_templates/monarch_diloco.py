@@ -11,19 +11,17 @@ import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from slurm_ft import Allocation, Cluster, RunFailed, SlurmFTError
+from slurm_ft import Allocation, Cluster, SlurmFTError
 
 os.environ.setdefault("RUST_LOG", "warn")  # or the Lighthouse logs every quorum
 os.environ.setdefault("HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY", "1s")  # how soon a dead process is noticed
 
-from slurm_ft.monarch import Slot, SlotLost, SlurmFTJob  # it must precede monarch
+from slurm_ft.monarch import Slot, SlurmFTJob  # it must precede monarch
 
 # isort: split
 import monarch.actor
 from monarch.actor import Actor, current_rank, endpoint
 from torchft.coordination import LighthouseServer
-
-MAX_RESTARTS = 10
 
 
 class Replica(Actor):
@@ -46,27 +44,19 @@ class Replica(Actor):
 
 
 def train_replica(job: SlurmFTJob, slot: Slot, client: str, variables: dict[str, object], arguments: list[str]) -> None:
-    """Monarch cannot repair a mesh, so each start gets new processes."""
-    for start in range(1, MAX_RESTARTS + 2):
-        processes = None
+    """Monarch cannot repair a mesh, so each start gets new processes. Raises once the slot is given up."""
+    while True:
         try:
             processes = slot.host_mesh.spawn_procs(per_host={"gpus": variables["WORLD_SIZE"]})
             replica = processes.spawn("replica", Replica)
             address, port = slot.race(replica.slice(gpus=0).free_endpoint.call_one(client))
             own = {"REPLICA_GROUP_ID": slot.number, "MASTER_ADDR": address, "MASTER_PORT": port}
             print(f"replica {slot.number} starts on {slot.host}", flush=True)
-            slot.race(replica.train.call(variables | own | {"SLURM_FT_ATTEMPT": start}, arguments))
+            slot.race(replica.train.call(variables | own, arguments))
             return
         except Exception as error:  # Monarch's errors have no common base class
             print(f"replica {slot.number} has failed: {error}", flush=True)
-        try:
-            if processes is not None:
-                slot.race(processes.stop())
-        except SlotLost:
-            pass
-        if slot.lost.done():
-            slot = job.replacement(slot)
-    raise RunFailed(f"replica {slot.number} has failed {MAX_RESTARTS + 1} times")
+            slot = job.restart(slot, error)
 
 
 def run(allocation: Allocation, options: argparse.Namespace, arguments: list[str]) -> None:
@@ -79,7 +69,6 @@ def run(allocation: Allocation, options: argparse.Namespace, arguments: list[str
         "NUM_REPLICA_GROUPS": options.replicas,
         "WORLD_SIZE": options.gpus or options.processes,
         "LOCAL_WORLD_SIZE": options.gpus or options.processes,
-        "SLURM_FT_RUN": job.folder,  # for the final model, and the key that protects the transfers between replicas
     }
     print(f"training in {job.folder}", flush=True)
     with ThreadPoolExecutor(options.replicas) as pool, job:
@@ -87,9 +76,9 @@ def run(allocation: Allocation, options: argparse.Namespace, arguments: list[str
             pool.submit(train_replica, job, slot, allocation.address, variables, arguments) for slot in job.slots
         ]
         errors = [error for training in trainings if (error := training.exception())]
+        if len(errors) == len(trainings):  # training succeeds as long as one replica finishes it
+            raise errors[0]
     lighthouse.shutdown()
-    if len(errors) == len(trainings):  # training succeeds as long as one replica finishes it
-        raise errors[0]
 
 
 def main() -> None:

@@ -340,6 +340,8 @@ class Agent:
         self._link.report({"type": "warning", "attempt": attempt, "rank": 0, "key": key, "text": text})
 
     def _watch_attachment(self, attempt: int) -> None:
+        if self._spec.roles:  # the ranks of a Monarch job train nothing themselves
+            return
         if not self._spec.replica.hooks:
             self._warn(attempt, WARNING_KEY, NO_HOOKS)
             return

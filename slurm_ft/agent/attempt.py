@@ -227,9 +227,9 @@ class Attempt:
 
     def _check_worker_loop(self) -> None:
         now = time.monotonic()
-        if (what := self._worker_loop.check(now)) and self._ranks().numbers:
-            report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now), self.first_rank)
-            report["what"] = what
+        if (silence := self._worker_loop.check(now)) and self._ranks().numbers:
+            report = self.exits.failure(Exit(self.first_rank, EXIT_FAILED, now - silence), self.first_rank)
+            report["what"] = f"hang: its worker loop has been frozen for {silence:.0f} s"
             report["hung"] = True
             self._link.report(report)
 

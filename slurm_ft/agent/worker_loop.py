@@ -21,11 +21,11 @@ class WorkerLoopWatch:
         self._heard_at = now if packet["runs"] else None
         self._late_checks = 0
 
-    def check(self, now: float) -> str:
-        """Returns the failure once, and '' otherwise. Call it at each heartbeat."""
+    def check(self, now: float) -> float:
+        """Returns the seconds of silence once they prove a failure, and 0 otherwise. Call it at each heartbeat."""
         if self._heard_at is None or self._policy.hang_after <= 0:
-            return ""
+            return 0.0
         silence = now - self._heard_at
         if silence > self._policy.agent_timeout:
             self._late_checks += 1
-        return f"hang: its worker loop has been frozen for {silence:.0f} s" if self._late_checks == MIN_CHECKS else ""
+        return silence if self._late_checks == MIN_CHECKS else 0.0

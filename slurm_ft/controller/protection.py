@@ -54,6 +54,8 @@ class ProtectionTracker:
         self._must_verify = self._must_verify and not history.protection_verified
 
     def on_heartbeat(self, peer: Peer, descriptions: list[Packet]) -> None:
+        if self._spec.roles:  # the state of a Monarch job is in its actors, which the ranks cannot describe
+            return
         node = peer.replica, peer.index
         previous = self._by_node.setdefault(node, [])
         if not descriptions or descriptions == previous:

@@ -111,7 +111,8 @@ class TrainingRuntime(Runtime):
         self.router.wait_up(call)
 
     async def _notify(self, failure: MeshFailure) -> None:
-        log.warning("%s", failure.report())
+        if not self.run.spec.roles:  # a Monarch job names the slot instead
+            log.warning("%s", failure.report())
         for handler in reversed(self.handlers):
             result = await run_handler(handler, failure)
             if isinstance(result, Action):

@@ -10,6 +10,7 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core.roles import ACTOR_FAILED
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Allocation
@@ -187,7 +188,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
             LaunchError: As for `replacement`.
         """
         if not slot.lost.done():
-            slot._send(rank.fail, slot.address, f"an actor failed: {cause_of(cause)}", str(cause)[-MAX_TRACE_LENGTH:])
+            slot._send(rank.fail, slot.address, ACTOR_FAILED + cause_of(cause), str(cause)[-MAX_TRACE_LENGTH:])
         return self.replacement(slot)
 
     # --- Steps and checkpoints -------------------------------------------------------------------------------
@@ -292,7 +293,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         self._close(error)
 
 
-def _check_arguments(meshes: Mapping[str, int], spares: int, policy: object) -> None:
+def _check_arguments(meshes: Mapping[str, int], spares: int, policy: Policy | None) -> None:
     has_sizes = isinstance(meshes, Mapping) and all(isinstance(size, Integral) for size in meshes.values())
     if not has_sizes or not any(meshes.values()) or min(meshes.values()) < 0:
         raise UsageError(f"meshes is {meshes!r}", 'give the number of nodes of each, as in {"trainers": 2}')
@@ -300,3 +301,5 @@ def _check_arguments(meshes: Mapping[str, int], spares: int, policy: object) -> 
         raise UsageError(f"spares is {spares}", "use 0 or more")
     if policy and not isinstance(policy, Policy):
         raise UsageError(f"policy is a {type(policy).__name__}", "pass slurm_ft.Policy(...)")
+    if policy and policy.require_protection:
+        raise UsageError("slurm-ft cannot verify that actors resume", "remove require_protection from the policy")

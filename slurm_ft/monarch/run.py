@@ -12,7 +12,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.core.spec import Policy, ReplicaSpec
 from slurm_ft.launch.node_assignment import assign
-from slurm_ft.mesh.allocation import Allocation, default_fault_hook
+from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.state import MeshState
@@ -48,4 +48,4 @@ def start_ranks(
     # These ranks train nothing themselves. Without a zygote, their parent is the agent (rank.py).
     replica = ReplicaSpec((sys.executable, *MESH_WORKER), zygote=False, hooks=False, compile_cache=False)
     spec = replace(mesh_state.run_spec(replica, allocation.kind), roles=roles)
-    return allocation._start_run(mesh_state, spec, None, default_fault_hook)
+    return allocation._start_run(mesh_state, spec, owner=None, fault_hook=lambda failure: None)  # Slots raises it

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import functools
 import itertools
 import logging
 import re
@@ -164,6 +165,7 @@ class Slots:
         self._given_up: dict[int, str] = {}
         self._at_start: Callable[[Slot], None] = lambda slot: None
         self._is_closed = False
+        self._warn_once = functools.cache(log.warning)
 
     def start(self) -> None:
         for number in range(len(self._ranks)):
@@ -280,8 +282,13 @@ class Slots:
             call.get()
         except SupervisionError as error:
             why = error.failure.cause
+            if not self.end():
+                log.warning("%s is lost: %s", slot._name, why)
         except SlurmFTError as error:
             why = error.message
-        if end := self.end():
-            return end.message
-        return CLOSED if self._is_closed else why
+        end = self.end()
+        if end is None:
+            return CLOSED if self._is_closed else why
+        if not self._is_closed:  # otherwise the program would see only Monarch's errors
+            self._warn_once(end.message)
+        return end.message

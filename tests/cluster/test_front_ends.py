@@ -1,6 +1,7 @@
-"""A training mesh handles the ordinary situations of a job as `slurm-ft run` does."""
+"""A training mesh and a Monarch job handle the ordinary situations of a job as `slurm-ft run` does."""
 
 import contextlib
+import importlib.util
 import json
 import os
 import pickle
@@ -22,6 +23,7 @@ from tests.cluster.test_templates import Folder
 from tests.waiting import wait_until
 
 PROGRAM = str(Path(__file__).with_name("programs") / "front_ends.py")
+MONARCH_PROGRAM = str(Path(PROGRAM).with_name("monarch_front_end.py"))
 CONF = """
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
@@ -63,6 +65,8 @@ class Training(Folder):
             job = "--no-wait --local-run-dir --partition=low --time=30m --sbatch-arg=--exclusive"
             run = f"--run-dir=run --replicas=2 --min-replicas=2 --spares={spares}"
             argv = ["slurm-ft", "submit", *job.split(), *run.split(), "--", sys.executable, PROGRAM, "rank"]
+        elif self.front_end == "monarch":
+            argv = [sys.executable, MONARCH_PROGRAM, str(spares)]
         self.start_client(argv)
         self.await_steps(12)
         self.job = self.events(Kind.RUN_STARTED)[-1].data["job_id"]
@@ -91,7 +95,10 @@ class Training(Folder):
     def has_listed_save(self, replica):
         """`last_save` reads saved.json, which lags the event log."""
         file = self.place / "run" / "saved.json"
-        return file.exists() and any(str(replica) in save["parts"] for save in json.loads(file.read_text())["saves"])
+        saves = json.loads(file.read_text())["saves"] if file.exists() else []
+        if self.front_end == "monarch":  # its checkpoints have the steps of both
+            return any(json.loads(Path(save["path"]).read_text())[replica] for save in saves)
+        return any(str(replica) in save["parts"] for save in saves)
 
     def await_steps(self, count, replicas=(0, 1)):
         goals = {replica: len(self.steps(replica)) + count for replica in replicas}
@@ -155,11 +162,13 @@ def rank_frozen(training):
 
 
 def endless_loop(training):
+    training.environ["CALL_TIMEOUT"] = "8"  # the controller cannot see into a Monarch actor
     training.start()
     (training.place / f"loop-{training.starts(1)[0].pid}").touch()
     training.await_restart(1)
     training.finish([1, 2])
-    assert training.events(Kind.RANK_FAILED)[0].data["hung"]
+    failure = training.events(Kind.RANK_FAILED)[0].data
+    assert "did not respond within 8 s" in failure["what"] if training.front_end == "monarch" else failure["hung"]
 
 
 def time_limit(training):
@@ -190,10 +199,13 @@ def save_and_stop(training):
 
 def head_node_lost(training):
     training.start(spares=1)
+    if training.front_end == "monarch":  # only its program can save, and that is lost with the node
+        training.await_steps(1)
+        training.call("slurm-ft", "save", "run")
     training.cluster.kill_host("node1")
     training.await_restart(0)
     assert training.call("squeue", "--noheader", "--Format=RestartCnt").strip() == "0"
-    has_lost_program = training.front_end == "launch"  # its successor starts new processes, after they have saved
+    has_lost_program = training.front_end in ("launch", "monarch")  # its successor starts new processes
     assert not has_lost_program or training.has_resumed(1)
     training.finish([2, 2 if has_lost_program else 1])
 
@@ -261,6 +273,7 @@ IN_CI = {
     "run": (resume_by_last_save,),
     "launch": (resume_by_last_save, save_and_stop, supervisor_killed, node_drained, health_check),
     "allocate": (time_limit,),
+    "monarch": (save_and_stop, node_drained),
 }
 CASES = [
     pytest.param(front_end, situation, marks=[] if situation in cheap else pytest.mark.tier("long"))
@@ -272,6 +285,8 @@ CASES = [
 @pytest.fixture
 def start_cluster(short_folder, slurm_root, tmp_path):
     def start(front_end, netns=False):
+        if front_end == "monarch" and not importlib.util.find_spec("monarch"):
+            pytest.skip("Monarch is not installed here (slurm-ft[monarch])")
         if netns and (why := devcluster_network.unavailable_reason()):
             pytest.skip(why)
         shape = {"hosts": 3, "node_timeout": 60 if netns else 10, "proctrack": "pgid", "extra_conf": CONF}

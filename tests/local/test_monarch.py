@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from slurm_ft.core.events import Kind
+from slurm_ft.run_folder.event_log import read
 from tests.waiting import wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "monarch_program.py"
@@ -31,7 +35,7 @@ def run(folder: Path, *arguments: str) -> str:
 def test_a_monarch_program_runs_unchanged_and_a_lost_worker_loop_is_replaced(tmp_path: Path) -> None:
     assert run(tmp_path).startswith("[(0, ")
     out = run(tmp_path, "2", "1")
-    assert "lost slot 1 on local1 is lost: the job step exited" in out
+    assert "lost slot 1 on local1 is lost: rank 0 was killed by SIGKILL" in out
     assert "replaced on local1" in out
     assert out.count("all placed [") == 2
     wait_until(lambda: not _remaining_workers(str(tmp_path)), 20, "no worker loop is left")
@@ -87,3 +91,141 @@ def test_actors_outlast_a_pause_of_the_client_and_finish_their_files(tmp_path: P
     out = subprocess.run([sys.executable, "-c", WRITERS], cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert out.returncode == 0, out.stderr[-3000:]
     assert (tmp_path / "rows").read_text() == "a row"
+
+
+PRELUDE = """
+import json, os, pathlib, signal, subprocess, time
+os.environ["HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"] = "1s"
+from slurm_ft import Budget, Policy
+from slurm_ft.errors import LaunchError
+from slurm_ft.monarch import JobEnded, SlotLost, SlurmFTJob
+import monarch.actor
+monarch.actor.unhandled_fault_hook = lambda failure: None
+
+class Writer(monarch.actor.Actor):
+    @monarch.actor.endpoint
+    def write(self):
+        self.file = open("rows", "w")
+        self.file.write(json.dumps(dict(os.environ)))
+
+    @monarch.actor.endpoint
+    def die(self):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def start(slot):
+    return slot.host_mesh.spawn_procs().spawn("writer", Writer)
+
+def save(step):
+    pathlib.Path(f"step-{step}").touch()
+    return f"step-{step}"
+
+def new_job(**policy):
+    return SlurmFTJob({"writers": 1}, cluster="local", folder="job", policy=Policy(**policy))
+
+def await_event(text):
+    while text not in pathlib.Path("job/events.jsonl").read_text():
+        time.sleep(0.1)
+"""
+
+
+def run_script(folder, script, code=0):
+    argv = [sys.executable, "-c", PRELUDE + script]
+    out = subprocess.run(argv, cwd=folder, capture_output=True, text=True, timeout=240)
+    assert out.returncode == code, out.stderr[-3000:]
+    return out
+
+
+def events(folder, kind):
+    return [event.data for event in read(folder / "job" / "events.jsonl") if event.kind is kind]
+
+
+def test_sigterm_waits_for_a_checkpoint_and_for_the_actors_files(tmp_path):
+    script = """
+os.environ["MASTER_PORT"] = "1234"
+job = new_job()
+job.on_save(save, every=2)
+start(job.slots[0]).write.call_one().get()
+for step in (1, 2, 3):
+    job.report(step)
+os.kill(os.getpid(), signal.SIGTERM)
+try:
+    while True:
+        job.report(3)
+        time.sleep(0.1)
+except JobEnded:
+    signal.pause()
+"""
+    run_script(tmp_path, script, -signal.SIGTERM)
+    saves = json.loads((tmp_path / "job" / "saved.json").read_text())["saves"]
+    assert [save["path"] for save in saves] == [str(tmp_path / "step-2"), str(tmp_path / "step-3")]
+    assert [save["complete"] for save in events(tmp_path, Kind.SAVE_ENDED)] == [True]
+    assert events(tmp_path, Kind.RUN_ENDED)[0]["code"] == 143
+    assert not events(tmp_path, Kind.PROTECTION)
+    assert "--no-hooks" not in str(events(tmp_path, Kind.NOTE))
+    environ = json.loads((tmp_path / "rows").read_text())
+    assert environ["MASTER_PORT"] == "1234"
+    assert not {"RANK", "WORLD_SIZE", "SLURM_FT_SOCKET", "TORCHFT_LIGHTHOUSE"} & environ.keys()
+
+
+def test_a_program_without_on_save_keeps_its_last_minutes_and_its_files(tmp_path):
+    script = """
+job = new_job()
+slot = job.slots[0]
+rows = map(json.loads, pathlib.Path("job/events.jsonl").read_text().split("\\n")[:-1])
+os.kill(next(row["pid"] for row in rows if row["event"] == "controller_started"), signal.SIGUSR2)
+start(slot).write.call_one().get()
+subprocess.run([os.sys.executable, "-m", "slurm_ft", "stop", "job"])
+try:
+    job.replacement(slot)
+except JobEnded as error:
+    raise SystemExit(error.exit_code)
+"""
+    out = run_script(tmp_path, script, 143)
+    assert [stop["code"] for stop in events(tmp_path, Kind.STOP_REQUESTED)] == [143]
+    assert "the job has ended: " in out.stderr
+    assert json.loads((tmp_path / "rows").read_text())
+
+
+@pytest.mark.tier("long")
+def test_only_a_failed_worker_loop_or_the_program_restarts_a_slot(tmp_path):
+    script = """
+with new_job() as job:
+    slot = job.slots[0]
+    try:
+        slot.race(start(slot).die.call_one())
+    except RuntimeError:
+        await_event("an actor of slot 0 (writers) on local0 has failed")
+    assert not slot.lost.done()
+    slot.host_mesh.shutdown().get()
+    slot = job.replacement(slot)
+    os.kill(slot.pid, signal.SIGSTOP)
+    slot = job.replacement(slot)
+    for _ in range(3):
+        os.kill(slot.pid, signal.SIGKILL)
+        slot = job.replacement(slot)
+    slot = job.restart(slot, "it is too slow")
+    assert slot.incarnation == 6
+    try:
+        job.restart(slot, "it is still too slow")
+    except LaunchError as error:
+        print(error.message)
+"""
+    out = run_script(tmp_path, script)
+    frozen, *others = (failure["what"] for failure in events(tmp_path, Kind.RANK_FAILED))
+    assert frozen.startswith("hang: its worker loop has been frozen")
+    assert others[:4] == ["rank 0 was killed by SIGKILL"] * 3 + ["an actor failed: it is too slow"]
+    assert "the job has ended" in out.stdout
+
+
+@pytest.mark.tier("long")
+def test_the_run_of_a_killed_program_does_not_wait_for_its_checkpoint(tmp_path):
+    script = """
+job = new_job(save_within=600)
+job.on_save(save)
+start(job.slots[0]).write.call_one().get()
+job.save(1)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+    run_script(tmp_path, script, -signal.SIGKILL)
+    assert wait_until(lambda: events(tmp_path, Kind.RUN_ENDED), 120)[0]["code"] == 75
+    assert json.loads((tmp_path / "rows").read_text())

@@ -121,6 +121,7 @@ class Controller:
         self.recorder = Recorder(EventWriter(EventLog(paths.events)), self.lease)
         self.supervisor = Supervisor(spec.policy, None, self.recorder.write, self._clock, run_dir=str(paths.root))
         self.peers = Peers(server, heartbeat_interval(self._agent_count))
+        self._comment = JobComment(launcher.allocation)
         launcher.note = self.supervisor.note
 
         # Each group needs only those before it.
@@ -151,7 +152,6 @@ class Controller:
         self.checkpoints = CheckpointManager(
             self.paths, spec, supervisor, self.peers, self._clock, self.recorder.writer
         )
-        self.jit = JitTracker(supervisor, self.peers, self.training)
         self.layout = LayoutCheck(spec, supervisor)
 
     def _create_actors(self, copy: str) -> None:
@@ -161,11 +161,15 @@ class Controller:
         launcher = self._launcher
         supervisor = self.supervisor
         spawn = self.tasks.spawn
-        self.standbys = Standbys(paths, spec, launcher, self.peers.send, spawn)
-        self.steps = Steps(paths, launcher, self.peers, self.standbys, spawn, self._on_step_exit)
-        self.steps.before_kill = self.jit.protect_survivors
-        self.deputy = Deputy(paths, launcher, self.peers.send, spawn)
         self.keepers = Keepers(paths, spec, launcher, supervisor.record)
+        list_stored = partial(stored_checkpoints, paths, spec)
+        self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers, list_stored)
+        self.jit = JitTracker(supervisor, self.peers, self.training, uses_keepers=lambda: self.write_behind.is_needed)
+        self.standbys = Standbys(paths, spec, launcher, self.peers.send, spawn)
+        self.steps = Steps(
+            paths, launcher, self.peers, self.standbys, spawn, self._on_step_exit, self.jit.protect_survivors
+        )
+        self.deputy = Deputy(paths, launcher, self.peers.send, spawn)
         self.staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, self.recorder.wakeup.set)
         self._effects = ClusterEffects(
             policy=spec.policy,
@@ -179,26 +183,34 @@ class Controller:
             liveness=self.liveness,
             injected_link_seconds=supervisor.injected_link_seconds,
         )
-        supervisor.effects = self._effects
-        self.stopper = Stopper(spec.policy, supervisor, self._effects, SaveRequests(self.peers), self._is_one_machine)
+        supervisor.effects = self._effects  # they need the supervisor themselves
         job_id = launcher.allocation.slurm_id if launcher.allocation else ""
-        self.preemption = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
-        self.stopper.check_preemption = self.preemption.on_signal
-        self.stopper.job_ends = lambda: self.state_writer.comment.ends
-        self.stopper.takes_requests = lambda: bool(self.checkpoints.program_defaults)
         is_batch_script = not self.lease.claim.silence and not is_mesh_worker(spec.replica.command)
-        self.stopper.is_job_step = bool(job_id) and not is_batch_script
-        save_time = SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command))
-        self.write_behind = WriteBehind(paths, spec.policy, supervisor, self.peers, self.keepers)
-        self.write_behind.list_stored = partial(stored_checkpoints, paths, spec)
-        self.jit.uses_keepers = lambda: self.write_behind.is_needed
-        self.save_deadline = SaveDeadline(spec, save_time, self.stopper, self.training, self._clock)
-        self.save_deadline.takes_requests = lambda: bool(self.checkpoints.program_defaults)
-        self.save_deadline.can_save_just_in_time = lambda: bool(self.write_behind.training_replicas())
-        self.save_deadline.on_time_is_short = self.write_behind.hurry
+        self.stopper = Stopper(
+            policy=spec.policy,
+            supervisor=supervisor,
+            effects=self._effects,
+            save_requests=SaveRequests(self.peers),
+            local=self._is_one_machine,
+            check_preemption=lambda: self.preemption.on_signal(),  # each of the two calls the other
+            job_ends=lambda: self._comment.ends,
+            is_job_step=bool(job_id) and not is_batch_script,
+            takes_requests=lambda: bool(self.checkpoints.program_defaults),
+        )
+        self.preemption: PreemptionCheck = PreemptionCheck(job_id, self.peers, self.stopper, spawn)
+        self.save_deadline = SaveDeadline(
+            spec=spec,
+            estimate=SaveTime(spec.policy, self.checkpoints.catalog.index, uses_sync_intervals(spec.replica.command)),
+            stopper=self.stopper,
+            training=self.training,
+            clock=self._clock,
+            takes_requests=self.stopper.takes_requests,
+            can_save_just_in_time=lambda: bool(self.write_behind.training_replicas()),
+            on_time_is_short=self.write_behind.hurry,
+        )
         wake = self.recorder.wakeup.set
         self._last_write = LastWrite(paths, spec, supervisor, self.write_behind, self.save_deadline, wake)
-        supervisor.may_end = self._last_write.may_end
+        supervisor.may_end = self._last_write.may_end  # it needs the supervisor itself
         self.memory_release = MemoryRelease(paths, spec.policy, supervisor, self.write_behind, self.keepers, spawn)
         self.moves = MoveCoordinator(spec.policy, supervisor, self.peers, self.checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, self.peers, self.training, spawn)
@@ -267,7 +279,7 @@ class Controller:
             recorder=self.recorder,
             training=self.training,
             divergence=self.failures.divergence,
-            comment=JobComment(self._launcher.allocation),
+            comment=self._comment,
         )
         self.recorder.observers += [
             self.checkpoints.observe,

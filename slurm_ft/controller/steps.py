@@ -25,6 +25,8 @@ ESCALATE_AFTER = 10.0
 END_POLL = 0.05
 
 Exited = Callable[[int, int, Ended], None]
+BeforeKill = Callable[[int, int, Ended], Awaitable[None]]
+"""Like `CoupledStep.before_kill`, with the replica as the first argument."""
 LostAgents = Callable[[], list[bool]]
 """Returns for each lost agent of a job step whether its node is unreachable."""
 
@@ -40,7 +42,14 @@ class Steps:
     """Tracks each replica's job step, and calls `exited(replica, step, ended)` when it exits."""
 
     def __init__(
-        self, paths: RunPaths, launcher: Launcher, peers: Peers, standbys: Standbys, spawn: Spawn, exited: Exited
+        self,
+        paths: RunPaths,
+        launcher: Launcher,
+        peers: Peers,
+        standbys: Standbys,
+        spawn: Spawn,
+        exited: Exited,
+        before_kill: BeforeKill,
     ) -> None:
         self._paths = paths
         self._launcher = launcher
@@ -48,10 +57,9 @@ class Steps:
         self._standbys = standbys
         self._spawn = spawn
         self._exited = exited
+        self._before_kill = before_kill
         self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}  # by replica; the event is set on its exit
         self._numbers: dict[int, int] = {}  # the number of each of those job steps
-        self.before_kill: Callable[[int, int, Ended], Awaitable[None]] | None = None
-        """Like `CoupledStep.before_kill`, with the replica as the first argument."""
 
     def launch(self, replica: Replica, step: int) -> Launched:
         """Launches a job step, or uses standby agents if they are ready. Raises LaunchError."""
@@ -104,8 +112,8 @@ class Steps:
         return StepRequest(self._paths, replica.id, step, replica.hosts, name)
 
     def _watch(self, replica: int, step: int, handle: StepHandle) -> None:
-        if self.before_kill and isinstance(handle, CoupledStep):
-            handle.before_kill = partial(self.before_kill, replica)
+        if isinstance(handle, CoupledStep):
+            handle.before_kill = partial(self._before_kill, replica)
         done = asyncio.Event()
         self._steps[replica] = (handle, done)
         self._numbers[replica] = step

@@ -33,20 +33,20 @@ class Stopper:
     supervisor: Supervisor
     effects: ClusterEffects
     save_requests: SaveRequests
-    local: bool = False
+    local: bool
     """Whether the run is on one machine, where no scheduler follows the SIGTERM of `slurm-ft cancel` with SIGKILL."""
+    check_preemption: Callable[[], None]
+    """Called after a signal that may have come from Slurm."""
+    job_ends: Callable[[], float | None]
+    """Returns the Unix time of the job's time limit, if it is known."""
+    is_job_step: bool
+    """Whether the head runs outside of the batch script. It then gets the SIGTERM that begins a grace time."""
+    takes_requests: Callable[[], bool]
+    """Returns whether the program writes a checkpoint when the run stops."""
     hurried: bool = False
     """The run was cancelled or signaled during its stop, so the time to save is not extended any further."""
     preemption: Preemption | None = None
     """The preemption of the job, once it is known."""
-    check_preemption: Callable[[], None] = lambda: None
-    """Called after a signal that may have come from Slurm."""
-    job_ends: Callable[[], float | None] = lambda: None
-    """Returns the Unix time of the job's time limit, if it is known."""
-    is_job_step: bool = False
-    """Whether the head runs outside of the batch script. It then gets the SIGTERM that begins a grace time."""
-    takes_requests: Callable[[], bool] = lambda: False
-    """Returns whether the program writes a checkpoint when the run stops."""
     _unexplained_signal: str = ""
     _last_request: str = ""
 

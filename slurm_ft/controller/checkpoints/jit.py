@@ -24,13 +24,15 @@ JOIN_TIMEOUT = 10.0
 class JitTracker:
     """A checkpoint is complete as soon as one node says so, and has failed once no node can complete it."""
 
-    def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker) -> None:
+    def __init__(
+        self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, uses_keepers: Callable[[], bool]
+    ) -> None:
         self._supervisor = supervisor
         self._peers = peers
         self._training = training
         self._errors: dict[int, str] = {}  # by replica
         self._reported_at: dict[int, float] = {}
-        self.uses_keepers: Callable[[], bool] = lambda: False
+        self.uses_keepers = uses_keepers
         """If so, a checkpoint counts as `in_memory` until write_behind.py has found it in storage."""
 
     def on_report(self, peer: Peer, report: JitReport) -> None:

@@ -51,14 +51,14 @@ class SaveDeadline:
     stopper: Stopper
     training: TrainingTracker
     clock: Callable[[], float]
+    takes_requests: Callable[[], bool]
+    """Returns whether the program writes a checkpoint when the run stops."""
+    can_save_just_in_time: Callable[[], bool]
+    """Returns whether the ranks can hand their state to the keepers at any moment, as under DDP."""
+    on_time_is_short: Callable[[], None]
+    """Called repeatedly once the keepers have to begin."""
     limit: float | None = None
     state_bytes: float = 0.0
-    takes_requests: Callable[[], bool] = lambda: False
-    """Returns whether the program writes a checkpoint when the run stops."""
-    can_save_just_in_time: Callable[[], bool] = lambda: False
-    """Returns whether the ranks can hand their state to the keepers at any moment, as under DDP."""
-    on_time_is_short: Callable[[], None] = lambda: None
-    """Called repeatedly once the keepers have to begin."""
     _urgent_since: float | None = None
 
     def store_seconds(self) -> float:

@@ -45,7 +45,15 @@ def _is_reported_by(manifest: Manifest, event: Event) -> bool:
 
 
 class WriteBehind:
-    def __init__(self, paths: RunPaths, policy: Policy, supervisor: Supervisor, peers: Peers, keepers: Keepers) -> None:
+    def __init__(
+        self,
+        paths: RunPaths,
+        policy: Policy,
+        supervisor: Supervisor,
+        peers: Peers,
+        keepers: Keepers,
+        list_stored: Callable[[], list[Manifest]],
+    ) -> None:
         self._supervisor = supervisor
         self._peers = peers
         self._keepers = keepers
@@ -59,7 +67,7 @@ class WriteBehind:
         self._requested_at = time.monotonic()
         self.index = JitIndex()
         """What the event log says of the checkpoints."""
-        self.list_stored: Callable[[], list[Manifest]] = list
+        self.list_stored = list_stored
         """Returns the checkpoints that are complete in storage. It blocks."""
         self.writes: dict[str, Write] = {}
         """The latest write of each training."""

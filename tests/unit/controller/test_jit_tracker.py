@@ -31,7 +31,9 @@ class Training(World):
         self.peers = Peers(SimpleNamespace(send=lambda *_: None))
         for index in range(2):
             self.peers.add(b"%d" % index, Peer(0, 1, index, f"node{index}", 0.0, "armed"))
-        self.tracker = JitTracker(self.supervisor, self.peers, SimpleNamespace(sample=lambda *_, last: None))
+        self.tracker = JitTracker(
+            self.supervisor, self.peers, SimpleNamespace(sample=lambda *_, last: None), uses_keepers=lambda: False
+        )
 
     def report(self, index, error=None):
         """Reports the start of a write or, with `error`, its end."""
@@ -86,7 +88,7 @@ def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
     monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(steps, "_wait_for_event", tick)
     world.report(0)
-    job_steps = steps.Steps(None, None, world.peers, None, asyncio.run, None)
+    job_steps = steps.Steps(None, None, world.peers, None, asyncio.run, None, world.tracker.protect_survivors)
     job_steps._steps[0] = handle, asyncio.Event()
     job_steps.end(world.replica(0), 5.0, list)
     assert handle.kill.called

@@ -31,6 +31,20 @@ from tests.waiting import wait_until
 STOP = 1000
 
 
+def make_stopper(supervisor, local=False, job_ends=lambda: None):
+    return Stopper(
+        policy=Policy(),
+        supervisor=supervisor,
+        effects=None,
+        save_requests=SimpleNamespace(remind=lambda *_: None),
+        local=local,
+        check_preemption=lambda: None,
+        job_ends=job_ends,
+        is_job_step=False,
+        takes_requests=lambda: False,
+    )
+
+
 class StoppingRun:
     """Replica 0 is still joining. Replica 1 has trained with steps of `step` seconds when the stop is requested."""
 
@@ -48,7 +62,15 @@ class StoppingRun:
         preemption = Preemption(T0 + STOP + grace) if grace else None
         stopper = SimpleNamespace(supervisor=supervisor, hurried=False, preemption=preemption)
         self.deadline = SaveDeadline(
-            spec, self.estimate, stopper, self, lambda: T0 + self.t, limit and T0 + STOP + limit
+            spec,
+            self.estimate,
+            stopper,
+            self,
+            lambda: T0 + self.t,
+            takes_requests=lambda: False,
+            can_save_just_in_time=lambda: False,
+            on_time_is_short=lambda: None,
+            limit=limit and T0 + STOP + limit,
         )
         self.wait(STOP, training=trained)
         request = save_request(supervisor.state, "stop", self.policy.save_within)
@@ -101,7 +123,7 @@ def test_stop_waits_for_a_first_step_that_compiles():
 def test_cancelling_a_local_run_does_not_wait_for_slow_steps(number, local, hurried):
     supervisor = Supervisor(Policy(), None, lambda event: None, lambda: T0)
     supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
-    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None), local)
+    stopper = make_stopper(supervisor, local)
     stopper._on_signal(*SIGNALS[number])
     assert supervisor.state.save and stopper.hurried is hurried
 
@@ -110,8 +132,7 @@ def test_cancelling_a_local_run_does_not_wait_for_slow_steps(number, local, hurr
 def test_sigterm_at_the_time_limit_names_it(overdue, words):
     supervisor = Supervisor(Policy(), None, lambda event: None, lambda: T0)
     supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
-    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None))
-    stopper.job_ends = lambda: time.time() - overdue
+    stopper = make_stopper(supervisor, job_ends=lambda: time.time() - overdue)
     stopper._on_signal(*SIGNALS[signal.SIGTERM])
     assert words in supervisor.state.stop and supervisor.state.stop_code == 143
 
@@ -120,7 +141,7 @@ def test_a_signal_that_arrives_twice_is_one_stop_request():
     events = []
     supervisor = Supervisor(Policy(), None, events.append, lambda: T0)
     supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
-    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None))
+    stopper = make_stopper(supervisor)
     for number in (signal.SIGUSR2, signal.SIGTERM, signal.SIGTERM):
         stopper._on_signal(*SIGNALS[number])
     assert [event.data["code"] for event in events if event.kind is Kind.STOP_REQUESTED] == [75, 143]

@@ -113,7 +113,7 @@ def test_next_job_step_does_not_reuse_the_standby_name(tmp_path: Path) -> None:
         adopted = list[Request]()
         world.adopt = lambda request, pid: adopted.append(request) or Step(request)  # type: ignore[attr-defined]
         replica = Replica(0, ("d",), step=2, step_name="sft-spare-d-123456")
-        job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None)  # type: ignore[arg-type]
+        job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None, None)  # type: ignore[arg-type]
         job_steps.adopt(replica, 7)
         assert job_steps.launch(replica, 3).name == ""
         assert [request.name for request in (*adopted, world.launched[-1].request)] == [

@@ -44,7 +44,7 @@ def controller_of(cluster, replica, stop=""):
     supervisor = SimpleNamespace(state=state, record=record, note=lambda text: record(Kind.NOTE, text=text))
     keepers = SimpleNamespace(are_running=True, has_exited=False, copies=1, usable_hosts=lambda state: NAMES)
     peers = SimpleNamespace(jit_states=lambda replica: set())
-    return WriteBehind(cluster.paths, Policy(), supervisor, peers, keepers), supervisor, keepers, events
+    return WriteBehind(cluster.paths, Policy(), supervisor, peers, keepers, list), supervisor, keepers, events
 
 
 def stop(cluster, paused_at):
@@ -179,8 +179,8 @@ def stopped_run(cluster, before_end):
     keepers = SimpleNamespace(are_running=True, copies=1, usable_hosts=lambda state: NAMES)
     spec = RunSpec("r", ReplicaSpec(("true",)), policy=Policy(outage_timeout=0.0))
     supervisor = SimpleNamespace(state=world.supervisor.state, note=print)
-    background = WriteBehind(cluster.paths, spec.policy, supervisor, world.peers, keepers)
-    background.list_stored = partial(stored_checkpoints, cluster.paths, spec)
+    list_stored = partial(stored_checkpoints, cluster.paths, spec)
+    background = WriteBehind(cluster.paths, spec.policy, supervisor, world.peers, keepers, list_stored)
     world.tracker.uses_keepers = lambda: background.is_needed
     cluster.places = [cluster.paths.jit / "0/training"]
     before_end(keepers)

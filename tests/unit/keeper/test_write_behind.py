@@ -352,7 +352,7 @@ def test_failed_background_write_is_tried_again_and_reported_once(cluster, full,
     keepers = SimpleNamespace(copies=1, usable_hosts=lambda state: NAMES)
 
     async def main():
-        background = WriteBehind(cluster.paths, Policy(), supervisor, None, keepers)
+        background = WriteBehind(cluster.paths, Policy(), supervisor, None, keepers, list)
         for has_room in (False, False, True):
             if has_room:
                 full.clear()
@@ -371,7 +371,7 @@ def test_keeper_outlasts_a_full_disk_while_the_controller_asks_it(cluster, tmp_p
     monkeypatch.setattr(server, "time", clock)
     monkeypatch.setattr(background_writes, "time", clock)
     policy = Policy(orphan_timeout=6.0)
-    background = WriteBehind(cluster.paths, policy, None, None, None)
+    background = WriteBehind(cluster.paths, policy, None, None, None, list)
     store = cluster.hosts["h0"].store
     keeper = server.KeeperServer(tmp_path_factory.mktemp("k") / "s", store, cluster.paths.state, policy.orphan_timeout)
     cluster.paths.spec.write_text(json.dumps(RunSpec("r", ReplicaSpec(("true",)), cluster="local").to_json()))
@@ -414,7 +414,7 @@ def end_run(cluster, outage_timeout, on_note):
     policy = Policy(outage_timeout=outage_timeout)
 
     async def main():
-        background = WriteBehind(cluster.paths, policy, supervisor, None, keepers)
+        background = WriteBehind(cluster.paths, policy, supervisor, None, keepers, list)
         spec = RunSpec("r", ReplicaSpec(("true",)), policy=policy)
         last = LastWrite(cluster.paths, spec, supervisor, background, deadline, lambda: None)
         assert last.may_end(0) and not last.may_end(1)

@@ -14,13 +14,16 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from slurm_ft import env
 from slurm_ft.mesh.worker_context import context
 from slurm_ft.train.runtime import progress, sigterm
 from slurm_ft.util import procfs
 from slurm_ft.util.processes import die_with_parent
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import CallError
 
 STOP_GRACE = 10.0
 """Seconds that the actors have to stop."""
@@ -132,7 +135,7 @@ async def fail(address: str, what: str, traceback: str) -> None:
     """Reports a failure of this rank, on which the controller restarts it."""
     if loop := _find(address):
         loop.is_ending = True
-        error = {"rank": 0, "what": what, "traceback": traceback}
+        error: CallError = {"rank": 0, "what": what, "traceback": traceback}
         progress.send("mesh_request", request="restart", attempt=int(os.environ[env.ATTEMPT]), error=error)
 
 

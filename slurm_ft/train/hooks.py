@@ -98,12 +98,8 @@ def _watch_training(channel: progress.Channel) -> None:
     """Reports optimizer steps, weight fingerprints, utilization and loaded checkpoints to the agent."""
     loads = LoadTracker()
     checkpoint_guard.watch(on_resume=loads.record)
-
-    def report(kind: str, **fields: Any) -> None:
-        channel.send(kind, **fields, **(loads.fields() if kind == "stepped" else {}))
-
     observer.after_load.subscribe(loads.record)
-    weights.WeightMonitor(report).watch()
+    weights.WeightMonitor(channel.send, loads).watch()
     utilization.watch(channel.send)
     after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, weights.add_ddp))
 

@@ -502,15 +502,18 @@ class FinalSave(_Message, FinalSaveCall):
     attempt: int
 
 
-class SyncFailure(TypedDict):
+class SyncError(TypedDict):
+    error: str  # empty if the vote was refused, and communication has not failed
+    rank: int  # that had the error
+
+
+class SyncFailure(SyncError):
     """What rank 0 says about a failed commit vote. See controller/detect/links.py."""
 
     quorum_id: int
     members: list[str]  # the quorum's replica IDs in torchft
     step: int  # the quorum's sync step
     own_step: int  # lower if the replica was not healed
-    error: str  # empty if the vote was refused, and communication has not failed
-    rank: int  # that had the error
     store: str  # the address of the replica's store
     round: int  # of the last `LinkTest`, or 0
     passed: bool  # its result

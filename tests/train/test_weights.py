@@ -16,6 +16,7 @@ from torchft.local_sgd import DiLoCo, LocalSGD
 from slurm_ft.core.divergence import Fingerprint, same_weights
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import weights
+from slurm_ft.train.runtime.load_tracker import LoadTracker
 from slurm_ft.train.runtime.weights import WeightMonitor
 
 
@@ -25,7 +26,7 @@ class Rank:
     def __init__(self, seed: int = 0) -> None:
         torch.manual_seed(seed)
         self.sent: list[tuple[str, dict[str, Any]]] = []
-        self.monitor = WeightMonitor(lambda kind, **fields: self.sent.append((kind, fields)))
+        self.monitor = WeightMonitor(lambda kind, **fields: self.sent.append((kind, fields)), LoadTracker())
         self.monitor.watch()
         self.model = torch.nn.Sequential(torch.nn.Linear(40, 70), torch.nn.BatchNorm1d(70), torch.nn.Linear(70, 3))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
@@ -153,7 +154,7 @@ def test_training_is_reported_once() -> None:
     rank = Rank()
     for _ in range(2 * weights.STEPS):
         rank.learn()
-    assert rank.sent == [("stepped", {"world": 1})]
+    assert rank.sent == [("stepped", {"world": 1, "loaded": False, "saved": None})]
 
 
 def test_device_fingerprint_is_asynchronous(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,7 +228,8 @@ def test_local_training_does_not_affect_fingerprints(each_step: None, mode: str)
 
     def replica(number: int) -> None:
         monitor = WeightMonitor(
-            lambda kind, **sent: fingerprints[number].append(Fingerprint.of(sent)) if kind == "weights" else None
+            lambda kind, **sent: fingerprints[number].append(Fingerprint.of(sent)) if kind == "weights" else None,
+            LoadTracker(),
         )
         model = models[number]
         inner = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from slurm_ft.train.notices import warn
 from slurm_ft.train.presets.files import release
@@ -107,7 +107,11 @@ def _handle_sigterm(handler: Any) -> None:
         signal.signal(signal.SIGTERM, handler)
 
 
-def hold(packet: str = "", why: str = "", is_terminated: Callable[[], bool] = lambda: False) -> None:
+def hold(
+    packet: Literal["", "unfinished", "rehearsal"] = "",
+    why: str = "",
+    is_terminated: Callable[[], bool] = lambda: False,
+) -> None:
     """Waits for the agent's SIGTERM. Rank 0 sends it a `packet` that says `why`."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):

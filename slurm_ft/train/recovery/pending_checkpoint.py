@@ -6,12 +6,17 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.events import Event
 from slurm_ft.train.recovery.flushing import flush_checkpoint
 from slurm_ft.train.runtime import progress
 from slurm_ft.util.files import absolute
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from slurm_ft.wire.rank_packets import CheckpointPart
 
 MAX_ERROR_LENGTH = 2000
 """Error messages are cut to this many characters. They may contain a traceback from each rank."""
@@ -96,7 +101,7 @@ class PendingCheckpoint:
             return f"the files were not flushed to disk: {describe(failure)}"
         return ""
 
-    def _send(self, **fields: Any) -> None:
+    def _send(self, **fields: Unpack[CheckpointPart]) -> None:
         if channel := progress.channel():
             channel.send(
                 "checkpoint",

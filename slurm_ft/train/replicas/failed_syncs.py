@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping
 from concurrent import futures
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed
@@ -24,6 +24,9 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, connect_pair, 
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.collectives import LONG_WAIT, ReplicaGroup
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.protocol import SyncError, SyncFailure
 
 POLL_INTERVAL = 0.25
 FIRST_REPLY_TIMEOUT = 1.0
@@ -69,7 +72,7 @@ class FailedSyncs:
     def consult(self, quorum: Any, step: int) -> bool:
         """Waits until the replica may retry, and returns whether a link was at fault. All ranks must call it."""
         errors, refusals, steps = zip(*self._ranks.gather((self._error, self._is_refusal, step)), strict=True)
-        report = {
+        report: SyncFailure = {
             "quorum_id": quorum.quorum_id,
             "members": list(quorum.replica_ids),
             "step": quorum.max_step,
@@ -90,7 +93,8 @@ class FailedSyncs:
             report["round"] = test["round"]
             report["passed"] = not any(results)
             if any(results) and not vote_errors.is_local(report["error"]):
-                report.update(_most_telling(results))
+                cause = _most_telling(results)
+                report.update({"error": cause["error"], "rank": cause["rank"]})
         self._close_tests()
         progress.send("wait_ended")
         return bool(advice.get("link_failed"))
@@ -147,13 +151,13 @@ def _sum_ones(group: Any, device: torch.device) -> None:
         raise RuntimeError("an all-reduce was aborted, or gave a wrong sum")
 
 
-def _most_telling(errors: list[str]) -> dict[str, Any]:
+def _most_telling(errors: list[str]) -> SyncError:
     """Takes the error of each rank, and returns the likeliest cause with its rank."""
     error = max(errors, key=lambda text: (bool(text), vote_errors.specificity(text)))
     return {"rank": errors.index(error), "error": error}
 
 
-def _ask(report: Mapping[str, Any]) -> Mapping[str, Any]:
+def _ask(report: SyncFailure) -> Mapping[str, Any]:
     """Repeats the report until the controller has a new test or lets the replica retry. Returns {} if it is silent."""
     deadline = time.monotonic() + (REPLY_TIMEOUT if report["round"] else FIRST_REPLY_TIMEOUT)
     progress.send("sync_failed", **report)

@@ -19,12 +19,15 @@ import time
 import uuid
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.train.patches.torchft_internals import ClientProxy
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.timeouts import default_timeouts
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import Confirm
 
 BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
@@ -165,14 +168,21 @@ def refusal(quorum: Quorum, step: int, timeout: float, standing: Standing | None
     progress.COMMANDS["confirmed"] = _on_reply
     is_minority, hands_over, patience = standing or Standing()
     request = uuid.uuid4().hex
-    members = list(quorum.replica_ids)
-    question = {"received": quorum.received, "quorum_id": quorum.quorum_id, "step": step, "members": members}
+    question: Confirm = {
+        "id": request,
+        "is_minority": is_minority,
+        "hands_over": hands_over,
+        "received": quorum.received,
+        "quorum_id": quorum.quorum_id,
+        "step": step,
+        "members": list(quorum.replica_ids),
+    }
     began = time.monotonic()
     replies = _replies[request] = queue.SimpleQueue()  # filled by the thread that listens to the agent
     reason = ""
     try:
         while time.monotonic() - began < (timeout if reason else min(timeout, patience)):
-            channel.send("confirm", id=request, is_minority=is_minority, hands_over=hands_over, **question)
+            channel.send("confirm", **question)
             try:
                 reply = replies.get(timeout=RESEND_INTERVAL)
             except queue.Empty:

@@ -22,13 +22,16 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.runtime import managers, protection
 from slurm_ft.train.runtime.connections import bytes_moved, open_connections, shut_down
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import Send
 
 TIMEOUT_VARIABLES = {
     "timeout": "TORCHFT_TIMEOUT_SEC",
@@ -43,8 +46,6 @@ CONNECT_TIMEOUT = 2.0
 
 SLOW_QUORUM = 1.0
 """Seconds that a rank waits for a quorum before it notifies its agent."""
-
-Report = Callable[..., None]
 
 
 class WatchedManager:
@@ -219,7 +220,7 @@ def waiting_since() -> float | None:
     return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
 
 
-def _report_changes(report: Report) -> None:
+def _report_changes(report: Send) -> None:
     """Notifies the agent of each slow quorum, which suggests that another replica hangs, and when the last Manager is
     gone. A script may just drop its Manager, and a finalizer must not take the channel's lock."""
     reported = set[float]()
@@ -232,14 +233,14 @@ def _report_changes(report: Report) -> None:
             reported = waiting
 
 
-def _report_departure(report: Report) -> None:
+def _report_departure(report: Send) -> None:
     global _is_member
     if _is_member and all(watched.is_shut_down for watched in list(_managers.values())):
         _is_member = False
         report("member_left")
 
 
-def install(module: Any, timeouts: Mapping[str, float], report: Report) -> None:
+def install(module: Any, timeouts: Mapping[str, float], report: Send) -> None:
     """Tracks every Manager that is created from now on. `module` is torchft.manager.
 
     `timeouts` are defaults in seconds; the program's arguments and torchft's environment variables override them.
@@ -300,7 +301,7 @@ def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | 
             return
 
 
-def _watch(manager: Any, report: Report) -> None:
+def _watch(manager: Any, report: Send) -> None:
     global _is_member
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)

@@ -5,10 +5,15 @@ from __future__ import annotations
 import os
 import queue
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft import env
 from slurm_ft.train.runtime import progress
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from slurm_ft.wire.rank_packets import KeeperRequest
 
 START_TIMEOUT = 120.0
 """Seconds that the agent waits for its node's keeper to start."""
@@ -58,7 +63,7 @@ def note_handover() -> None:
     _send(handed_over=True)
 
 
-def _send(**fields: bool) -> bool:
+def _send(**fields: Unpack[KeeperRequest]) -> bool:
     agent = progress.channel()
     if agent is not None:
         progress.COMMANDS["keeper"] = _receive

@@ -14,15 +14,11 @@ class LoadTracker:
     """
 
     def __init__(self) -> None:
-        self._loaded = False
-        self._newest_mtime: float | None = None
+        self.loaded = False
+        self.newest_mtime: float | None = None
 
     def record(self, file: Any) -> None:
         """Records that torch.load() has read this path or file object."""
-        self._loaded = True
+        self.loaded = True
         with contextlib.suppress(OSError, TypeError, ValueError):  # a buffer in memory, for example
-            self._newest_mtime = max(os.stat(getattr(file, "name", file)).st_mtime, self._newest_mtime or 0.0)
-
-    def fields(self) -> dict[str, Any]:
-        """Returns message fields: whether anything was `loaded`, and as `saved` the newest file's mtime or None."""
-        return {"loaded": self._loaded, "saved": self._newest_mtime}
+            self.newest_mtime = max(os.stat(getattr(file, "name", file)).st_mtime, self.newest_mtime or 0.0)

@@ -24,11 +24,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from slurm_ft.train.events import Event
 from slurm_ft.train.notices import forward_warnings
 from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import Send
 
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
@@ -47,6 +50,11 @@ def _to_scalar(value: Any) -> Any:
         return value.item()
     except Exception:
         return truncate(str(value), MAX_FIELD_LENGTH)
+
+
+def _as_send(function: Callable[..., None]) -> Send:
+    """Gives a function the signatures of `Send`, for mypy alone."""
+    return cast("Send", function)
 
 
 class Channel:
@@ -74,6 +82,7 @@ class Channel:
         """Calls `callback()` once, before the first packet that shows that this process trains."""
         self._on_training = [callback]
 
+    @_as_send
     def send(self, kind: str, **fields: Any) -> None:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
@@ -146,7 +155,8 @@ def has_controller() -> bool:
     return channel() is not None and "SLURM_FT_MESH_RANK" not in os.environ
 
 
-def send(kind: str, **fields: Any) -> None:
+@_as_send
+def send(kind: Any, **fields: Any) -> None:
     """Sends a packet to the agent. Does nothing outside a slurm-ft rank."""
     if agent := channel():
         agent.send(kind, **fields)

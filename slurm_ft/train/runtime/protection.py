@@ -12,10 +12,13 @@ import sys
 import time
 import traceback
 from collections.abc import Hashable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import own_saves, progress
+
+if TYPE_CHECKING:
+    from slurm_ft.wire import rank_packets
 
 SETTLING_STEPS = 3
 """Front ends check their hooks in the first two steps, and a script may register its callback after the first."""
@@ -75,7 +78,7 @@ class Reporter:
     def __init__(self) -> None:
         self._common: dict[str, Any] = {}
         self._states: dict[Hashable, dict[str, Any]] = {}
-        self._sent: dict[str, Any] | None = None
+        self._sent: rank_packets.Protection | None = None
         self._is_current = False
         self.restores_state = False
         """Whether slurm-ft restores any training of this process from every source. A `keep` loop loads its own
@@ -141,7 +144,7 @@ class Reporter:
             return
         common = self._common if self.has_front_end or not self._save else {"pattern": self._save.pattern}
         states = [Protection(**{**common, **own})._asdict() for own in self._states.values() or [{}]]
-        fields = {"states": states, "world": world_size(), "settled": self._settled}
+        fields: rank_packets.Protection = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
             channel.send("protection", **fields)

@@ -17,10 +17,13 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime.connections import open_connections
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import Send
 
 REPORT_INTERVAL = 1.0
 """Minimum seconds between two utilization reports."""
@@ -81,7 +84,7 @@ class WorkTimer(Generic[M]):
 class Meter:
     """Samples this rank's utilization and sends it with `report(kind, **fields)`."""
 
-    def __init__(self, report: Callable[..., None]) -> None:
+    def __init__(self, report: Send) -> None:
         self._report = report
         self._has_voted = False
         self._work = 0.0
@@ -175,7 +178,7 @@ def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: f
     return {endpoints: share for endpoints, share in shares.items() if sizes[endpoints] > threshold}
 
 
-def watch(report: Callable[..., None]) -> None:
+def watch(report: Send) -> None:
     """Starts to report the utilization and the number of optimizer steps."""
     global meter
     meter = rank_meter = Meter(report)

@@ -23,11 +23,15 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
+from slurm_ft.train.runtime.load_tracker import LoadTracker
 from slurm_ft.train.runtime.protection import world_size
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.rank_packets import Send, WeightSample
 
 MAX_OVERHEAD = 0.0005
 """The fraction of training time that fingerprints may take."""
@@ -38,8 +42,6 @@ FOLD = 1021
 """The period of the sign pattern. It is a prime, so it does not line up with matrix rows."""
 STEPS = 3
 """Training steps after which the program counts as training. torch takes one itself to initialize state."""
-
-Report = Callable[..., None]
 
 
 class Vote(NamedTuple):
@@ -132,16 +134,17 @@ class AsyncFingerprint:
 class WeightMonitor(logging.Handler):
     """Observes optimizer steps and torchft's commit log, and sends fingerprints with `report(kind, **fields)`."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: Send, loads: LoadTracker) -> None:
         super().__init__(logging.INFO)
         self._report = report
+        self._loads = loads
         self._ranks = int(os.environ.get("WORLD_SIZE", "1"))
         self._training = False
         self._vote: Vote | None = None
         self._enabled = True
         self._schedule = SamplingSchedule()
         self._signs: Any = None
-        self._pending: tuple[dict[str, Any], AsyncFingerprint] | None = None
+        self._pending: tuple[WeightSample, AsyncFingerprint] | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
         """Records a commit vote. The weights that it refers to stay unchanged until the next optimizer step."""
@@ -165,7 +168,7 @@ class WeightMonitor(logging.Handler):
         try:
             if step >= STEPS and not self._training:
                 self._training = True
-                self._report("stepped", world=world_size())
+                self._report("stepped", world=world_size(), loaded=self._loads.loaded, saved=self._loads.newest_mtime)
             if self._pending:
                 self._fetch(*self._pending)
             elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
@@ -183,7 +186,7 @@ class WeightMonitor(logging.Handler):
         tensors = [t for t in local if t.numel() and t.device == device and t.is_floating_point()]
         if self._signs is None:
             self._signs = signs(self._torch, device)
-        fields = {
+        fields: WeightSample = {
             "quorum_id": vote.quorum_id,
             "step": vote.step,
             "size": sum(tensor.numel() for tensor in tensors),
@@ -196,14 +199,14 @@ class WeightMonitor(logging.Handler):
             self._pending = fields, AsyncFingerprint(self._torch, device, compute)
         self._schedule.record_cost(time.thread_time() - began)
 
-    def _fetch(self, fields: dict[str, Any], pending: AsyncFingerprint) -> None:
+    def _fetch(self, fields: WeightSample, pending: AsyncFingerprint) -> None:
         result = pending.poll()
         if result:
             self._pending = None
             self._schedule.record_cost(max(self._schedule.cost, result[1]))
             self._send(fields, result[0])
 
-    def _send(self, fields: dict[str, Any], result: list[float]) -> None:
+    def _send(self, fields: WeightSample, result: list[float]) -> None:
         self._report("weights", **fields, norm=result[0], sums=result[1:])
 
     def _is_replicated(self, parameters: Sequence[Any]) -> bool:

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 from types import SimpleNamespace
-from typing import get_args, is_typeddict
+from typing import get_args, get_overloads
 
 import pytest
 
@@ -71,8 +71,7 @@ def test_other_checkpoints_do_not_close_a_request(node, other):
 
 
 def test_packets_of_ranks_are_declared():
-    fields = [packet.__annotations__ for packet in vars(rank_packets).values() if is_typeddict(packet)]
-    declared = {get_args(each["type"])[0] for each in fields if "type" in each}
+    declared = {get_args(each.__annotations__["kind"])[0] for each in get_overloads(rank_packets.Send.__call__)}
     source = "".join(path.read_text() for path in Path(slurm_ft.train.__file__).parent.rglob("*.py"))
     sent = set(re.findall(r'(?:(?:channel|agent|progress)\.| )send\(\s*"(\w+)"', source))
     assert "checkpoint" in sent and sent <= declared

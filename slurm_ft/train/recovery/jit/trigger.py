@@ -10,10 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.runtime import automatic, ending, keeper_request, nccl_errors, progress, sigterm
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.protocol import JitResult
+    from slurm_ft.wire.rank_packets import JitStage
 
 Writer = Callable[[Callable[[], None], bool], "tuple[int, int] | None"]
 """Takes a progress callback and whether to stop training for good. Returns the step and size, or None if there is
@@ -105,7 +109,7 @@ def _write_early() -> None:
             print(f"slurm-ft: this rank wrote no early checkpoint: {describe(error)}", file=sys.stderr)
 
 
-def _write() -> dict[str, Any]:
+def _write() -> JitResult:
     started = reported = time.monotonic()
 
     def tick() -> None:
@@ -116,7 +120,7 @@ def _write() -> dict[str, Any]:
 
     # A script with its own SIGTERM handler may need to finish a training step before it saves and exits.
     stop = not sigterm.is_handled_by_script()
-    result: dict[str, Any] = {"step": None, "bytes": 0, "error": ""}
+    result: JitResult = {"step": None, "bytes": 0, "error": "", "seconds": 0.0}
     for writer in list(_writers):
         try:
             if written := writer(tick, stop):
@@ -127,7 +131,7 @@ def _write() -> dict[str, Any]:
     return result | {"seconds": time.monotonic() - started}
 
 
-def _send(state: str, **fields: Any) -> None:
+def _send(state: JitStage, **fields: Any) -> None:
     if channel := progress.channel():
         channel.send("jit", state=state, **fields)
         channel.flush()

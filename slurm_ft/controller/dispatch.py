@@ -31,6 +31,7 @@ from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.survivors import SurvivorNotifier
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.event_data import Agent
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import is_finishing
 from slurm_ft.core.spec import Policy
@@ -88,7 +89,7 @@ class Dispatcher:
         elif message["type"] == "hello":
             self._on_hello(name, message)
         elif message["type"] == "unfit":  # the agent may exit without ever sending a hello
-            agent = {"step": message["step"], "index": message["index"], "host": message["host"]}
+            agent: Agent = {"step": message["step"], "index": message["index"], "host": message["host"]}
             self.supervisor.record(Kind.HOST_UNFIT, message["replica"], **agent, what=message["what"])
         elif message["type"] == "disconnected":
             self.peers.mark_disconnected(name, time.monotonic())

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core import actions, decide, move_decisions, phases, run_end
 from slurm_ft.core.commits import OpenCommits, to_record
+from slurm_ft.core.event_data import as_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.reasons import Reason
@@ -33,10 +34,6 @@ MAX_ROUNDS = 50
 """Limits the decision rounds per wakeup. Only restarts that fail instantly and have no backoff reach it."""
 PAUSE_THRESHOLD = 2.0
 """A gap of this many seconds between ticks or decisions means that this process was stopped or blocked."""
-
-
-Record = Callable[..., object]
-"""`record(kind, replica=None, **data)` records an event, like `Supervisor.record`."""
 
 
 class Effects(Protocol):
@@ -97,6 +94,7 @@ class Supervisor:
         until = self.state.injected_links.get(host)
         return 0.0 if until is None else max(0.0, until - self._clock())
 
+    @as_record
     def record(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
         """Writes an event and applies it to the state, after any buffered commits and phases that precede it."""
         self.flush_phases()
@@ -214,7 +212,8 @@ class Supervisor:
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
             case actions.RepeatSave(save):
                 request = save_request(self.state, save.why, round(save.due - self._clock(), 1))
-                self.record(Kind.SAVE_REQUESTED, **request, repeats=save.repeats + 1)
+                request["repeats"] = save.repeats + 1
+                self.record(Kind.SAVE_REQUESTED, **request)
             case actions.EndRun(code, why, reason):
                 self.record(Kind.RUN_ENDED, code=code, why=why, reason_code=reason)
             case _:
@@ -242,8 +241,9 @@ class Supervisor:
 
     def _drop_agent(self, replica: Replica, host: str) -> None:
         silence = self._clock() - replica.unreachable[host]
-        agent = {"step": replica.step, "index": replica.hosts.index(host), "host": host, "age": silence}
-        self.record(Kind.AGENT_LOST, replica.id, **agent, what=f"{host} has been unreachable for {silence:.0f} s")
+        index = replica.hosts.index(host)
+        what = f"{host} has been unreachable for {silence:.0f} s"
+        self.record(Kind.AGENT_LOST, replica.id, step=replica.step, index=index, host=host, age=silence, what=what)
 
     def _launch(self, replica: Replica, free: bool) -> None:
         # Skip any number that an unrecorded job step may have, so that its agents are recognized and shut down.

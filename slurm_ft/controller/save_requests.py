@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from slurm_ft.controller.agents import Peers
+from slurm_ft.core.event_data import SaveRequested
 from slurm_ft.core.state import FINAL, RunState, State
 from slurm_ft.util import secrets
 from slurm_ft.wire.protocol import Save
@@ -13,7 +12,7 @@ RESEND_INTERVAL = 2.0
 MAX_RESEND_INTERVAL = 60.0
 
 
-def save_request(state: RunState, why: str, within: float) -> dict[str, Any]:
+def save_request(state: RunState, why: str, within: float) -> SaveRequested:
     """Returns the data of a SAVE_REQUESTED event for the replicas that are running."""
     running = state.running
     finished = FINAL | {State.FINISHED}

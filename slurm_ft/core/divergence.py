@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from slurm_ft.core.event_data import RankFailed, Record
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
@@ -274,7 +275,7 @@ class DivergenceDetector:
         spec: RunSpec,
         every: float,
         state: Callable[[], RunState],
-        record: Callable[..., object],
+        record: Record,
     ) -> None:
         self._rank_log = rank_log
         self._on_divergence = spec.policy.on_divergence
@@ -323,7 +324,8 @@ class DivergenceDetector:
     def _restart(self, replica: Replica, divergence: Divergence) -> None:
         """Records a failure of a diverged replica, so that it restarts and heals from a peer."""
         rank = next(rank for number, rank in divergence.odd if number == replica.id)
-        fields = {"attempt": replica.attempt, "rank": rank, "host": replica.hosts[rank // replica.ranks_per_host]}
+        host = replica.hosts[rank // replica.ranks_per_host]
         what = f"its weights diverged from the other replicas at sync step {divergence.step}"
         path = self._rank_log(replica.id, replica.attempt, rank)
-        self._record(Kind.RANK_FAILED, replica.id, **fields, what=what, parted=True, log=str(path))
+        failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, what=what, parted=True, log=str(path))
+        self._record(Kind.RANK_FAILED, replica.id, **failure)

@@ -6,10 +6,11 @@ nothing but non-finite gradients raises an error, which the restart policy handl
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from slurm_ft.core.event_data import RankFailed
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState
 from slurm_ft.util.statistics import median
@@ -23,7 +24,7 @@ NOTE_SECONDS = 3600.0
 MAX_NOTES = 3
 MAX_TIMES = 64
 
-Finding = tuple[Kind, int | None, dict[str, Any]]
+Finding = tuple[Kind, int | None, Mapping[str, Any]]
 
 
 def observe(state: RunState, event: Event) -> RunState:
@@ -84,8 +85,9 @@ def check(state: RunState, now: float) -> Iterator[Finding]:
         peers_had_time_to_report = now - times[host][REPEATS - 1] >= REPORT_DELAY
         if peers_had_time_to_report and _can_replace(replica, state):
             rank = state.nonfinite[host].rank
-            origin = {"attempt": replica.attempt, "rank": rank, "host": host, "nonfinite": True}
-            yield Kind.RANK_FAILED, replica.id, {**origin, "what": f"rank {rank} repeatedly had non-finite gradients"}
+            what = f"rank {rank} repeatedly had non-finite gradients"
+            failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, nonfinite=True, what=what)
+            yield Kind.RANK_FAILED, replica.id, failure
             return
 
 

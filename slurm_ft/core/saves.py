@@ -19,9 +19,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from slurm_ft.core.checkpoint_completion import Completion, Part, judge
+from slurm_ft.core.event_data import SaveOutcome
 from slurm_ft.core.events import Event, Kind
 
 Responder = tuple[int, int]
@@ -91,13 +91,14 @@ class Outcome:
     """The ranks may have saved, but cannot report it."""
 
     @property
-    def data(self) -> dict[str, Any]:
+    def data(self) -> SaveOutcome:
         """The data of the SAVE_ENDED event."""
-        data = {"complete": self.complete, "why": self.why, "step": self.step, "path": self.path}
+        data: SaveOutcome = {"complete": self.complete, "why": self.why, "step": self.step, "path": self.path}
         if self.unconfirmed:
             data["unconfirmed"] = True
-        parts = {str(replica): list(part) for replica, part in self.parts.items()}
-        return {**data, "parts": parts} if parts else data
+        if self.parts:
+            data["parts"] = {str(replica): list(part) for replica, part in self.parts.items()}
+        return data
 
 
 def requested(event: Event) -> Save:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Mapping
+from typing import Unpack
 
 from slurm_ft.controller.checkpoints.held_states import Situation, Write, reach_keepers, survey, write_patience
+from slurm_ft.core.event_data import JitEnded, JitOutcome
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.run_folder import lease
@@ -55,13 +58,13 @@ def _record_stored(paths: RunPaths, manifest: Manifest) -> None:
     _record_state(paths, manifest, complete=True, seconds=0.0, last_snapshot=manifest.is_sharded)
 
 
-def _record_state(paths: RunPaths, manifest: Manifest, **result: object) -> None:
-    state = {"attempt": manifest.attempt, "step": manifest.step, "bytes": manifest.size}
+def _record_state(paths: RunPaths, manifest: Manifest, **result: Unpack[JitOutcome]) -> None:
+    state = JitEnded(attempt=manifest.attempt, step=manifest.step, bytes=manifest.size, complete=result["complete"])
     with contextlib.suppress(OSError):  # --jit-dir may have room although the run folder is full
-        _record(paths, Kind.JIT_ENDED, manifest.replica, state | result)
+        _record(paths, Kind.JIT_ENDED, manifest.replica, {**state, **result})
 
 
-def _record(paths: RunPaths, kind: Kind, replica: int | None, data: dict[str, object]) -> None:
+def _record(paths: RunPaths, kind: Kind, replica: int | None, data: Mapping[str, object]) -> None:
     clock = Clock()
     clock.not_before(last_timestamp(paths.events))
     with contextlib.closing(EventLog(paths.events)) as log:

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
@@ -259,7 +259,7 @@ class Supervisor(Protocol):
 
     def note(self, message: str, /) -> object: ...
 
-    def record(self, kind: Kind, /, **data: Any) -> object: ...
+    def record(self, kind: Literal[Kind.HOST_PLACED], /, **data: Any) -> object: ...
 
 
 class Stopper(Protocol):

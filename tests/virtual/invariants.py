@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args, get_overloads
 
 from slurm_ft import env
+from slurm_ft.core.event_data import Record
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import lease
 from tests.virtual.kernel import Process
@@ -69,6 +70,19 @@ def check_end(cluster: Cluster) -> None:
     epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]
     assert epochs == sorted(set(epochs)), f"heads started in the epochs {epochs}"
     _check_commits(cluster)
+    _check_declared_keys(cluster)
+
+
+def _check_declared_keys(cluster: Cluster) -> None:
+    """Events have the keys of their declarations. mypy cannot check those that forward an agent's report."""
+    signatures = get_overloads(Record.__call__)
+    assert signatures
+    for signature in signatures:
+        hints = signature.__annotations__
+        for declared in get_args(hints.get("data")):
+            for event in (event for kind in get_args(hints["kind"]) for event in cluster.events(kind)):
+                assert not event.data.keys() - declared.__annotations__.keys(), f"undeclared keys in {event}"
+                assert not declared.__required_keys__ - event.data.keys(), f"missing keys in {event}"
 
 
 def _check_commits(cluster: Cluster) -> None:

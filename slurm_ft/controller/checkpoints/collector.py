@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.controller.loop import Record
 from slurm_ft.core.checkpoint_completion import UNREPORTED, Completion, Part, judge
 from slurm_ft.core.checkpoints import MAX_OPEN
+from slurm_ft.core.event_data import CheckpointWrite, Record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.wire.protocol import CheckpointReport, Heartbeat, Packet
@@ -75,8 +75,16 @@ class Collector:
             write.seconds = max(write.seconds, message["age"] if message["timed"] else 0.0)
             self._end_finished(replica)
         elif (Kind.CHECKPOINT_STARTED, replica, *key) not in self._recorded:
-            target = {"files": message["files"], "format": message["format"]}
-            self._record_write(Kind.CHECKPOINT_STARTED, replica, write, target)
+            data = CheckpointWrite(
+                id=write.first["id"],
+                attempt=write.first["attempt"],
+                step=write.first["step"],
+                final=write.first["final"],
+                shared=write.shared,
+                files=message["files"],
+                format=message["format"],
+            )
+            self._record(Kind.CHECKPOINT_STARTED, replica, **_without_empty(data))
 
     def _end_finished(self, replica: int) -> None:
         """Ends the writes that all expected nodes have reported, and gives up the oldest if too many are open."""
@@ -106,22 +114,21 @@ class Collector:
         state = self._state()
         first = write.first
         reported = [result for _, results in sorted(write.hosts.items()) for result in results]
-        data = _combine(reported + missing)
+        data = _combine(write, reported + missing)
         announced = (Kind.CHECKPOINT_STARTED, replica, first["attempt"], first["id"]) in self._recorded
         # One replica that expects a final checkpoint is enough to notice that nobody wrote it.
         expected = data["final"] and not state.writes.final_writer and not state.writes.final_error
         if data["complete"] or data["error"] or announced or expected:
             requested = state.save is not None and state.save.id == first["id"]
-            extra = {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
-            self._record_write(Kind.CHECKPOINT_ENDED, replica, write, data | extra)
-
-    def _record_write(self, kind: Kind, replica: int, write: _Write, data: Mapping[str, Any]) -> None:
-        identity = {"id": write.first["id"], "attempt": write.first["attempt"], "step": write.first["step"]}
-        optional = {"final": write.first["final"], "shared": write.shared, **data}
-        self._record(kind, replica, **(identity | {name: value for name, value in optional.items() if value}))
+            data |= {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
+            self._record(Kind.CHECKPOINT_ENDED, replica, **_without_empty(data))
 
 
-def _combine(results: Sequence[Packet]) -> dict[str, Any]:
+def _without_empty(data: CheckpointWrite) -> dict[str, Any]:
+    return {name: value for name, value in data.items() if value or name in CheckpointWrite.__required_keys__}
+
+
+def _combine(write: _Write, results: Sequence[Packet]) -> CheckpointWrite:
     """Returns the outcome of a write from the results of its ranks."""
     completion = judge([Part.of(result) for result in results])
     error = ""
@@ -129,7 +136,19 @@ def _combine(results: Sequence[Packet]) -> dict[str, Any]:
         error = next(f"rank {result['rank']}: {result['error']}" for result in results if result["error"])
     elif completion is Completion.MIXED_STEPS:
         error = "its ranks saved different steps"
-    names = ("step", "path", "model", "final", "format", "overwritten")
-    data = {name: next((result[name] for result in results if result.get(name)), None) for name in names}
-    files = sorted({path for result in results for path in result.get("files", ())})
-    return {**data, "files": files, "complete": completion is Completion.COMPLETE, "error": error}
+    # For each key, the first rank that has a value decides.
+    reported = {name: value for result in reversed(results) for name, value in result.items() if value}
+    return CheckpointWrite(
+        id=write.first["id"],
+        attempt=write.first["attempt"],
+        step=reported.get("step", write.first["step"]),
+        final=reported.get("final"),
+        shared=write.shared,
+        path=reported.get("path", ""),
+        model=reported.get("model", ""),
+        format=reported.get("format", ""),
+        overwritten=reported.get("overwritten", False),
+        files=sorted({path for result in results for path in result.get("files", ())}),
+        complete=completion is Completion.COMPLETE,
+        error=error,
+    )

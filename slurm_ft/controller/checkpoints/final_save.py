@@ -132,5 +132,5 @@ class FinalSaves:
         is_silent = has_joined and self._training.progress.of(writer.replica).member in silent
         if writer.replica in self._state.running and (is_silent or seconds > self._write_timeout):
             what = f"hang: the final model was not written within {seconds:.0f} s"
-            origin = {"attempt": writer.attempt, "rank": None}
-            self._supervisor.record(Kind.RANK_FAILED, writer.replica, **origin, what=what, hung=True)
+            attempt = writer.attempt
+            self._supervisor.record(Kind.RANK_FAILED, writer.replica, attempt=attempt, rank=None, what=what, hung=True)

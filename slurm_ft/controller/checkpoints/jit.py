@@ -6,10 +6,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from typing import Unpack
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.event_data import AgentFailure, JitState
 from slurm_ft.core.events import Kind
 from slurm_ft.core.srun_errors import NODE_FAILURE
 from slurm_ft.core.state import RANKS_RUN, Replica, State
@@ -54,9 +56,10 @@ class JitTracker:
             self._errors[replica.id] = self._errors.get(replica.id) or result["error"]
             self.check(replica.id)
         elif not replica.jit.complete or result["step"] > (replica.jit.step or 0):
-            written = {"step": result["step"], "bytes": result["bytes"], "seconds": result["seconds"]}
-            where = {"in_memory": True} if self.uses_keepers() else {}
-            self._end(replica, complete=True, **written, **where)
+            written = JitState(complete=True, step=result["step"], bytes=result["bytes"], seconds=result["seconds"])
+            if self.uses_keepers():
+                written["in_memory"] = True
+            self._end(replica, **written)
 
     def check(self, number: int) -> None:
         """Records the failure of the replica's checkpoint if nobody is writing it any more."""
@@ -90,16 +93,17 @@ class JitTracker:
                 self._peers.drop(name)
         if replica.state in RANKS_RUN | {State.BROKEN, State.CLEARING}:
             self._training.sample(number, last=True)
-            agent = {"step": replica.step, "index": index, "host": replica.hosts[index], "what": ended.what}
-            exited = not NODE_FAILURE.search(ended.what)
-            eviction = {"evicted": True, "node": ended.node} if ended.evicted else {}
-            self._supervisor.record(Kind.AGENT_LOST, number, **agent, **eviction, exited=exited)
+            failure = AgentFailure(step=replica.step, index=index, host=replica.hosts[index], what=ended.what)
+            if ended.evicted:
+                failure |= {"evicted": True, "node": ended.node}
+            failure["exited"] = not NODE_FAILURE.search(ended.what)
+            self._supervisor.record(Kind.AGENT_LOST, number, **failure)
         while self._peers.jit_states(replica) or self._peers.has_listeners(replica):
             await asyncio.sleep(POLL_INTERVAL)
 
     def _replica(self, number: int) -> Replica:
         return self._supervisor.state.replicas[number]
 
-    def _end(self, replica: Replica, **result: object) -> None:
-        write = {"attempt": replica.jit.attempt, "round": replica.jit.round}
-        self._supervisor.record(Kind.JIT_ENDED, replica.id, **write, **result)
+    def _end(self, replica: Replica, **result: Unpack[JitState]) -> None:
+        jit = replica.jit
+        self._supervisor.record(Kind.JIT_ENDED, replica.id, attempt=jit.attempt, round=jit.round, **result)

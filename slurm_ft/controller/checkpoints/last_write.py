@@ -18,6 +18,7 @@ from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.checkpoints.write_behind import WriteBehind, describe
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import notes
+from slurm_ft.core.event_data import JitEnded
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
@@ -190,6 +191,10 @@ class LastWrite:
         for event in list(self._background.index.held.values()):
             self._record_loss(event, error=why or "neither the keepers nor storage have all of it")
 
-    def _record_loss(self, event: Event, **cause: object) -> None:
-        state = {name: event.data.get(name) for name in ("attempt", "round", "step", "bytes")}
-        self._supervisor.record(Kind.JIT_ENDED, event.replica, **state, complete=False, lost=True, **cause)
+    def _record_loss(self, event: Event, error: str, missing: bool = False) -> None:
+        attempt, number, step, size = map(event.data.get, ("attempt", "round", "step", "bytes"))
+        loss = JitEnded(attempt=attempt, round=number, step=step, bytes=size, complete=False, lost=True)
+        if missing:
+            loss["missing"] = True
+        loss["error"] = error
+        self._supervisor.record(Kind.JIT_ENDED, event.replica, **loss)

@@ -10,12 +10,14 @@ import functools
 import math
 import time
 from collections.abc import Callable
+from typing import Unpack
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoints.held_states import Situation, Survey, Write, reach_keepers, survey
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core import notes
+from slurm_ft.core.event_data import JitEnded, JitOutcome
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.spec import Policy
@@ -103,19 +105,20 @@ class WriteBehind:
         saved = (steps.get(manifest.replica, math.inf) for steps in (self.saved_at_stop, self.paused_at_stop))
         return bool(self._supervisor.state.stop) and manifest.is_sharded and manifest.step < min(saved)
 
-    def record_result(self, manifest: Manifest, **result: object) -> None:
+    def record_result(self, manifest: Manifest, **result: Unpack[JitOutcome]) -> None:
         """Records that storage has a state, or that it is lost."""
-        write = {"attempt": manifest.attempt, "round": self._supervisor.state.replicas[manifest.replica].jit.round}
-        state = {"step": manifest.step, "bytes": manifest.size}
+        number = self._supervisor.state.replicas[manifest.replica].jit.round
         if result["complete"] and self._lacks_last_steps(manifest):
             result["last_snapshot"] = True
-        self._supervisor.record(Kind.JIT_ENDED, manifest.replica, **write, **state, **result)
+        data = JitEnded(attempt=manifest.attempt, round=number, step=manifest.step, bytes=manifest.size, **result)
+        self._supervisor.record(Kind.JIT_ENDED, manifest.replica, **data)
 
     def _record_stored(self, manifest: Manifest) -> None:
         """Unlike JIT_ENDED, this event says nothing of the ranks, which may be writing their next checkpoint."""
-        state = {"attempt": manifest.attempt, "step": manifest.step, "bytes": manifest.size}
-        caveat = {"last_snapshot": True} if self._lacks_last_steps(manifest) else {}
-        self._supervisor.record(Kind.JIT_STORED, manifest.replica, complete=True, **state, **caveat)
+        data = JitEnded(complete=True, attempt=manifest.attempt, step=manifest.step, bytes=manifest.size)
+        if self._lacks_last_steps(manifest):
+            data["last_snapshot"] = True
+        self._supervisor.record(Kind.JIT_STORED, manifest.replica, **data)
 
     async def _confirm_held(self) -> None:
         """Ranks may have written to storage themselves, and a write may have ended before they have reported."""

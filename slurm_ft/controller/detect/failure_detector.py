@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import Any
+from typing import Unpack
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.detect.alerts import Alerts
@@ -14,6 +14,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import nonfinite
 from slurm_ft.core.divergence import DivergenceDetector
+from slurm_ft.core.event_data import FailureDetails, HangLocated, RankFailed, StepExited
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
 from slurm_ft.core.hang_suspects import Position, locate
@@ -107,9 +108,14 @@ class FailureDetector:
     def on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
         self._peers.drop_step(replica, step)
         self._training.sample(replica, last=True)
-        details = {"unanswered": ended.unanswered, "evicted": ended.evicted, "node": ended.node}
-        extra = {name: value for name, value in details.items() if value}
-        self._supervisor.record(Kind.STEP_EXITED, replica, step=step, code=ended.code, what=ended.what, **extra)
+        data = StepExited(step=step, code=ended.code, what=ended.what)
+        if ended.unanswered:
+            data["unanswered"] = ended.unanswered
+        if ended.evicted:
+            data["evicted"] = ended.evicted
+        if ended.node:
+            data["node"] = ended.node
+        self._supervisor.record(Kind.STEP_EXITED, replica, **data)
 
     def reset_timers(self, now: float) -> None:
         """Restarts all timeouts after the controller itself was paused and could not receive messages."""
@@ -143,10 +149,12 @@ class FailureDetector:
             if replica.unreachable:
                 continue
             path = str(self._paths.rank_log(replica_id, replica.attempt, 0))
-            extra = {} if step is None else {"train_step": step}
+            details = FailureDetails(hung=True, age=seconds, log=path)
+            if step is not None:
+                details["train_step"] = step
             rank = 0 if replica.ranks == 1 else None  # until the stacks show more
             self._positions[replica_id] = {}
-            self._record_failure(replica, rank, message, hung=True, age=seconds, log=path, **extra)
+            self._record_failure(replica, rank, message, **details)
 
     def on_positions(self, peer: Peer, report: protocol.Positions) -> None:
         """Names the suspects of a hang, once all nodes of the replica have said where their ranks are."""
@@ -163,19 +171,23 @@ class FailureDetector:
             return
         suspects = finding.suspects if replica.ranks > 1 else [0]
         hosts = {replica.hosts[rank // replica.ranks_per_host] for rank in suspects}
-        found: dict[str, Any] = {"host": hosts.pop()} if len(hosts) == 1 else {}
+        found = HangLocated(attempt=replica.attempt, what=finding.what)
+        if len(hosts) == 1:
+            found["host"] = hosts.pop()
         if suspects:
             found |= {"rank": suspects[0], "log": str(self._paths.rank_log(replica.id, replica.attempt, suspects[0]))}
-        self._supervisor.record(Kind.HANG_LOCATED, replica.id, attempt=replica.attempt, what=finding.what, **found)
+        self._supervisor.record(Kind.HANG_LOCATED, replica.id, **found)
 
     def _check_missing_ranks(self, now: float) -> None:
         for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._peers.positions, now):
             host = replica.hosts[rank // replica.ranks_per_host]
             self._record_failure(replica, rank, f"rank {rank} has no process on {host}, and no exit was reported")
 
-    def _record_failure(self, replica: Replica, rank: int | None, message: str, **extra: Any) -> None:
+    def _record_failure(
+        self, replica: Replica, rank: int | None, message: str, **extra: Unpack[FailureDetails]
+    ) -> None:
         self._training.sample(replica.id, last=True)
         knows_node = rank is not None or len(replica.hosts) == 1
         host = replica.hosts[(rank or 0) // replica.ranks_per_host] if knows_node else ""
-        origin = {"attempt": replica.attempt, "rank": rank, "host": host}
-        self._supervisor.record(Kind.RANK_FAILED, replica.id, **origin, what=message, **extra)
+        failure = RankFailed(attempt=replica.attempt, rank=rank, host=host, what=message, **extra)
+        self._supervisor.record(Kind.RANK_FAILED, replica.id, **failure)

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 
 from slurm_ft import env
-from slurm_ft.controller.loop import Record
+from slurm_ft.core.event_data import Record
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.debug_log import suppress_logged
 from slurm_ft.util.files import read_json, write_json
 from slurm_ft.util.storage import retry
 
@@ -114,7 +115,7 @@ class KeeperRegistry:
 
     @staticmethod
     def _write(file: Path, value: Mapping[str, Any]) -> None:
-        with contextlib.suppress(OSError):
+        with suppress_logged(f"a restart may miss copies, because {file} is not written", OSError):
             file.parent.mkdir(exist_ok=True)
             write_json(file, value, indent=None)
 

@@ -21,6 +21,7 @@ from slurm_ft.keeper.sending import CHUNK_BYTES
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import storage
+from slurm_ft.util.debug_log import debug, suppress_logged
 from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS, Connection, PeerGone, Refused, derived_key
 
 SURVEY_TIMEOUT = 30.0
@@ -104,7 +105,7 @@ class RemoteKeepers:
 
         def ask(host: str) -> None:
             reply = None
-            with contextlib.suppress(*FAILURES):
+            with suppress_logged(f"the states in the keeper on {host} are left out", *FAILURES):
                 reply = self._list_patiently(host) if host in in_use else self._ask(host, {"op": "list"})
             replies.put((host, reply))
 
@@ -118,6 +119,7 @@ class RemoteKeepers:
             try:
                 host, reply = replies.get(timeout=max(0.0, grace_ends - time.monotonic()) if may_leave else None)
             except queue.Empty:
+                debug(f"the states in the keepers on {sorted(waiting)} are left out: no answer in time")
                 break
             waiting.remove(host)
             if reply is not None:

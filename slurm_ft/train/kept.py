@@ -19,7 +19,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 import torch
 
@@ -43,6 +43,7 @@ from slurm_ft.train.state.rng import as_stateful
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
 from slurm_ft.train.state.values import Values
 from slurm_ft.train.world import seeds
+from slurm_ft.util.debug_log import debug
 
 __all__ = ["Kept", "Restored", "keep"]
 
@@ -136,6 +137,47 @@ def _modes(mode: str | None, environ: Mapping[str, str]) -> frozenset[str]:
     return env.KEEPER_MODES[chosen]
 
 
+class Setup(NamedTuple):
+    """What decides the stores of a training. `modes` and `every` are what the user has asked for."""
+
+    modes: frozenset[str]
+    every: int | None
+    ranks: int
+    group_size: int  # 1 without a process group
+    has_keeper: bool
+    has_requested_keeper: bool  # for a sharded state, in a run that had none
+    is_sharded: bool
+    ddp_wrappers: int | None  # None if just-in-time checkpoints cannot hold the state
+    uses_deepspeed: bool
+    uses_torchft: bool
+    has_imported_torchft: bool
+    obstacle: str  # why the keeper cannot hold the state
+
+
+def choose_stores(setup: Setup) -> tuple[frozenset[str], bool, Policy]:
+    """Returns the keeper's modes, whether there are just-in-time checkpoints, and how snapshots are taken."""
+    # A single rank has no survivors, but can write its state after an exception, at a stop and at the end.
+    writes_alone = setup.group_size == 1 and not setup.modes and not setup.has_imported_torchft
+    has_jit = setup.ddp_wrappers is not None and (setup.ddp_wrappers > 0 or writes_alone)
+
+    modes = setup.modes
+    if modes and setup.uses_deepspeed:  # its parameters are views of flat buffers, which cannot move
+        modes = frozenset({SNAPSHOT})
+    is_requested = SNAPSHOT in modes or setup.every is not None
+    if setup.obstacle or not setup.has_keeper:
+        modes = frozenset()
+    elif setup.has_requested_keeper:
+        modes = frozenset({SNAPSHOT})
+
+    has_group = setup.group_size == setup.ranks
+    has_survivors = bool(setup.ddp_wrappers) and setup.ranks > 1
+    is_only_store = modes == {SNAPSHOT} and not (has_survivors or setup.uses_torchft)
+    default_every = 1 if is_requested and is_only_store and has_group else None
+    # Other ranks may be independent of each other, or make different numbers of updates.
+    can_meet = has_group and (setup.ranks == 1 or setup.is_sharded or setup.uses_torchft)
+    return modes, has_jit, Policy(setup.every or default_every, is_requested, can_meet)
+
+
 def _create(
     sources: TrainingState,
     modes: frozenset[str],
@@ -145,34 +187,33 @@ def _create(
     is_journaled: bool,
     uses_torchft: bool,
 ) -> Kept:
-    """Chooses the stores that protect the state. `modes` are the ones that the user has asked for."""
+    """Creates the stores that protect the state. `modes` are the ones that the user has asked for."""
     is_sharded = is_journaled and parallelism.is_sharded(sources)
-    # A single rank has no survivors, but can write its state after an exception, at a stop and at the end.
-    writes_alone = collectives.replica().size == 1 and not modes and "torchft" not in sys.modules
-    if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
-        modes = frozenset({SNAPSHOT})
-    is_requested = SNAPSHOT in modes or every is not None
-    wrappers = None
-    if is_sharded and not environ.get(env.KEEPER):
+    needs_keeper = is_sharded and not environ.get(env.KEEPER)
+    if needs_keeper:
         environ = with_keeper(environ)
-        modes = frozenset({SNAPSHOT})
-    elif is_journaled and LIVE not in modes:
-        wrappers = parallelism.replicating_wrappers(sources)
-    has_jit = wrappers is not None and (bool(wrappers) or writes_alone)
-    why = parallelism.unsupported(sources) if modes and parallelism.uses_deepspeed(sources) else ""
-    modes = modes if environ.get(env.KEEPER) and not why else frozenset()
+    wrappers = parallelism.replicating_wrappers(sources) if is_journaled and LIVE not in modes else None
+    uses_deepspeed = parallelism.uses_deepspeed(sources)
+    why = parallelism.unsupported(sources) if uses_deepspeed and (modes or needs_keeper) else ""
+    setup = Setup(
+        modes=modes,
+        every=every,
+        ranks=int(environ.get("WORLD_SIZE", "1")),
+        group_size=collectives.replica().size,
+        has_keeper=bool(environ.get(env.KEEPER)),
+        has_requested_keeper=needs_keeper,
+        is_sharded=is_sharded,
+        ddp_wrappers=None if wrappers is None else len(wrappers),
+        uses_deepspeed=uses_deepspeed,
+        uses_torchft=uses_torchft,
+        has_imported_torchft="torchft" in sys.modules,
+        obstacle=why,
+    )
+    modes, has_jit, policy = choose_stores(setup)
+    debug(f"stores: keeper={sorted(modes)}, jit={has_jit}, {policy}, because of {setup}")
 
     training = open_training(lambda: _describe(name, sources)) if is_journaled and (modes or has_jit) else None
     jit = JitStore(sources, Catalog(training), wrappers or [], strict=True) if training and has_jit else None
-    ranks = int(environ.get("WORLD_SIZE", "1"))
-    has_group = collectives.replica().size == ranks
-    has_survivors = bool(wrappers) and ranks > 1
-    is_only_store = modes == {SNAPSHOT} and not (has_survivors or uses_torchft)
-    if every is None and is_requested and is_only_store and has_group:
-        every = 1
-    # Other ranks may be independent of each other, or make different numbers of updates.
-    can_meet = has_group and (ranks == 1 or is_sharded or uses_torchft)
-    policy = Policy(every, is_requested, can_meet)
     kept = Kept(sources, modes, policy, environ, name, training, jit)
 
     if (modes or jit) and not uses_torchft:  # a peer's state has no generators

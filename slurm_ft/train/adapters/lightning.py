@@ -31,6 +31,7 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import data_position, datasets
 from slurm_ft.train.state.rng import random_states
 from slurm_ft.train.state.shards import State
+from slurm_ft.util.debug_log import debug
 
 LENGTH = ("max_steps", "max_epochs")
 SETTINGS = ("gradient_clip_val", "limit_train_batches")
@@ -332,7 +333,8 @@ class LightningAdapter:
                 return None
             try:
                 os.replace(path, rescued)
-            except OSError:  # the script's write may still succeed
+            except OSError as error:  # the script's write may still succeed
+                debug(f"the resume point {path} will be overwritten: {error!r}")
                 return None
             return newest.step, checkpoints.record(newest.path)
 

@@ -54,6 +54,7 @@ from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import seeds
 from slurm_ft.train.world.phase import training_has_ended
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import absolute
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
@@ -356,6 +357,7 @@ class Protector:
         self._state_bytes = own_bytes if self.jit else sum(collectives.replica().gather(own_bytes))
         # Between two optimizers' steps, no survivor is consistent.
         needs_snapshots = self.jit is None or len(sources.optimizers) > 1
+        debug(f"stores: jit={self.jit is not None}, {needs_snapshots=}, keeper={bool(os.environ.get(env.KEEPER))}")
         if not needs_snapshots and collectives.replica().size > 1:
             return
         needs_keeper = needs_snapshots and not os.environ.get(env.KEEPER)

@@ -20,6 +20,7 @@ from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncat
 from slurm_ft.train.runtime.own_saves import is_checkpoint_name
 from slurm_ft.util import kept_files, private
 from slurm_ft.util.coherence import current_stat, open_shared, read_shared
+from slurm_ft.util.debug_log import debug
 
 SET_ASIDE = kept_files.HIDDEN_SET_ASIDE
 TEMPORARY = ".incomplete"
@@ -197,7 +198,8 @@ class CheckpointFiles:
                 private.make_folder(folder)
                 for number, path in enumerate(paths):
                     duplicate(path, str(folder / str(number)))
-            except OSError:
+            except OSError as error:
+                debug(f"{self._path} gets no backup in {folder}: {error!r}")
                 _delete_kept(str(folder))
             else:
                 return str(folder)

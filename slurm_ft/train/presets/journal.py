@@ -21,6 +21,7 @@ from typing import Any
 
 from slurm_ft.util import private
 from slurm_ft.util.coherence import open_shared, read_shared, refreshed
+from slurm_ft.util.debug_log import suppress_logged
 from slurm_ft.util.storage import retry
 
 FOLDER = "preset"
@@ -120,7 +121,7 @@ class Journal:
     def refresh(self) -> None:
         """Reads the lines that are new."""
         for line in retry(self._read_new_lines):
-            with contextlib.suppress(ValueError, TypeError):  # a line that a crash has cut off
+            with suppress_logged("dropped a line of the journal", ValueError, TypeError):  # a crash has cut it off
                 fields = json.loads(line)
                 self._remember(Start(**fields) if "program" in fields else Checkpoint(**fields))
 

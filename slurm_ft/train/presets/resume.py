@@ -14,6 +14,7 @@ from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.runtime.own_saves import is_checkpoint_name
 from slurm_ft.train.world.identity import Identity, Known, recognize
+from slurm_ft.util.debug_log import debug
 
 ALIKE = "the command runs several trainings with the same arguments, and a restart cannot tell which one it has reached"
 ALIKE_HINT = "give each training an argument of its own, such as its output directory"
@@ -39,8 +40,10 @@ def find_training(journal: Journal, this: Start, identity: str) -> str:
         for training, start in {start.training: start for start in same}.items()
     ]
     if not any(journal.of_training(each.key) for each in known):
+        debug("identity: that of the process, because this command has written no checkpoint")
         return min((each.key for each in known if not each.is_claimed), default=identity or this.id)
     match = recognize(Identity(this.command, dates=this.exact_command), known)
+    debug(f"identity: {match.key or 'a new training'}, with {len(known)} known ({match.rule})")
     if any(each.key in match.in_doubt and not each.is_over and journal.of_training(each.key) for each in known):
         raise CannotResume(ALIKE, f"{ALIKE_HINT}, and use a new --run-dir")
     if any(each.is_claimed and each.identity.dates == this.exact_command for each in known):
@@ -58,8 +61,10 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
         files = CheckpointFiles(preset, checkpoint, journal)
         was_overwritten = any(later.checkpoint.path == checkpoint.path for later in rejected)
         if _make_usable(files, was_overwritten):
+            debug(f"candidate: {checkpoint.path}: chosen, because step {checkpoint.step} is the newest intact one")
             chosen = files
             break
+        debug(f"dropped {checkpoint.path}: it is {'changed or damaged' if checkpoint.is_complete else 'incomplete'}")
         rejected.append(files)
     lost = [files.checkpoint for files in rejected if files.checkpoint.is_complete]
     if lost and chosen is None:

@@ -25,6 +25,7 @@ from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.kept_files import SET_ASIDE, set_aside
 
 READABLE_FORMATS = (1, jit_files.FORMAT)
@@ -80,6 +81,9 @@ class Catalog:
         kept: list[Manifest] = []
         for manifest in manifests:
             unstored = set(manifest.pieces()) - jit_files.stored_pieces(self.training.places, manifest).keys()
+            debug(
+                f"catalog: {manifest.name}: {len(unstored)} pieces not in storage, {len(unstored - held.keys())} lost"
+            )
             if not unstored or (not kept and unstored <= held.keys()):
                 kept.append(manifest)
             if not unstored:

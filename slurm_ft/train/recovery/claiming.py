@@ -17,6 +17,7 @@ from slurm_ft.train.recovery import journal, released
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import ending, refusal, volatile
 from slurm_ft.train.world.identity import Identity, Known, Match, changes, digest, recognize
+from slurm_ft.util.debug_log import debug
 
 OWN_NAME = "give each training its own directory (output_dir, default_root_dir), or its own name in `keep`"
 
@@ -59,6 +60,7 @@ def claim(start: Start) -> Training:
     usable = {each.folder.name: each for each in known if not each.entry.abandoned}
     described = [_known(each, start.identity, known) for each in usable.values()]
     match = _match_released(start, usable.values()) or recognize(start.identity, described)
+    debug(f"identity: {match.key or 'a new training'}, with {len(usable)} known ({match.rule})")
     training = usable.get(match.key)
     waiting = [each for each in usable.values() if not each.is_claimed]
     started = [[each.folder.name, each.entry.trained_in] for each in usable.values() if each.is_claimed]
@@ -127,7 +129,7 @@ def _match_released(start: Start, usable: Collection[Training]) -> Match | None:
     keys = released.keys(start.name) if waiting else ()
     same_place = [each for each in waiting if each.entry.released_key in keys]
     same = [each for each in same_place if not changes(each.entry.conditions, start.identity.settings)]
-    return Match(same[0].folder.name) if len(same) == 1 else None
+    return Match(same[0].folder.name, rule="the key of an earlier release") if len(same) == 1 else None
 
 
 def _begin(start: Start, known: Sequence[Training]) -> Training:

@@ -22,6 +22,7 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.pickles import open_private
 from slurm_ft.train.state.fingerprint import Fingerprint, differences
 from slurm_ft.util import private
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.storage import retry
 
 REMEMBERED_CHECKPOINTS = 20
@@ -133,6 +134,7 @@ class Checkpoints:
         for step, path in (*reversed(entry.checkpoints), *unrecorded):
             if path and path not in entry.rejected and is_complete(path):
                 return Candidate(DISK, step, path=path)
+            debug(f"dropped {path}: {'it has failed to verify' if path in entry.rejected else 'it is torn or gone'}")
         return None
 
     def record(self, path: str) -> Record | None:

@@ -26,6 +26,7 @@ from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.world.identity import Identity, is_longer
 from slurm_ft.util import private, secrets
 from slurm_ft.util.coherence import read_shared, refreshed
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.storage import retry
 
 FORMAT = 2
@@ -140,7 +141,8 @@ class Entry:
         """Returns None for a missing or corrupt file. Other errors propagate, because training would start over."""
         try:
             stored = dict(json.loads(retry(read_shared, folder / TRAINING_NOTES)))
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except (FileNotFoundError, NotADirectoryError, ValueError) as error:
+            debug(f"the journal has no entry for {folder.name}: {error!r}")
             return None
         if "format" not in stored:
             stored = released.upgrade(stored)

@@ -40,6 +40,7 @@ from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.tensor_layout import digest
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.world import phase, seeds
+from slurm_ft.util.debug_log import debug
 
 logger = logging.getLogger(__name__)
 
@@ -286,6 +287,9 @@ class Kept:
         own = self._claim() + self._snapshots.candidates(offered)
         self._has_candidates = bool(own)
         self._common = selection.in_all_ranks(own, self._environ, self._entry_name)
+        debug(f"memory: this rank has {list(map(describe, own))}, {len(self._common)} in all ranks")
+        for reason in self._reasons:
+            debug(f"memory: {reason}")
         return self._common
 
     def _discard(self, candidate: Candidate, why: str) -> None:

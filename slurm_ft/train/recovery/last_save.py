@@ -19,6 +19,7 @@ from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress, protection
 from slurm_ft.util.coherence import read_shared, refreshed
+from slurm_ft.util.debug_log import debug, suppress_logged
 from slurm_ft.util.storage import retry
 
 TORCH_SUFFIXES = (".pt", ".pth", ".safetensors")
@@ -65,6 +66,7 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     protection.update(resumes=True)
     if not progress.latest and next(_lookups) == 0:
         newest = _same_in_all_ranks(newest)
+    debug(f"last_save(): the newest intact checkpoint in saved.json is {newest}")
     offered_step = newest.step if newest else 0
     return newest
 
@@ -89,7 +91,7 @@ def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
         return newest
-    with contextlib.suppress(RuntimeError):
+    with suppress_logged("the ranks may choose different checkpoints", RuntimeError):
         store = default_store()
         key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
         agreed = json.loads(store.compare_set(key, "", json.dumps(newest and astuple(newest))))
@@ -109,7 +111,8 @@ def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
         saves = _read_index(Path(folder, "saved.json"))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")
         return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
-    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError) as error:
+        debug(f"saved.json lists no checkpoint: {error!r}")
         return []  # other errors propagate: no checkpoint would make the program start over
 
 

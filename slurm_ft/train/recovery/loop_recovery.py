@@ -27,6 +27,7 @@ from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.training_state import TrainingState
 from slurm_ft.train.state.values import Values
 from slurm_ft.util import kept_files
+from slurm_ft.util.debug_log import debug
 
 BREAK_BEHIND_STEP = (
     "the loop has a `break` behind its step, which a resume skips. After a failure between the two, it trains past "
@@ -218,7 +219,8 @@ def saving_final_state() -> Iterator[None]:
         yield
     except OSError as error:
         warn("final_state", f"the final state cannot be saved ({error}), so a failure would repeat the last steps")
-    except Exception:
+    except Exception as error:
+        debug(f"the final state is not saved: {error!r}")
         logging.getLogger(__name__).info("slurm-ft: the final state is not saved", exc_info=True)
 
 

@@ -27,6 +27,7 @@ from slurm_ft.train.runtime import progress, protection, refusal
 from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.world import phase, results
 from slurm_ft.train.world.identity import LENGTHS, changes
+from slurm_ft.util.debug_log import debug
 
 PREFERENCE = (DISK, SNAPSHOT, JIT, LIVE)
 """Breaks ties, worst first. A checkpoint on disk may lack parts of the state, and live state needs no copy."""
@@ -63,6 +64,15 @@ def newest(candidates: Iterable[Candidate], not_before: int = 0) -> Candidate | 
 
 def _merit(candidate: Candidate) -> tuple[int, bool, bool, int]:
     return candidate.step, not candidate.misfit, candidate.status == SETTLED, PREFERENCE.index(candidate.source)
+
+
+def _verdict(candidate: Candidate, chosen: Candidate | None, not_before: int) -> str:
+    if chosen is None:
+        return f"not chosen, because the program's own checkpoint leaves only step {not_before} or later"
+    if candidate == chosen:
+        return f"chosen, because step {chosen.step} is the newest"
+    why = "it is older" if candidate.step < chosen.step else candidate.misfit or "it loses the tie"
+    return f"not chosen, because {why}"
 
 
 def describe(candidate: Candidate) -> str:
@@ -108,6 +118,10 @@ class Recovery:
             self._require_force(chosen, chosen.misfit)
             self._discard(chosen, chosen.misfit)
         self.chosen = chosen
+        for candidate in sorted(self._offers, key=_merit, reverse=True):
+            debug(f"candidate: {describe(candidate)}: {_verdict(candidate, chosen, not_before)}")
+        if not self._offers:
+            debug("candidate: none in these stores")
         self._require_unchanged_result(chosen)
         return chosen
 
@@ -126,6 +140,7 @@ class Recovery:
         return first <= candidate.step <= int(step)
 
     def _discard(self, candidate: Candidate, why: str) -> None:
+        debug(f"dropped {describe(candidate)}: {why}")
         self._offers.pop(candidate).discard(candidate, why)
 
     def _require_force(self, candidate: Candidate, misfit: str) -> None:

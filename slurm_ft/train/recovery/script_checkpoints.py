@@ -23,6 +23,7 @@ from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of
 from slurm_ft.train.state.training_state import DATA, GROUPS, MODES, RNG, TrainingState
+from slurm_ft.util.debug_log import debug
 
 SMALL_STATE = "the RNG states and the data position, unless the script restores them"
 
@@ -93,7 +94,8 @@ class ScriptCheckpoints:
                 del current[name]
         try:
             ranks = [rank_state.advance(items, committed[0], current, strict=True) for items in committed]
-        except InvalidState:
+        except InvalidState as error:
+            debug(f"the checkpoint of step {commit.step} gets no RNG states and no data position: {error}")
             return None
         for items in ranks:
             if committed[0][RNG] != current[RNG] != items[RNG]:  # nothing is known of what that rank has drawn

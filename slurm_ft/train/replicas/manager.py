@@ -49,6 +49,7 @@ from slurm_ft.train.runtime.progress import has_controller, report_phase, report
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 from slurm_ft.train.state.codec import deserialize
+from slurm_ft.util.debug_log import debug
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 
@@ -95,6 +96,8 @@ class _RecordingClient(ClientProxy):
 
     def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
         self.quorum = super().request_quorum(*args, **kwargs)
+        if self.quorum.heal:
+            debug(f"healing from a peer, which has the quorum's newest state: sync step {self.quorum.max_step}")
         for listener in self.listeners:
             listener(self.quorum.heal)
         return self.quorum

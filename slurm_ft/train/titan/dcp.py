@@ -29,6 +29,7 @@ from slurm_ft.train.titan import initial_load
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.save_reader import is_save
 from slurm_ft.train.titan.verification import parameter_names
+from slurm_ft.util.debug_log import debug
 
 logger = logging.getLogger(__name__)
 
@@ -75,6 +76,7 @@ class Checkpointer(CheckpointManagerBase):
             is_seed = bool(keys) and step == 0
             if "train_state.step" in keys or is_seed:
                 return step
+            debug(f"dropped {path}: it is incomplete, or has only the model")
         return -1
 
     def save_stamped(self, step: int, stamp_text: str, last_step: bool = False) -> None:

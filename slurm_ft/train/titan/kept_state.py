@@ -11,6 +11,7 @@ from slurm_ft.train.patches.torchft_internals import SyncView
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.state.training_state import in_flight
 from slurm_ft.train.titan.replica import Replica
+from slurm_ft.util.debug_log import debug
 
 
 class KeptState:
@@ -38,6 +39,7 @@ class KeptState:
         """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
         resumed = self.kept.restore_from_memory(rivals=[Candidate(DISK, saved_step)])
+        debug(f"memory has {'a' if resumed else 'no'} state that beats the checkpoint of step {saved_step}")
         if resumed is not None:
             restored = self.kept.report(resumed)
             trainer.set_schedules(trainer.step)

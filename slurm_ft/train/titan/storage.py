@@ -42,6 +42,7 @@ from slurm_ft.train.titan.completion import is_finished, mark_finished
 from slurm_ft.train.titan.dcp import INITIAL_HINT, Checkpointer
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.util import private
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import write_atomic
 
 logger = logging.getLogger(__name__)
@@ -120,6 +121,7 @@ class Storage:
             points.append(_checkpoint(last.step, last.path))
         if self._config.enable:
             points.append(_checkpoint(self._trainer.checkpointer.newest_step()))
+        debug(f"checkpoints: {[resume.describe(each) for each in points]}; step -1 stands for the initial weights")
         return resume.newest(points) or _checkpoint(-1)
 
     def _roll_back(self, step: int) -> list[Candidate]:

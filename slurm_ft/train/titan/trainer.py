@@ -42,6 +42,7 @@ from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.semi_sync import connect
 from slurm_ft.train.titan.storage import Storage
 from slurm_ft.train.titan.sync import Contribution, SyncManager
+from slurm_ft.util.debug_log import debug
 
 logger = logging.getLogger(__name__)
 
@@ -240,6 +241,8 @@ class Trainer(Replica):
         # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
         if start == Start.TOGETHER or recovery.step <= 0:
             self._load(recovery)
+        else:
+            debug("the checkpoint is not loaded, because a peer is training and will heal this replica")
         return start
 
     def _load(self, recovery: Recovery) -> None:

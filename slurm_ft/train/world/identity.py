@@ -93,11 +93,13 @@ class Known(NamedTuple):
     saved_weights: Collection[str] = ()
 
 
-class Match(NamedTuple):
+@dataclass(frozen=True)
+class Match:
     """`key` is that of the recognized training, or "". `in_doubt` are those that cannot be told from the new one."""
 
     key: str = ""
     in_doubt: Collection[str] = ()
+    rule: str = field(default="", compare=False)  # the row that has decided, for the log
 
 
 def recognize(new: Identity, known: Sequence[Known]) -> Match:
@@ -109,11 +111,18 @@ def recognize(new: Identity, known: Sequence[Known]) -> Match:
         (only,) = waiting
         # With the others of its kind behind it, this attempt has come back to the interrupted training.
         if not only.is_over or (len(alike) == 1 and not _may_be_skipped(only, new)):
-            return Match(only.key)
+            return Match(only.key, rule="row 5: it has finished" if only.is_over else "row 4: it was interrupted")
     if meant := _meant_by_later_job(new, named, known):
-        return Match(meant.key)
+        return Match(meant.key, rule=f"row {6 if named else 7}: a later job continues it")
     is_ambiguous = possible or (len(waiting) > 1 and not all(each.is_over for each in waiting))
-    return Match(in_doubt=[each.key for each in waiting] if is_ambiguous else ())
+    if is_ambiguous:
+        rule = "row 2: several are alike" if len(alike) > 1 else "row 5: the finished one may have been skipped"
+        return Match(in_doubt=[each.key for each in waiting], rule=rule)
+    if any(not changes(each.identity.data, new.data) for each in waiting):
+        return Match(rule="row 5: the finished one had other inputs, IDs or initial weights")
+    if alike and not waiting:
+        return Match(rule="row 3: its like has already run in this attempt")
+    return Match(rule="row 1: none has this name, these settings and this data")
 
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

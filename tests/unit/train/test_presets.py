@@ -9,6 +9,7 @@ import zipfile
 
 import pytest
 
+from slurm_ft import env
 from slurm_ft.core.preset import Preset, find_checkpoint
 from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.settings.presets import bundled
@@ -90,6 +91,15 @@ def outside_a_rank(monkeypatch):
 
 
 # One file
+
+
+def test_debug_level_explains_the_choice(tmp_path, monkeypatch, capsys):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("out/ckpt.pt").train(5)
+    monkeypatch.setenv(env.LOG_LEVEL, "debug")
+    program.save("out/ckpt.pt", torn=True).restart()
+    log = capsys.readouterr().err
+    assert f"dropped {tmp_path}/out/ckpt.pt: it is incomplete" in log
+    assert "chosen, because step 5 is the newest intact one" in log
 
 
 def test_torn_file_is_replaced_by_the_last_good_one(tmp_path):

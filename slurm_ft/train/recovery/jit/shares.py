@@ -25,6 +25,7 @@ from slurm_ft.train.state.errors import InvalidState, Unavailable
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import Entry, MemoryLayout
+from slurm_ft.util.debug_log import debug, suppress_logged
 from slurm_ft.util.storage import retry
 
 SHARE_BYTES = 64 << 20
@@ -82,6 +83,7 @@ class Reader:
         for copy in self._copies(piece):
             if (data := _verified(copy)) is not None:
                 return data
+            debug(f"dropped a copy of {piece}: it is corrupt")
             is_damaged = True
         self._has_found_damage |= is_damaged
         return None
@@ -96,7 +98,7 @@ class Reader:
         holders = self._locations.holders.get(piece, [])
         for host in dict.fromkeys([os.environ.get(env.HOST, ""), *holders]) if holders else ():
             assert self._keepers is not None
-            with contextlib.suppress(*FAILURES):
+            with suppress_logged(f"{piece} is not read from {host}", *FAILURES):
                 yield self._keepers.read(host, self.manifest.training, piece)
         for place in self._locations.places:
             with contextlib.suppress(FileNotFoundError):

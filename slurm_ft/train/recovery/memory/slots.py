@@ -32,6 +32,7 @@ from slurm_ft.train.state.codec import UnsupportedValue, encode
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.readback import Readback
 from slurm_ft.train.state.tensor_layout import MemoryLayout
+from slurm_ft.util.debug_log import debug
 
 NEW_KEEPER_TIMEOUT = 60.0
 """Seconds to wait for the replacement of a crashed keeper, which may need a job step from a busy slurmctld."""
@@ -356,6 +357,7 @@ def _verified(buffer: SnapshotBuffer) -> Snapshot | None:
             return None
         snapshot.check()
     except InvalidState as error:
+        debug(f"dropped a snapshot slot of this node: {error}")
         logger.info("%s", error)
         buffer.invalidate()
         return None

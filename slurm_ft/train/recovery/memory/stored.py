@@ -6,7 +6,6 @@ failure, when the run stops, and before the next training. A rank writes its own
 
 from __future__ import annotations
 
-import contextlib
 import os
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -38,6 +37,7 @@ from slurm_ft.train.state.tensor_bytes import as_bytes
 from slurm_ft.train.state.tensor_layout import MemoryLayout
 from slurm_ft.util.capacity import free_bytes
 from slurm_ft.util.coherence import refreshed
+from slurm_ft.util.debug_log import debug, suppress_logged
 
 MAX_SHARE_OF_FREE_SPACE = 0.25
 """The rest is left to the script, which has yet to save its result."""
@@ -137,7 +137,8 @@ class StoredSnapshots:
                 with self._keepers.reading(host, self.key, [self._piece(candidate.name)]) as (_, (chunks,)):
                     piece = Piece.of(chunks)
                 memory = KeptMemory.of_file(piece.descriptor)
-            except (*FAILURES, InvalidState):
+            except (*FAILURES, InvalidState) as error:
+                debug(f"dropped the copy of {candidate.name} on {host}: {error!r}")
                 continue
             yield memory, NEIGHBOR
         if path := self._file(candidate):
@@ -152,6 +153,7 @@ class StoredSnapshots:
             try:
                 return self._verified(memory), source
             except InvalidState as failure:
+                debug(f"dropped a copy of {candidate.name}: {failure}")
                 error = failure
         raise error
 
@@ -173,7 +175,7 @@ class StoredSnapshots:
         for place in manifest.paths:
             is_begun = (place / manifest.name).exists()  # the other ranks' files have taken some of the space
             if is_begun or manifest.size <= MAX_SHARE_OF_FREE_SPACE * free_bytes(place):
-                with contextlib.suppress(OSError):
+                with suppress_logged(f"{piece} is not written to {place}", OSError):
                     jit_files.write_manifest(place, manifest)
                     _write_file(place, piece, listed, encode(record | listed.fields()))
                     jit_files.finish_if_stored(manifest)

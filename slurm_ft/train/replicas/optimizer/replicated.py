@@ -46,6 +46,7 @@ from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
+from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import absolute
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
@@ -265,6 +266,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
                 state causes a warning.
         """
         self._undo_preview()
+        debug(f"loading {path}, which the script has chosen; a peer that is ahead replaces it")
         self._checkpoints.load(os.fspath(path))
 
 

@@ -40,8 +40,9 @@ LONG = ("megatron_mi300x", "torchtitan_hsdp", "train_fsdp")
 
 
 def test_every_template_is_submitted_here() -> None:
-    """Or in test_fault_experiment.py and test_diloco_templates.py."""
-    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml", "mesh_diloco.py", "monarch_diloco.py"]) == names()
+    """Or in test_fault_experiment.py, test_diloco_templates.py and test_monarch_rl.py."""
+    programs = ["mesh_diloco.py", "monarch_diloco.py", "monarch_rl.py"]
+    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml", *programs]) == names()
 
 
 class Folder:

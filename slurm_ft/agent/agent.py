@@ -98,7 +98,7 @@ class Agent:
     def __init__(
         self, run_dir: str, replica: int, step: int, hosts: list[str], host: str, ranks: Ranks | None = None
     ) -> None:
-        """A standby agent passes `ranks` to hand over its running zygote."""
+        """Creates the agent's parts. A standby agent passes `ranks` to hand over its running zygote."""
         self._standby_ranks = ranks
         self._paths = RunPaths(run_dir)
         self._spec = RunSpec.from_json(retry(read_json, self._paths.spec))
@@ -246,7 +246,7 @@ class Agent:
         self._link.request_heartbeat()
 
     def _on_task_error(self, error: BaseException) -> None:
-        """An exception in a background task terminates the agent."""
+        """Terminates the agent with the exception of a background task."""
         if not self._exit_code.done():
             self._exit_code.set_exception(error)
 
@@ -296,7 +296,10 @@ class Agent:
             await attempt.report_exit(rank_exit)
 
     def _on_packet(self, rank: int, packet: Packet) -> None:
-        """The layout, the keeper and a stop outlast an attempt. All other packets concern only the current one."""
+        """Routes a rank's packet to the part that handles it.
+
+        The layout, the keeper and a stop outlast an attempt. All other packets concern only the current one.
+        """
         if packet.get("type") == "replica_use":
             self._layout.handle_packet(packet)
         elif packet.get("type") == "keeper" and packet.get("handed_over"):
@@ -358,7 +361,10 @@ class Agent:
         self._spawn(self._attachment.run())
 
     async def _check_new_node(self) -> bool:
-        """Like `_check_health`, for a new job step. The previous one may have run on these GPUs a moment ago."""
+        """Waits for the GPUs' memory in a new job step, and returns the result of `_check_health`.
+
+        The previous job step may have run on these GPUs a moment ago.
+        """
         follows_ranks = self._identity["step"] > 1 and self._standby_ranks is None
         if held := await self._gpu_memory.wait(follows_ranks):
             print(f"slurm-ft agent: {held}", file=sys.stderr)
@@ -662,6 +668,9 @@ class Agent:
 
     async def _stop_ranks(self, grace: float) -> None:
         # Without a controller, nobody may have the keepers write what they are given now.
+        is_stop = grace >= self._spec.policy.stop_grace  # a restart or a move has `kill_grace`
+        if is_stop and self._spec.roles:
+            self._socket.broadcast({"type": "stop_actors"})
         has_no_controller = self._sigterm.is_unanswered or self._orphaned
         await self._ranks.clear(grace, partial(self._attempt.jit.write, to_storage=has_no_controller))
 

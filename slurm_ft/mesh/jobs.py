@@ -84,6 +84,10 @@ class RunClient:
     visible_gpus: str | None = None
     is_repeatable: bool = False
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Makes the job import `SlurmFTJob` before it unpickles the program's actors, which import Monarch."""
+        return {"_imported_first": sys.modules.get("slurm_ft.monarch.job"), **vars(self)}
+
     def __call__(self) -> Any:
         _replace_submitits_handlers(raise_stopped)
         try:

@@ -67,6 +67,7 @@ class Checkpoints:
         request = self.request
         checkpoint = Checkpoint(request.id if request else secrets.token_hex(6), step, bool(request))
         reporters = [slot for slot in self._slots.live() if not request or slot.number in request.attempts]
+        reporters.sort(key=lambda slot: not self._moves_after(slot, checkpoint))  # a move counts only its own slot's
         for slot in reporters[:1]:
             slot._send(rank_reports.begin, checkpoint)
         try:
@@ -76,7 +77,13 @@ class Checkpoints:
             raise
         self.newest = LastSave(step, path, time.time())
         self._report(checkpoint, reporters, path, "")
-        self._await_move(checkpoint, reporters)
+        while any(self._moves_after(slot, checkpoint) for slot in reporters):  # another step there would be lost
+            time.sleep(POLL_INTERVAL)
+
+    def _moves_after(self, slot: Slot, checkpoint: Checkpoint) -> bool:
+        """Returns whether this checkpoint is for a planned move of the slot, which has yet to leave its node."""
+        move = self._slots.runtime.run_state.moves.current
+        return move is not None and (move.id, move.replica) == (checkpoint.id, slot.number) and not slot.lost.done()
 
     def _write(self, step: int) -> str:
         if not self._is_finite:  # the program might overwrite its last good checkpoint
@@ -99,11 +106,3 @@ class Checkpoints:
         for slot in reporters:
             if checkpoint.is_requested and slot is not writer:
                 slot._send(rank_reports.leave_to_others, checkpoint)
-
-    def _await_move(self, checkpoint: Checkpoint, moving: list[Slot]) -> None:
-        """Holds the program until a slot that this checkpoint was for has left its node, so that no step is lost."""
-        while not all(slot.lost.done() for slot in moving):
-            move = self._slots.runtime.run_state.moves.current
-            if move is None or move.id != checkpoint.id:
-                return
-            time.sleep(POLL_INTERVAL)

@@ -81,7 +81,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         if allocation is None:
             slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
             allocation = Allocation.here() if slurm else Allocation.local(count + spares)
-        if len(allocation.hosts) < count + spares:
+        if len(allocation.hosts) + allocation._shared_spares(spares) < count + spares:
             raise UsageError(
                 f"the job needs {count} nodes and {spares} spares, but the allocation has {len(allocation.hosts)}",
                 "request more nodes from Slurm, or use smaller meshes",

@@ -25,9 +25,11 @@ from slurm_ft.util.processes import die_with_parent
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import CallError
 
-STOP_GRACE = 10.0
-"""Seconds that the actors have to stop."""
+STOP_GRACE = 20.0
+"""Seconds to import Monarch and stop the actors. It must be less than the default of `Policy.stop_grace`."""
 WATCH_INTERVAL = 0.5
+COMMAND_DELAY = 1.0
+"""Seconds by which the agent's signal may overtake its command."""
 WARNING_DELAY = 2.0
 """Seconds in which the program may restart the slot after an actor's failure, which records it as an incident."""
 
@@ -76,6 +78,7 @@ class _Loop:
 
 
 _loop: _Loop | None = None
+_job_ends = threading.Event()
 
 
 def _node_environment() -> dict[str, str]:
@@ -99,13 +102,23 @@ def _exit_like(code: int) -> NoReturn:
     os._exit(code)
 
 
+def _on_sigterm() -> None:
+    """Lets the actors stop only if the whole job ends. Otherwise they die with this rank.
+
+    A loop that shuts down returns the messages of other nodes as expired, and Monarch then fails their senders.
+    """
+    if _loop is not None and _job_ends.wait(COMMAND_DELAY):
+        _loop.shut_down()
+
+
 def start(keys: str, variables: Mapping[str, str]) -> tuple[str, str, int]:
     """Starts a worker loop, and returns its node, address and process ID."""
     global _loop
     _loop = _Loop(keys, variables)
     if not _loop.address:
         _exit_like(_loop.process.wait())
-    sigterm.delay_for(_loop.shut_down)
+    progress.COMMANDS["stop_actors"] = lambda _: _job_ends.set()
+    sigterm.delay_for(_on_sigterm)
     sigterm.outlive_preemption()
     return context().host, _loop.address, _loop.process.pid
 

@@ -234,7 +234,7 @@ class Slots:
         for slot in self.live():
             with contextlib.suppress(SlurmFTError):
                 calls.append((slot, slot._call(rank.shut_down)))
-        deadline = time.monotonic() + 2 * rank.STOP_GRACE
+        deadline = time.monotonic() + rank.STOP_GRACE + self.runtime.run.spec.policy.kill_grace
         for slot, call in calls:
             with contextlib.suppress(SlurmFTError, TimeoutError):
                 if not call.get(max(0.0, deadline - time.monotonic())):

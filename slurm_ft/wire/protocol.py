@@ -611,6 +611,12 @@ class CheckActivity(TypedDict):
     type: Literal["check_activity"]
 
 
+class StopActors(TypedDict):
+    """Tells the rank of a Monarch job that the SIGTERM which follows ends the whole job."""
+
+    type: Literal["stop_actors"]
+
+
 class WriteJit(_Message):
     """Requests a just-in-time checkpoint. Ranks make no update afterwards."""
 
@@ -822,6 +828,7 @@ RankCommand = (
     | RankFault
     | RankKeeper
     | RankDonor
+    | StopActors
     | WriteJit
     | WriteJitEarly
     | RankPause

@@ -96,9 +96,9 @@ def test_actors_outlast_a_pause_of_the_client_and_finish_their_files(tmp_path: P
 PRELUDE = """
 import json, os, pathlib, signal, subprocess, time
 os.environ["HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"] = "1s"
-from slurm_ft import Budget, Policy
+from slurm_ft import Policy
 from slurm_ft.errors import LaunchError
-from slurm_ft.monarch import JobEnded, SlotLost, SlurmFTJob
+from slurm_ft.monarch import JobEnded, SlurmFTJob
 import monarch.actor
 monarch.actor.unhandled_fault_hook = lambda failure: None
 
@@ -174,7 +174,7 @@ slot = job.slots[0]
 rows = map(json.loads, pathlib.Path("job/events.jsonl").read_text().split("\\n")[:-1])
 os.kill(next(row["pid"] for row in rows if row["event"] == "controller_started"), signal.SIGUSR2)
 start(slot).write.call_one().get()
-subprocess.run([os.sys.executable, "-m", "slurm_ft", "stop", "job"])
+subprocess.run(["slurm-ft", "stop", "job"], check=True)
 try:
     job.replacement(slot)
 except JobEnded as error:

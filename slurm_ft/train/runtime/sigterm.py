@@ -18,12 +18,12 @@ from slurm_ft.train.runtime import progress
 received = False
 """Whether SIGTERM has arrived since `watch`, whoever has handled it."""
 
-_before_death: Callable[[], object] | None = None
+_before_death: Callable[[], None] | None = None
 _asks_agent = False
 _wakeup_fd = -1
 
 
-def delay_for(callback: Callable[[], object]) -> None:
+def delay_for(callback: Callable[[], None]) -> None:
     """Delays death by SIGTERM until `callback` has returned."""
     global _before_death
     _before_death = callback

@@ -13,51 +13,51 @@ from slurm_ft.errors import LaunchError
 
 os.environ["HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"] = "1s"
 
+from slurm_ft.monarch import SlurmFTJob
 
-def define_actor():
-    from monarch.actor import Actor, endpoint
+# isort: split
+import monarch.actor
+from monarch.actor import Actor, endpoint
 
-    class Stepper(Actor):
-        def __init__(self, replica, step):
-            self.replica = replica
-            self.step = step
-            self.is_paused = False
-            self.lock = threading.Lock()
-            threading.Thread(target=self.train, daemon=True).start()
 
-        def train(self):
-            while True:
-                time.sleep(0.1)
-                with self.lock, open(f"steps-{self.replica}", "a") as log:
-                    while Path(f"loop-{os.getpid()}").exists():
-                        time.sleep(0.1)
-                    if not self.is_paused:
-                        self.step += 1
-                        print(os.getpid(), self.step, os.environ["SLURMD_NODENAME"], file=log)
+class Stepper(Actor):
+    def __init__(self, replica, step):
+        self.replica = replica
+        self.step = step
+        self.is_paused = False
+        self.lock = threading.Lock()
+        threading.Thread(target=self.train, daemon=True).start()
 
-        @endpoint
-        def progress(self):
-            with self.lock:
-                return self.step
+    def train(self):
+        while True:
+            time.sleep(0.1)
+            with self.lock, open(f"steps-{self.replica}", "a") as log:
+                while Path(f"loop-{os.getpid()}").exists():
+                    time.sleep(0.1)
+                if not self.is_paused:
+                    self.step += 1
+                    print(os.getpid(), self.step, os.environ["SLURMD_NODENAME"], file=log)
 
-        @endpoint
-        def pause_and_save(self):
-            with self.lock:
-                self.is_paused = True
-                Path(f"saved-{self.replica}-{self.step}").touch()
-                return self.step
+    @endpoint
+    def progress(self):
+        with self.lock:
+            return self.step
 
-        @endpoint
-        def resume(self):
-            self.is_paused = False
+    @endpoint
+    def pause_and_save(self):
+        with self.lock:
+            self.is_paused = True
+            Path(f"saved-{self.replica}-{self.step}").touch()
+            return self.step
 
-    return Stepper
+    @endpoint
+    def resume(self):
+        self.is_paused = False
 
 
 class Program:
     def __init__(self, job):
         self.job = job
-        self.stepper = define_actor()
         self.actors = {}
         self.paused = []
         self.step = 0
@@ -77,7 +77,7 @@ class Program:
 
     def train(self, slot):
         processes = slot.host_mesh.spawn_procs()
-        actor = processes.spawn("stepper", self.stepper, slot.number, self.saved_steps()[slot.number])
+        actor = processes.spawn("stepper", Stepper, slot.number, self.saved_steps()[slot.number])
         slot.race(actor.initialized)
         self.actors[slot.number] = slot, actor
         timeout = float(os.environ.get("CALL_TIMEOUT", "0")) or None
@@ -110,11 +110,6 @@ class Program:
 
 
 def main(allocation, spares):
-    from slurm_ft.monarch import SlurmFTJob
-
-    # isort: split
-    import monarch.actor
-
     monarch.actor.unhandled_fault_hook = lambda failure: None
     Path("client").write_text(str(os.getpid()))
     roles = {"trainers": 1, "generators": 1}

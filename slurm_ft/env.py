@@ -207,8 +207,8 @@ VARIABLES = (
     Variable(
         LOG_LEVEL,
         "user",
-        "log level of the CLI, head, controller and agents: `debug` (logs every Slurm command), `info`, "
-        "`warning` or `error`",
+        "log level of slurm-ft's processes: `debug` (logs every Slurm command, and why a rank chose its state), "
+        "`info`, `warning` or `error`",
     ),
     Variable(ADAPTERS, "user", "0 turns off the adapters for Trainer and Lightning; set by `--no-adapters`"),
     Variable(DEVCLUSTER, "user", "the directory of the devcluster (python -m slurm_ft.testing.devcluster)"),

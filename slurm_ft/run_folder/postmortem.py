@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import debug_log
 from slurm_ft.util.files import read_log
 from slurm_ft.util.truncation import truncate
 
@@ -46,7 +47,9 @@ def valid_unicode(text: str) -> str:
 
 def tail(path: Path) -> str:
     """Returns up to 20 lines from the end of a log, or '' if it is unreadable."""
-    lines = read_log(path, -TAIL_BYTES).rstrip("\r").splitlines(keepends=True)[-20:]
+    lines = read_log(path, -TAIL_BYTES).rstrip("\r").splitlines(keepends=True)
+    # An error that a debug line mentions was handled, and must not pass for the cause of the failure.
+    lines = [line for line in lines if not line.startswith(debug_log.PREFIX)][-20:]
     # A progress bar overwrites what precedes a carriage return.
     return "\n".join(line.rstrip("\r\n") for line in lines if not line.endswith("\r"))
 

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 
 from slurm_ft import env
 
+PREFIX = "slurm-ft: debug: "
+
 
 def debug(text: str) -> None:
     """Writes a line to stderr at debug level. It bypasses `logging`, which in a rank belongs to the user's program."""
     if os.environ.get(env.LOG_LEVEL, "").lower() == "debug":
         with contextlib.suppress(OSError, ValueError):  # the log may be on a full disk, or closed
-            print(f"slurm-ft: debug: {text}\n", end="", file=sys.stderr, flush=True)  # one write, among threads
+            print(f"{PREFIX}{text}\n", end="", file=sys.stderr, flush=True)  # one write, among threads
 
 
 @contextlib.contextmanager

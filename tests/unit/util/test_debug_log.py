@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from slurm_ft import env
+from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.util.debug_log import debug, suppress_logged
 
 
@@ -32,3 +33,10 @@ def test_closed_log_does_not_fail_the_rank(monkeypatch):
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     sys.stderr.close()
     debug("lost")
+
+
+def test_a_debug_line_is_no_evidence_of_a_failure(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv(env.LOG_LEVEL, "debug")
+    debug("skipped a keeper: Connection reset by peer")
+    (tmp_path / "log").write_text("step 1\n" + capsys.readouterr().err)
+    assert tail(tmp_path / "log") == "step 1"

@@ -207,7 +207,10 @@ class Attempt:
         return rank_exit
 
     def report_dying_ranks(self) -> None:
-        """Precedes the end of a failed attempt. A rank that is slow to exit may be the cause of the failure."""
+        """Reports the ranks that have crashed but not exited, before a failed attempt is ended.
+
+        A rank that is slow to exit may be the cause of the failure.
+        """
         ranks = self._ranks()
         for rank in ranks.numbers:
             self._socket.drain(rank)

@@ -45,7 +45,7 @@ REPORT_TYPES = frozenset(get_args(report.__annotations__["type"])[0] for report 
 
 @dataclass
 class Dispatcher:
-    """Runs in the controller's event loop. Arguments named `name` identify an agent's connection."""
+    """Routes messages, in the controller's event loop. Arguments named `name` identify an agent's connection."""
 
     policy: Policy
     supervisor: Supervisor

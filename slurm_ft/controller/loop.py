@@ -133,7 +133,10 @@ class Supervisor:
             self._apply(Kind.COMMITS, None, to_record(groups))
 
     def _apply(self, kind: Kind, replica: int | None, data: Mapping[str, Any]) -> None:
-        """The only place that changes the state of a running controller, so the log always explains it."""
+        """Writes one event and applies it to the state.
+
+        Nothing else changes the state of a running controller, so the log always explains it.
+        """
         event = Event(self._clock(), kind, replica, data)
         self._write(event)
         self.state = observe(self.state, event)

@@ -88,7 +88,9 @@ class SurvivorNotifier:
         self._unreachable = unreachable
 
     def on_quorum(self, replica: int, quorum_id: int | None) -> None:
-        """A request for a quorum outlives its sender, so a replica can become a member after its failure was announced.
+        """Schedules another abort for a replica's new quorum, in case that contains a dead member.
+
+        A request for a quorum outlives its sender, so a replica can become a member after its failure was announced.
 
         The ranks cannot tell it from its next attempt, which has the same ID. Only that one reports the quorum.
         """

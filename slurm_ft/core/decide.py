@@ -293,7 +293,7 @@ def _launching(now: float, replica: Replica, policy: Policy) -> Choice:
 
 
 def _current_attempt_failed(replica: Replica) -> bool:
-    """A failed launch belongs to no attempt, and has the number 0."""
+    """Returns whether the current attempt has failed. A failed launch belongs to none, and has the number 0."""
     return replica.failure is not None and replica.attempt != 0 and replica.failure.attempt == replica.attempt
 
 

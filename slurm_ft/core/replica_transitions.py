@@ -151,7 +151,10 @@ def _rank_done(replica: Replica, event: Event) -> Replica:
 
 
 def stopped_serving(replica: Replica, event: Event) -> Replica:
-    """A finished replica of a mesh is not restarted, because its workers would lack the trained model."""
+    """Records that one rank of a mesh's finished replica, or all of them, no longer serve calls.
+
+    The replica is not restarted, because its workers would lack the trained model.
+    """
     has_one_exited = event.kind is Kind.RANK_DONE
     return _rank_done(replica, event) if has_one_exited else replace(replica, serving_ranks=frozenset())
 

@@ -50,7 +50,10 @@ def decide(now: float, replica: Replica, state: RunState, policy: Policy) -> Cho
 
 
 def give_up_state(now: float, state: RunState, policy: Policy) -> GiveUpState | None:
-    """Must be asked before run_end.py, because it averts the end of the run."""
+    """Returns the action that gives up a resumed state which may cause a replica's failures, or None.
+
+    Call it before run_end.py, because it averts the end of the run.
+    """
     if state.stop or state.training_is_finished:
         return None
     for replica in state.replicas:
@@ -116,7 +119,10 @@ def _await_keepers(replica: Replica, policy: Policy, what: str) -> Choice:
 
 
 def _has_lost_node(replica: Replica, policy: Policy) -> bool:
-    """Missing heartbeats may only mean a hung agent, so one launch is tried on its node before it counts as lost."""
+    """Returns whether one of the replica's nodes counts as lost.
+
+    Missing heartbeats may only mean a hung agent, so one launch is tried on its node before it counts as lost.
+    """
     if not replica.suspects:
         return False
     if replica.failure and replica.failure.link:
@@ -140,7 +146,7 @@ def _restart_by_step(now: float, replica: Replica, policy: Policy, remedy: Remed
 
 
 def _delay(replica: Replica, until: float, why: str) -> Delay | None:
-    """Returns None once the backoff is recorded."""
+    """Returns the action that records a backoff, or None once it is recorded."""
     return Delay(replica.id, until, why) if replica.due != until else None
 
 
@@ -150,7 +156,10 @@ def _give_up(replica: Replica, state: RunState, policy: Policy, why: str) -> Cho
 
 
 def _stay_parked(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
-    """Applies unless `lending.fill_parked` has a node for a replica."""
+    """Keeps a parked replica waiting for a node, or gives it up when it may wait no longer.
+
+    This applies unless `lending.fill_parked` has a node for a replica.
+    """
     if not missing_nodes.may_park(now, replica, state, policy):
         return _give_up(replica, state, policy, f"{replica.why}; the missing node did not return")
 

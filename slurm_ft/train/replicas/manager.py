@@ -246,7 +246,7 @@ class Manager(ManagerBase):
         self.required_members = members
 
     def on_healed(self) -> None:
-        """Runs in the training thread, right after torchft has loaded a peer's state."""
+        """Records and reports a heal. Runs in the training thread, right after torchft has loaded a peer's state."""
         self.heals += 1
         self.catching_up = False
         if self.interval is not None:
@@ -321,7 +321,7 @@ class Manager(ManagerBase):
         return peer.step if peer else None
 
     def before_prefetch(self) -> None:
-        """Called before a transfer outside the quorum may overwrite this rank's state."""
+        """Announces to hooks that a transfer outside the quorum may overwrite this rank's state."""
 
     def transfer_is_moving(self) -> bool:
         """Returns whether the current quorum waits for a state transfer that makes progress."""
@@ -331,7 +331,7 @@ class Manager(ManagerBase):
         return is_healing(quorum) and self._directory.transfer_is_moving(self._view.ranks_per_replica)
 
     def train_in_intervals(self, interval: Interval) -> None:
-        """Called by the DiLoCo or LocalSGD that uses this Manager."""
+        """Sets this Manager up for local steps between sync steps. Its DiLoCo or LocalSGD calls this."""
         view = self._view
         if self.interval is None and view.ranks_per_replica > 1:
             view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
@@ -477,7 +477,10 @@ class Manager(ManagerBase):
             self.report_error(RuntimeError(message))
 
     def _prepare_for_joiners(self) -> float:
-        """Precedes a quorum request. Returns the seconds between two sync steps, or 0 if that is unknown."""
+        """Shows joining peers that this rank trains, and offers them its state if the passes follow the quorum.
+
+        Call it before a quorum request. Returns the seconds between two sync steps, or 0 if that is unknown.
+        """
         if self._provider is None or self._directory is None:
             return 0.0
         self._provider.started = True
@@ -570,7 +573,10 @@ class Manager(ManagerBase):
         return self.committed
 
     def _consult_controller(self) -> bool:
-        """Follows a failed vote, and may wait for tests of the network. Returns whether a link was at fault."""
+        """Asks the controller about a failed vote, and returns whether a link was at fault.
+
+        This may wait for tests of the network.
+        """
         if self._failed_syncs is None or len(self.members) < 2:
             return False
         with self._timer.waiting():
@@ -597,8 +603,11 @@ class Manager(ManagerBase):
 
     @contextlib.contextmanager
     def _committing_for_save(self) -> Iterator[None]:
-        """A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
-        saves only after a commit may commit in it; one with `on_save` first gets the chance to save without."""
+        """Lets the enclosed vote commit with too few replicas, if a requested checkpoint needs that.
+
+        A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
+        saves only after a commit may commit in it; one with `on_save` first gets the chance to save without.
+        """
         minimum = self._view.min_replica_size
         saver = local_saver()
         if saver and saver.waiting and len(self.members) < RankInfo.from_environ().min_replicas:

@@ -55,7 +55,9 @@ class JoiningManager(Protocol):
 
 
 class Joiner:
-    """All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal.
+    """Decides what a joining rank prefetches, and when it requests its first quorum.
+
+    All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal.
 
     The training thread makes them, except `on_quorum`, which runs in torchft's quorum thread.
     """
@@ -93,7 +95,10 @@ class Joiner:
         return bool(peer.step > self._owner.current_step())
 
     def _can_prefetch(self) -> bool:
-        """The ranks of a donor make their offers independently, so reading the state must not be a collective."""
+        """Returns whether this replica can fetch its state outside the quorum.
+
+        The ranks of a donor make their offers independently, so reading the state must not be a collective.
+        """
         if self._view.transport is not self._transport:  # the program has chosen another one
             return False
         if self._view.ranks_per_replica == 1:
@@ -101,7 +106,7 @@ class Joiner:
         return self._ranks.all(not runs_collective(self._view.full_state_dict))
 
     def before_first_quorum(self) -> None:
-        """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""
+        """Starts to fetch the state in per-step training, so that it arrives during the peers' next pass."""
         peer = self.leading_peer()
         if peer is None:
             return
@@ -113,7 +118,7 @@ class Joiner:
             self._wait_until(lambda donor: prefetch.begun == donor.step > peer.step or donor.step > peer.step + 1)
 
     def after_first_step(self, interval: Interval) -> None:
-        """For DiLoCo and LocalSGD: aligns the interval with the peers', and fetches the state between sync steps."""
+        """Aligns the interval of DiLoCo or LocalSGD with the peers', and fetches the state between sync steps."""
         peer = self.leading_peer()
         if peer is None:
             return
@@ -213,7 +218,10 @@ class Joiner:
 
 
 def _all_replicas_required() -> bool:
-    """With --min-replicas equal to --replicas, the user prefers waiting to a result that depends on failures."""
+    """Returns whether --min-replicas equals --replicas.
+
+    The user then prefers waiting to a result that depends on failures.
+    """
     return os.environ.get(env.MIN_REPLICAS, "") == os.environ.get(env.NUM_REPLICA_GROUPS)
 
 

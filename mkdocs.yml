@@ -31,6 +31,7 @@ nav:
       - replicas.md
       - titan.md
       - meshes.md
+      - monarch.md
       - submitting.md
       - checkpoints.md
       - monitoring.md

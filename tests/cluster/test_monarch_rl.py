@@ -150,8 +150,9 @@ def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder,
         # Messages to dead actors must return to their senders while this test still runs.
         shorten = 'monarch.config.configure(message_delivery_timeout="30s")'
         training.edit("team = Team(job)", f"team = Team(job); {shorten}")
+        training.edit("return True", '__import__("rl_probe").note_undeliverable(); return True')
         training.close_gates("Trainer.update.4", "Evaluator.evaluate.8", "Generator.generate.12", "Trainer.update.16")
-        training.close_gates("Trainer.update.20", "Evaluator.evaluate.24", "Buffer.sample.45")
+        training.close_gates("Trainer.update.18", "Trainer.update.20", "Evaluator.evaluate.24", "Buffer.sample.45")
         with training.started("--detach", "--steps=70"):
             updating = training.reach("Trainer.update.4")["pid"]
             (peer,) = {call["pid"] for call in training.calls("gradient")} - {updating}
@@ -162,10 +163,16 @@ def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder,
 
             first = training.reach("Trainer.update.16")["host"]
             (second,) = {call["host"] for call in training.calls("gradient")} - {first}
+            returned = training.folder / f"undeliverable-{updating}"
+            returned.unlink(missing_ok=True)
             cluster.kill_host(second)
             training.release("Trainer.update.16")  # it now calls the dead node
 
-            training.reach("Trainer.update.20")
+            training.reach("Trainer.update.18")
+            wait_until(returned.exists, STARTUP, "a message returns")
+            training.release("Trainer.update.18")
+
+            assert training.reach("Trainer.update.20")["pid"] == updating
             cluster.revive_host(second)
             training.call(SLURM_FT, "inject", "--replica=0", "--kind=kill")
 

@@ -33,3 +33,7 @@ async def enter(actor, method):
     held.write_text(json.dumps(call))
     while held.exists():
         await asyncio.sleep(0.1)
+
+
+def note_undeliverable():
+    (FOLDER / f"undeliverable-{os.getpid()}").touch()

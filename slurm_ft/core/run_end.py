@@ -39,7 +39,8 @@ def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: st
     others = [other for other in state.replicas if other.id != leaving.id and not other.is_given_up]
     left = [other for other in others if other.state is not State.PARKED]
     continues = len(left) >= policy.min_replicas and any(other.state not in FINAL for other in left)
-    if not continues or state.stop or state.training_is_finished:
+    is_up_to_program = bool(state.roles)
+    if not continues or state.stop or state.training_is_finished or is_up_to_program:
         return ""
     folder = shlex.quote(run_dir)
     return (

@@ -284,6 +284,8 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
                 hook(failure)
 
         monarch.actor.unhandled_fault_hook = on_fault
+        if self._checkpoints:
+            slots.send_at_each_start(rank_reports.refuse_requests, slots.runtime.tether.client)
         slots.shut_down()
 
     def __enter__(self) -> SlurmFTJob:

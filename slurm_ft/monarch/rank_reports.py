@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from slurm_ft.mesh import holder
 from slurm_ft.mesh.client_port import Client
-from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
 from slurm_ft.train.runtime import pause, progress
 
@@ -42,22 +41,30 @@ class _Requests:
 
     def _await_loss(self, client: Client) -> None:
         holder.hold(client, os.environ.get("SLURM_JOB_ID", ""))
+        self.refuse()
+
+    def refuse(self) -> None:
         self._has_client = False
         self._refuse_without_client()
 
     def _refuse_without_client(self) -> None:
-        if self._latest and not self._has_client:
+        if self._latest and self._latest not in _answered and not self._has_client:
             checkpoint = Checkpoint(self._latest, progress.latest.get("step", 0), is_requested=True)
-            checkpoint.pending().finish(wrote=False, error=CLIENT_IS_GONE)
+            checkpoint.pending().finish(wrote=False)
 
 
 _requests_of = functools.cache(_Requests)
+_answered: set[str] = set()
 
 
 async def accept_requests(client: Client, every: str, keep: int) -> None:
     progress.COMMANDS["save"] = _requests_of(client).receive
     pause.announce(pause.CHECKPOINT)
     progress.send("can_save", every=every, keep=keep)
+
+
+async def refuse_requests(client: Client) -> None:
+    _requests_of(client).refuse()
 
 
 async def report(step: int, loss: float | None, total_steps: int | None) -> None:
@@ -69,8 +76,10 @@ async def begin(checkpoint: Checkpoint) -> None:
 
 
 async def finish(checkpoint: Checkpoint, path: str, error: str) -> None:
+    _answered.add(checkpoint.id)
     await asyncio.to_thread(checkpoint.pending().finish, path, wrote=not error, error=error)
 
 
 async def leave_to_others(checkpoint: Checkpoint) -> None:
+    _answered.add(checkpoint.id)
     checkpoint.pending().finish(wrote=False)

@@ -668,7 +668,7 @@ class Agent:
 
     async def _stop_ranks(self, grace: float) -> None:
         # Without a controller, nobody may have the keepers write what they are given now.
-        is_stop = grace >= self._spec.policy.stop_grace  # a restart or a move has `kill_grace`
+        is_stop = grace > self._spec.policy.kill_grace  # which is all that a restart or a move gets
         if is_stop and self._spec.roles:
             self._socket.broadcast({"type": "stop_actors"})
         has_no_controller = self._sigterm.is_unanswered or self._orphaned

@@ -29,19 +29,16 @@ def used_policy(own: Policy, complete: Policy) -> Policy:
     return replace(own, **{name: getattr(complete, name) for name in USED_FIELDS})
 
 
-def warn_of_ignored(
-    subject: str, policy: Policy, expects_requeue: bool = False, unused: config.Settings | None = None
-) -> None:
+def warn_of_ignored(subject: str, policy: Policy, expects_requeue: bool, unused: config.Settings) -> None:
     """Logs one warning for all of them. An option that turns a feature off gets what it asks for.
 
-    `unused` are the settings that `subject` has not applied. Default: all.
+    `unused` are the settings that `subject` has not applied.
     """
     ignored = ["requeue=True at the time limit"] if expects_requeue else []
     for field in fields(policy):
         value = getattr(policy, field.name)
         if value and value != field.default and field.name not in USED_FIELDS:
             ignored.append(f"Policy.{field.name}")
-    unused = unused or valid_settings()
     ignored += [f"the setting `{name}`" for name in IGNORED_SETTINGS if unused.defaults().get(name)]
     ignored += [f"the setting `timeouts.{name}`" for name in unused.timeouts]
     if ignored:

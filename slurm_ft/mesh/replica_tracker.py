@@ -130,7 +130,8 @@ class ReplicaTracker:
         if before is None or replica is None or before.state not in HAS_WORKERS or replica.state in HAS_WORKERS:
             return
         self._outdate(replica.id, before.attempt)
-        if self.run.stop or self._mesh.stopping:  # the calls fail when the run has ended
+        awaits_program = bool(self.run.roles and self.run.save)  # a Monarch program must save without this replica
+        if (self.run.stop and not awaits_program) or self._mesh.stopping:  # the calls fail when the run has ended
             return
         has_failed = replica.failures > before.failures
         failure = self._describe(replica, event.data.get("code")) if has_failed else self._describe_end(replica)

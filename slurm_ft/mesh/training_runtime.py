@@ -213,7 +213,7 @@ class TrainingRuntime(Runtime):
     async def _close(self, grace: float, code: int, why: str) -> None:
         mesh = self.mesh_state
         tracker = self._tracker
-        if code == EXIT_DONE:
+        if code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
             await self._until(lambda: not any(process.sent for process in mesh.processes), grace)
             has_work_left = bool(tracker.unfinished) and not tracker.run.training_is_finished
             if has_work_left and mesh.failed:
@@ -229,6 +229,10 @@ class TrainingRuntime(Runtime):
         if code == EXIT_DONE and not mesh.stopping:
             await self._let_workers_exit(max(grace, mesh.policy.stop_grace))
         await self._request_stop(code, why or CLOSED)
+
+    def stop_soon(self, code: int, why: str) -> None:
+        """Asks the run to save and stop, and leaves the mesh open until then."""
+        self.loop.schedule(self._tasks.spawn, self._request_stop(code, why))
 
     async def _request_stop(self, code: int, why: str) -> None:
         """A file needs no running replica, and a message no space in the run folder."""

@@ -14,12 +14,15 @@ from slurm_ft.errors import RunFailed, SlurmFTError
 from slurm_ft.monarch import rank_reports
 from slurm_ft.monarch.rank_reports import Checkpoint
 from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
-from slurm_ft.train.recovery.last_save import LastSave
+from slurm_ft.train.recovery.last_save import LastSave, last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.saver import NOT_FINITE, Callback
 from slurm_ft.util import secrets
+from slurm_ft.util.files import absolute
 
 log = logging.getLogger(__name__)
+
+BEGIN_TIMEOUT = 5.0
 
 
 class Checkpoints:
@@ -31,7 +34,8 @@ class Checkpoints:
         self._callback = callback
         self._interval = parse_interval(slots.runtime.run.spec.policy.save_every or every) or Interval()
         self._tried_at = time.monotonic()
-        self._last_step: int | None = None
+        resumed = last_save(slots.runtime.run.paths.root)
+        self._last_step = resumed.step if resumed else None
         self._is_finite = True
         self._answered = ""  # the ID of a request
         slots.send_at_each_start(rank_reports.accept_requests, slots.runtime.tether.client, every, keep)
@@ -69,7 +73,8 @@ class Checkpoints:
         reporters = [slot for slot in self._slots.live() if not request or slot.number in request.attempts]
         reporters.sort(key=lambda slot: not self._moves_after(slot, checkpoint))  # a move counts only its own slot's
         for slot in reporters[:1]:
-            slot._send(rank_reports.begin, checkpoint)
+            with contextlib.suppress(SlurmFTError, TimeoutError):  # retention spares files older than this report
+                slot._call(rank_reports.begin, checkpoint).get(BEGIN_TIMEOUT)
         try:
             path = self._write(step)
         except Exception as error:
@@ -89,7 +94,7 @@ class Checkpoints:
         if not self._is_finite:  # the program might overwrite its last good checkpoint
             raise RunFailed(NOT_FINITE)
         path = self._callback(step)
-        return os.path.abspath(path) if isinstance(path, str | os.PathLike) and path else ""
+        return absolute(os.fspath(path)) if isinstance(path, str | os.PathLike) else ""
 
     def _report(self, checkpoint: Checkpoint, reporters: list[Slot], path: str, error: str) -> None:
         """The first rank that responds counts as the writer."""

@@ -157,8 +157,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         Raises:
             LaunchError: The controller has given a slot up. It is a `JobEnded` if the run is ending.
         """
-        if self._slots is not None and not self.active:  # after `kill`, Monarch starts a job again
-            self.apply()
+        self.apply()
         return self._started.current()
 
     def replacement(self, slot: Slot) -> Slot:
@@ -201,7 +200,8 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         that signal now stops the run first.
 
         Args:
-            save: Called with the training step. It may return the path that was written.
+            save: Called with the training step. It may return the path that was written. A step can be saved twice, so
+                replace files atomically.
             every: The default for `Policy.save_every`: a number of steps, or a duration such as "30m".
             keep: The default for `Policy.keep_saves`. 0 keeps all checkpoints.
 
@@ -211,8 +211,9 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         check_save_options(every, keep)
         if not callable(save) or inspect.iscoroutinefunction(save):
             raise UsageError("on_save needs a sync function", "in a coroutine, use asyncio.to_thread(job.report, step)")
+        self.apply()  # also after `kill`
         self._checkpoints = Checkpoints(self._started, save, str(every), keep)
-        self._sigterm = self._sigterm or DelayedSigterm(self._started.runtime.run)
+        self._sigterm = self._sigterm or DelayedSigterm(self._started.runtime)
 
     def report(self, step: int, loss: float | None = None, *, total_steps: int | None = None) -> None:
         """Reports a finished training step, and saves if that is due. Call it from one thread.
@@ -228,7 +229,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         slots = self._started
         end = slots.end()  # read first, so that the save request of a stop is never missed
         loss = None if loss is None else float(loss)
-        for slot in slots.live():
+        for slot in slots.advanced_by(int(step)):
             slot._send(rank_reports.report, int(step), loss, total_steps)
         if self._checkpoints and not slots.runtime.stopped:
             self._checkpoints.at_step(int(step), loss)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from slurm_ft.util.processes import die_with_parent
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import CallError
 
+START_TIMEOUT = 600.0
 STOP_GRACE = 20.0
 """Seconds to import Monarch and stop the actors. It must be less than the default of `Policy.stop_grace`."""
 WATCH_INTERVAL = 0.5
@@ -53,6 +55,8 @@ class _Loop:
         )
         os.close(writer)
         with open(reader) as pipe:
+            if not select.select([pipe], [], [], START_TIMEOUT)[0]:
+                sys.exit(f"error: Monarch's worker loop did not start within {START_TIMEOUT:g} s")
             self.address = pipe.read()
 
     @property

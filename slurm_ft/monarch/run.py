@@ -11,11 +11,13 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.core.spec import Policy, ReplicaSpec
+from slurm_ft.head.requeue import is_requeued
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.state import MeshState
+from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
 
@@ -35,6 +37,8 @@ def default_folder(allocation: Allocation) -> Path:
     folders = (Path(runs, stem if number == 1 else f"{stem}-{number}") for number in itertools.count(1))
     folder = next(each for each in folders if each not in _taken and (may_exist or not RunPaths(each).spec.exists()))
     _taken.add(folder)
+    if is_requeued(allocation.environ or {}) and not may_exist:
+        log.warning("SlurmFTJob starts a new run in %s in this requeued job; to continue one, pass folder", folder)
     return folder
 
 

@@ -7,15 +7,14 @@ import signal
 import threading
 
 from slurm_ft.mesh.jobs import raise_stopped
-from slurm_ft.mesh.stop_requests import request_stop
-from slurm_ft.mesh.training_run import TrainingRun
+from slurm_ft.mesh.training_runtime import TrainingRuntime
 
 
 class DelayedSigterm:
     """Turns the signal into a stop of the run, and delivers it afterwards. A program's own handler is left alone."""
 
-    def __init__(self, run: TrainingRun) -> None:
-        self._run = run
+    def __init__(self, runtime: TrainingRuntime) -> None:
+        self._runtime = runtime
         self._previous = signal.getsignal(signal.SIGTERM)
         self._pid = os.getpid()
         if _is_main_thread() and self._previous in (signal.SIG_DFL, raise_stopped):
@@ -23,15 +22,15 @@ class DelayedSigterm:
 
     def _on_signal(self, number: int, frame: object) -> None:
         is_forked_child = os.getpid() != self._pid
-        if is_forked_child or self._run.ended.is_set():
+        if is_forked_child or self._runtime.run.ended.is_set():
             signal.signal(signal.SIGTERM, self._previous)
             signal.raise_signal(signal.SIGTERM)
         else:
             threading.Thread(target=self._stop, name="slurm-ft-sigterm", daemon=True).start()
 
     def _stop(self) -> None:
-        request_stop(self._run.files, 128 + signal.SIGTERM, "the program received SIGTERM")
-        self._run.ended.wait()
+        self._runtime.stop_soon(128 + signal.SIGTERM, "the program received SIGTERM")
+        self._runtime.run.ended.wait()
         os.kill(self._pid, signal.SIGTERM)
 
     def remove(self) -> None:

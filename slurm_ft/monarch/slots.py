@@ -7,6 +7,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import re
 import threading
 import time
@@ -164,6 +165,8 @@ class Slots:
         self._slots: dict[int, Slot] = {}
         self._given_up: dict[int, str] = {}
         self._at_start: Callable[[Slot], None] = lambda slot: None
+        self._step = -math.inf
+        self._lost_at: dict[int, float] = {}
         self._is_closed = False
         self._warn_once = functools.cache(log.warning)
 
@@ -176,6 +179,18 @@ class Slots:
         slots = [slot for slot in list(self._slots.values()) if not slot.lost.done()]
         replicas = self.runtime.run_state.replicas
         return sorted(slots, key=lambda slot: (bool(replicas[slot.number].unreachable), slot.number))
+
+    def advanced_by(self, step: int) -> list[Slot]:
+        """Returns the slots for which this step of the program is progress.
+
+        A restarted slot must first pass the step at which it was lost. Otherwise it could fail there forever, because
+        progress renews its restart budget.
+        """
+        self._step = step
+        slots = [slot for slot in self.live() if step > self._lost_at.get(slot.number, -math.inf)]
+        for slot in slots:
+            self._lost_at.pop(slot.number, None)
+        return slots
 
     def current(self) -> list[Slot]:
         """Waits until all slots are up and returns them. Raises LaunchError."""
@@ -250,6 +265,7 @@ class Slots:
             self._slots[number] = slot
             self._at_start(slot)
             slot.lost.set_result(self._await_loss(slot))
+            self._lost_at[number] = self._step
 
     def _start_loop(self, number: int, incarnation: int) -> Slot | None:
         """Returns None if the job ends first. The call waits while the controller restarts the rank."""

@@ -96,7 +96,7 @@ def test_actors_outlast_a_pause_of_the_client_and_finish_their_files(tmp_path: P
 PRELUDE = """
 import json, os, pathlib, signal, subprocess, time
 os.environ["HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"] = "1s"
-from slurm_ft import Policy
+from slurm_ft import Budget, Policy
 from slurm_ft.errors import LaunchError
 from slurm_ft.monarch import JobEnded, SlurmFTJob
 import monarch.actor
@@ -119,8 +119,8 @@ def save(step):
     pathlib.Path(f"step-{step}").touch()
     return f"step-{step}"
 
-def new_job(**policy):
-    return SlurmFTJob({"writers": 1}, cluster="local", folder="job", policy=Policy(**policy))
+def new_job(size=1, **policy):
+    return SlurmFTJob({"writers": size}, cluster="local", folder="job", policy=Policy(**policy))
 
 def await_event(text):
     while text not in pathlib.Path("job/events.jsonl").read_text():
@@ -229,3 +229,38 @@ os.kill(os.getpid(), signal.SIGKILL)
     run_script(tmp_path, script, -signal.SIGKILL)
     assert wait_until(lambda: events(tmp_path, Kind.RUN_ENDED), 120)[0]["code"] == 75
     assert json.loads((tmp_path / "rows").read_text())
+
+
+@pytest.mark.tier("long")
+def test_a_slot_that_dies_during_a_stop_does_not_cost_the_checkpoint(tmp_path):
+    script = """
+def save_without_first(step):
+    os.kill(first.pid, signal.SIGKILL)
+    first.lost.result(30)
+    return save(step)
+
+with new_job(2) as job:
+    job.on_save(save_without_first)
+    first, second = job.slots
+    subprocess.run(["slurm-ft", "stop", "--no-wait", "job"], check=True)
+    while True:
+        job.report(3)
+        time.sleep(0.1)
+"""
+    assert "JobEnded" in run_script(tmp_path, script, 1).stderr
+    assert [(save["complete"], save["step"]) for save in events(tmp_path, Kind.SAVE_ENDED)] == [(True, 3)]
+
+
+@pytest.mark.tier("long")
+def test_a_slow_crash_loop_exhausts_the_budget(tmp_path):
+    script = """
+with new_job(in_place=Budget(2, 0.1), step=Budget(0, 1)) as job:
+    slot = job.slots[0]
+    for _ in range(6):
+        job.report(7)
+        start(slot).write.call_one().get()
+        await_event("progressed")
+        slot = job.restart(slot, "out of memory")
+"""
+    assert "restart budget exhausted" in run_script(tmp_path, script, 1).stderr
+    assert len(events(tmp_path, Kind.RANK_FAILED)) == 3

@@ -1,5 +1,6 @@
 """When a Monarch program saves, and which rank reports that. Does not need Monarch."""
 
+import json
 import math
 from dataclasses import replace
 from types import SimpleNamespace
@@ -18,14 +19,15 @@ from slurm_ft.monarch.slots import Slot
 class Job:
     """Three slots, which record the calls that reach their ranks."""
 
-    def __init__(self, every="", dead=(), **policy):
+    def __init__(self, every="", dead=(), folder="/nonexistent", **policy):
         self.calls = []
         self.saved = []
         self.error = None
         self.dead = dead
         spec = SimpleNamespace(policy=Policy(**policy))
         tether = SimpleNamespace(client=None)
-        self.runtime = SimpleNamespace(run=SimpleNamespace(spec=spec), tether=tether, run_state=RunState())
+        own_run = SimpleNamespace(spec=spec, paths=SimpleNamespace(root=folder))
+        self.runtime = SimpleNamespace(run=own_run, tether=tether, run_state=RunState())
         self.slots = [self.slot(number) for number in range(3)]
         self.checkpoints = Checkpoints(self, self.save, every, 0)
 
@@ -34,7 +36,7 @@ class Job:
             if number in self.dead:
                 raise MeshError("it is lost")
             self.calls.append((number, function.__name__, *result))
-            return SimpleNamespace(get=lambda: None)
+            return SimpleNamespace(get=lambda timeout=None: None)
 
         slot = Slot(number, 0, "node")
         slot._call = call
@@ -65,6 +67,13 @@ def test_the_interval_allows_for_repeated_and_skipped_steps(option, saved):
     job = Job("5", save_every=option)
     job.train(0, 4, 4, 6, 6, 12)
     assert job.saved == saved
+
+
+def test_the_checkpoint_that_was_resumed_is_not_written_again(tmp_path):
+    (tmp_path / "saved.json").write_text(json.dumps({"saves": [{"step": 5, "path": "s3://bucket/5", "t": 0}]}))
+    job = Job("5", folder=tmp_path)
+    job.train(5, 6, 10)
+    assert job.saved == [10]
 
 
 def test_a_request_is_answered_once_through_a_rank_that_lives():

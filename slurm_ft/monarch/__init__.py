@@ -25,10 +25,19 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from slurm_ft.monarch.job import SlurmFTJob
     from slurm_ft.monarch.slots import JobEnded, Slot, SlotLost
+    from slurm_ft.monarch.team import Role, SyncedRole, Team
 
-_NAMES = {"JobEnded": "slots", "Slot": "slots", "SlotLost": "slots", "SlurmFTJob": "job"}
+_NAMES = {
+    "JobEnded": "slots",
+    "Slot": "slots",
+    "SlotLost": "slots",
+    "SlurmFTJob": "job",
+    "Role": "team",
+    "SyncedRole": "team",
+    "Team": "team",
+}
 
-__all__ = ["JobEnded", "Slot", "SlotLost", "SlurmFTJob"]
+__all__ = ["JobEnded", "Role", "Slot", "SlotLost", "SlurmFTJob", "SyncedRole", "Team"]
 
 
 if not TYPE_CHECKING:  # type checkers would accept any misspelled name

@@ -18,7 +18,7 @@ from slurm_ft.train.recovery.last_save import last_save
 from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
-PROBED = r"async def (generate|gradient|update|evaluate|sample|pull|save|state)\(.*\n"
+PROBED = r"async def (generate|gradient|update|evaluate|sample|save)\(.*\n"
 USE_WEIGHTS = ("generate", "gradient", "update", "evaluate")
 SMALLEST = ("--trainers=1", "--generators=1", "--spares=0")
 
@@ -38,6 +38,7 @@ class Training:
         }
         probe = r'\g<0>        await __import__("rl_probe").enter(self, "\1")\n'
         self.source = re.sub(PROBED, probe, text("monarch_rl.py"))
+        self.edit("class Model(SyncedRole)", 'class Model(__import__("rl_probe").Probed)')
         if cluster is None:
             self.edit("= Cluster(", '= Cluster("local", ')
 
@@ -131,12 +132,12 @@ class Training:
 def test_restarted_actors_serve_the_current_weights(tmp_path):
     training = Training(tmp_path)
     training.close_gates("Trainer.state.5", "Generator.generate.10")
-    with training.started("--generators=1", "--spares=0", "--steps=20"):
+    with training.started("--steps=20", *SMALLEST):
         training.kill_at("Trainer.state.5")  # its peers are waiting for its weights
         training.kill_at("Generator.generate.10")
         assert training.client.wait(STARTUP) == 0
     assert len(training.weights()) == 21
-    assert training.processes() == [3, 2, 1, 1]
+    assert training.processes() == [2, 2, 1, 1]
     assert training.rewards[0] < 0.1 and training.rewards[20] > 0.3
     training.check_final_checkpoint(20)
     training.check_failed_roles("trainers", "generators")
@@ -149,8 +150,7 @@ def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder,
         training = Training(tmp_path / "disturbed", cluster)
         # Messages to dead actors must return to their senders while this test still runs.
         shorten = 'monarch.config.configure(message_delivery_timeout="30s")'
-        training.edit("team = Team(job)", f"team = Team(job); {shorten}")
-        training.edit("return True", '__import__("rl_probe").note_undeliverable(); return True')
+        training.edit("team.run(", f"import monarch.config; {shorten}; team.run(")
         training.close_gates("Trainer.update.4", "Evaluator.evaluate.8", "Generator.generate.12", "Trainer.update.16")
         training.close_gates("Trainer.update.18", "Trainer.update.20", "Evaluator.evaluate.24", "Buffer.sample.45")
         with training.started("--detach", "--steps=70"):
@@ -205,10 +205,12 @@ def test_survives_kills_in_a_save_and_a_restore_and_a_lost_node_without_a_spare(
     with DevCluster(folder=short_folder, hosts=5, node_timeout=15, die_with=os.getpid()) as cluster:
         training = Training(tmp_path, cluster)
         training.edit("every=50", "every=5")
-        training.close_gates("Trainer.save.5", "Trainer.pull.-1", "Generator.generate.8")
+        training.close_gates("Trainer.save.5", "Generator.generate.8")
         with training.started("--detach", "--steps=12", *SMALLEST):
+            training.reach("Trainer.save.5")
+            training.close_gates("Trainer.ask.-1")  # its replacement asks for the weights
             training.kill_at("Trainer.save.5")
-            training.kill_at("Trainer.pull.-1")
+            training.kill_at("Trainer.ask.-1")
             host = training.reach("Generator.generate.8")["host"]
             assert last_save(training.run_folder).step == 5
             cluster.kill_host(host)

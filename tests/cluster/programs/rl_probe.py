@@ -6,6 +6,11 @@ import json
 import os
 from pathlib import Path
 
+from slurm_ft.monarch import SyncedRole
+
+# isort: split
+from monarch.actor import endpoint
+
 FOLDER = Path(os.environ["GATE_FOLDER"])
 
 
@@ -35,5 +40,18 @@ async def enter(actor, method):
         await asyncio.sleep(0.1)
 
 
-def note_undeliverable():
-    (FOLDER / f"undeliverable-{os.getpid()}").touch()
+class Probed(SyncedRole):
+    """Adds the probe to both ends of a transfer of weights."""
+
+    @endpoint
+    async def _team_state(self):
+        await enter(self, "state")
+        return await SyncedRole._team_state._method(self)
+
+    async def ask(self, *call):
+        await enter(self, "ask")
+        return await super().ask(*call)
+
+    def _handle_undeliverable_message(self, message):
+        (FOLDER / f"undeliverable-{os.getpid()}").touch()
+        return super()._handle_undeliverable_message(message)

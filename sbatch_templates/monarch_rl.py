@@ -1,9 +1,9 @@
 # Reinforcement learning on Monarch, with trainers, generators, a replay buffer and an evaluator. A tiny model learns to
 # add digits. If an actor fails, only its node restarts, and it copies the current weights from a peer before it serves.
 #
-#     python monarch_rl.py                      # needs the extra `monarch`; without Slurm, it runs on this machine
-#     python monarch_rl.py --detach             # in a job that is requeued until the training ends
-#     slurm-ft inject --replica 2 --kind kill   # from another shell; then: slurm-ft report
+#     python monarch_rl.py                          # needs the extra `monarch`; without Slurm, it runs on this machine
+#     python monarch_rl.py --detach                 # in a job that is requeued until the training ends
+#     slurm-ft inject --role buffer --kind kill     # from another shell; then: slurm-ft report
 
 import argparse
 import os

@@ -119,7 +119,7 @@ def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
 def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
     for save in reversed(_listed_saves(folder)):
         is_file = save.path and "://" not in save.path
-        problem = is_file and retry(_problem_of, Path(save.path))
+        problem = retry(_problem_of, Path(save.path)) if is_file else ""
         if not problem:
             return save
         print(f"slurm-ft: the checkpoint of step {save.step} {problem}: {save.path}", file=sys.stderr)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -106,7 +107,7 @@ class Writer(monarch.actor.Actor):
     @monarch.actor.endpoint
     def write(self):
         self.file = open("rows", "w")
-        self.file.write(json.dumps(dict(os.environ)))
+        self.file.write(json.dumps({name: value[:10] for name, value in os.environ.items()}))
 
     @monarch.actor.endpoint
     def die(self):
@@ -264,3 +265,13 @@ with new_job(in_place=Budget(2, 0.1), step=Budget(0, 1)) as job:
 """
     assert "restart budget exhausted" in run_script(tmp_path, script, 1).stderr
     assert len(events(tmp_path, Kind.RANK_FAILED)) == 3
+    assert (tmp_path / "rows").read_text() == "", "an orderly stop of one slot would fail the actors of others"
+
+
+@pytest.mark.tier("long")
+def test_the_example_of_the_guide(tmp_path):
+    page = Path(__file__).parents[2] / "docs" / "monarch.md"
+    (example,) = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
+    example = example.replace('{"counters": 1}', '{"counters": 1}, cluster="local", folder="job"')
+    assert subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, text=True, timeout=240) == "100\n"
+    assert sorted(file.name for file in tmp_path.glob("job/step-*")) == ["step-100", "step-90"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import math
 import os
@@ -10,7 +11,7 @@ import time
 
 from slurm_ft.core.interval import Interval, parse_interval
 from slurm_ft.core.saves import Save
-from slurm_ft.errors import RunFailed, SlurmFTError
+from slurm_ft.errors import RunFailed, SlurmFTError, UsageError
 from slurm_ft.monarch import rank_reports
 from slurm_ft.monarch.rank_reports import Checkpoint
 from slurm_ft.monarch.slots import POLL_INTERVAL, Slot, Slots
@@ -94,6 +95,8 @@ class Checkpoints:
         if not self._is_finite:  # the program might overwrite its last good checkpoint
             raise RunFailed(NOT_FINITE)
         path = self._callback(step)
+        if inspect.isawaitable(path):
+            raise UsageError("the function of on_save has returned a future; it must wait for it, as with slot.race")
         return absolute(os.fspath(path)) if isinstance(path, str | os.PathLike) else ""
 
     def _report(self, checkpoint: Checkpoint, reporters: list[Slot], path: str, error: str) -> None:

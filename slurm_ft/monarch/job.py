@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import inspect
 import logging
 import os
@@ -118,6 +119,8 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
         self._slots.runtime.before_stop = self._stop_actors
         copy_authority(CLIENT_FOLDER, self._slots.runtime.run.files.secret)
         self._slots.start()
+        monarch.actor.context()  # registers Monarch's own exit handler, which must run after ours
+        atexit.register(self._stop_actors)
 
     def _state(self) -> JobState:
         """Attaches new meshes to the current worker loops. Raises LaunchError if a loop does not start."""
@@ -273,7 +276,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
     def _stop_actors(self) -> None:
         slots = self._started
-        if slots.runtime.stopped:
+        if slots.runtime.stopped or slots.runtime.loop.pid != os.getpid():
             return
         hook = monarch.actor.unhandled_fault_hook
 

@@ -8,6 +8,13 @@ import threading
 
 from slurm_ft.mesh.jobs import raise_stopped
 from slurm_ft.mesh.training_runtime import TrainingRuntime
+from slurm_ft.mesh.values import log
+from slurm_ft.submit.time_limit import warning_would_kill
+
+SCRIPT_DIES_FIRST = (
+    "a preemption without a grace time would end the batch script before this program has saved; "
+    "start the program with `exec`"
+)
 
 
 class DelayedSigterm:
@@ -19,6 +26,8 @@ class DelayedSigterm:
         self._pid = os.getpid()
         if _is_main_thread() and self._previous in (signal.SIG_DFL, raise_stopped):
             signal.signal(signal.SIGTERM, self._on_signal)
+        if warning_would_kill(os.environ, parent=self._pid, number=signal.SIGTERM):
+            log.warning("%s", SCRIPT_DIES_FIRST)
 
     def _on_signal(self, number: int, frame: object) -> None:
         is_forked_child = os.getpid() != self._pid

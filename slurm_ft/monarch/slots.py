@@ -26,6 +26,7 @@ from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER
 log = logging.getLogger(__name__)
 
 ATTACH_TIMEOUT = 60.0
+LAST_ATTACH_TIMEOUT = 5.0
 POLL_INTERVAL = 0.02
 RETRY_INTERVAL = 1.0
 MAX_CAUSE_LENGTH = 300
@@ -156,6 +157,18 @@ def cause_of(error: BaseException | str) -> str:
     return re.sub(r"\s+", " ", lines[-1].strip())[-MAX_CAUSE_LENGTH:]
 
 
+def _shut_down_together(slots: list[Slot]) -> None:
+    """Sends one request to all loops. One that got it later would kill the processes that their owner is stopping."""
+    from monarch.actor import attach_to_workers
+
+    try:
+        hosts = attach_to_workers(ca=ANY_CERTIFIED_PEER, workers=[slot.address for slot in slots])
+        hosts.initialized.get(LAST_ATTACH_TIMEOUT)
+        hosts.shutdown().get(rank.STOP_GRACE)
+    except Exception as error:  # Monarch's errors have no common base class
+        log.debug("cannot shut the worker loops down together: %r", error)
+
+
 class Slots:
     """Keeps a worker loop in each rank of `mesh`, with one thread for each. Any thread may call the methods."""
 
@@ -245,8 +258,11 @@ class Slots:
     def shut_down(self) -> None:
         """Ends the worker loops, after their actors have finished their files."""
         self._is_closed = True
+        replicas = self.runtime.run_state.replicas
+        if reachable := [slot for slot in self.live() if not replicas[slot.number].unreachable]:
+            _shut_down_together(reachable)
         calls = []
-        for slot in self.live():
+        for slot in self.live():  # one lost node fails that request for all
             with contextlib.suppress(SlurmFTError):
                 calls.append((slot, slot._call(rank.shut_down)))
         deadline = time.monotonic() + rank.STOP_GRACE + self.runtime.run.spec.policy.kill_grace

@@ -275,3 +275,28 @@ def test_the_example_of_the_guide(tmp_path):
     example = example.replace('{"counters": 1}', '{"counters": 1}, cluster="local", folder="job"')
     assert subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, text=True, timeout=240) == "100\n"
     assert sorted(file.name for file in tmp_path.glob("job/step-*")) == ["step-100", "step-90"]
+
+
+@pytest.mark.tier("long")
+def test_actors_that_an_actor_has_spawned_finish_their_files_at_the_exit(tmp_path):
+    script = """
+class Child(monarch.actor.Actor):
+    def __init__(self):
+        self.file = open(f"child-{os.getpid()}", "w")
+
+    def __cleanup__(self, error):
+        time.sleep(2)
+        self.file.write("a row")
+
+class Owner(monarch.actor.Actor):
+    @monarch.actor.endpoint
+    def spawn(self, hosts):
+        self.children = hosts.spawn_procs().spawn("child", Child)
+        self.children.initialized.get()
+
+state = SlurmFTJob({"owner": 1, "children": 3}, cluster="local", folder="job").state()
+state.owner.spawn_procs().spawn("owner", Owner).spawn.call_one(state.children).get()
+"""
+    run_script(tmp_path, script)
+    assert [file.read_text() for file in tmp_path.glob("child-*")] == ["a row"] * 3
+    assert events(tmp_path, Kind.RUN_ENDED)[0]["code"] == 0

@@ -11,6 +11,7 @@ from slurm_ft import Allocation, Policy
 from slurm_ft.core.saves import Save
 from slurm_ft.core.state import RunState
 from slurm_ft.mesh.errors import MeshError
+from slurm_ft.mesh.future import Future
 from slurm_ft.monarch import run
 from slurm_ft.monarch.checkpoints import Checkpoints
 from slurm_ft.monarch.slots import Slot
@@ -99,6 +100,14 @@ def test_a_failed_checkpoint_is_reported_and_raises_only_in_save():
     with pytest.raises(OSError, match="full"):
         job.checkpoints.save(1)
     assert job.checkpoints.newest is None
+
+
+def test_a_future_is_no_checkpoint():
+    job = Job()
+    checkpoints = Checkpoints(job, lambda step: Future(None, None), "1", 0)
+    checkpoints.at_step(1, None)
+    assert "has returned a future" in job.calls[-1][-1]
+    assert checkpoints.newest is None
 
 
 def test_a_diverged_training_is_not_saved():

@@ -17,7 +17,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
-from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.errors import EXIT_DONE, EXIT_TRY_AGAIN
 from slurm_ft.slurm.views import Preemption
 
 TIME_LIMIT_WINDOW = (-2.0, 90.0)
@@ -69,7 +69,8 @@ class Stopper:
             return
         self._last_request = why
         timeout = self.policy.save_within
-        if not self.supervisor.state.stop:
+        has_finished = code == EXIT_DONE and not self.supervisor.state.running  # a mesh that was closed
+        if not self.supervisor.state.stop and not has_finished:
             self.save(why, timeout)
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
 

@@ -36,6 +36,7 @@ nav:
       - checkpoints.md
       - monitoring.md
       - troubleshooting.md
+      - changelog.md
   - Administrators:
       - administration.md
       - slurm-settings.md

@@ -232,6 +232,12 @@ def test_all_tables_of_contents_have_every_page_in_one_order() -> None:
     assert re.findall(r"- ([\w-]+)\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8")) == listed
 
 
+def test_the_manual_has_the_changes_of_this_version_with_their_date() -> None:
+    changelog = CliRunner().invoke(cli, ["docs", "changelog"]).stdout
+    releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", changelog, re.MULTILINE)
+    assert releases[0] == slurm_ft.__version__
+
+
 def test_every_kind_of_event_is_explained() -> None:
     _, code = prose_and_code(ROOT / "docs" / "run-folder.md")
     assert set(Kind) <= set(code)

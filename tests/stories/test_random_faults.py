@@ -1,5 +1,6 @@
 """Random schedules of faults on the virtual cluster. The invariants are in tests/virtual/invariants.py."""
 
+import os
 import signal
 from functools import partial
 
@@ -56,3 +57,17 @@ def test_seed_determines_the_whole_story():
     first = story(1)
     assert story(1) == first
     assert story(2) != first
+
+
+def test_story_closes_its_own_descriptors_and_no_others():
+    """A thread that an earlier test has left behind can open a pipe during a story."""
+    with training(1, 1) as cluster:
+        own = int(cluster.kernel.living("controller")[0].option("last-word"))
+        os.fstat(own)
+        reader, writer = os.pipe()
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(own)
+    os.write(writer, b"open")
+    assert os.read(reader, 4) == b"open"
+    os.close(reader)
+    os.close(writer)

@@ -21,7 +21,7 @@ from slurm_ft.run_folder.event_log import log_size, read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.own_python import own_python
 from tests.virtual import invariants, programs
-from tests.virtual.edges import virtual_edges
+from tests.virtual.edges import replacing, virtual_edges
 from tests.virtual.kernel import UNIX_TIME, Kernel, Process, this_process
 from tests.virtual.network import Network
 from tests.virtual.slurm import Slurm
@@ -223,14 +223,25 @@ class Cluster:
 
 @contextlib.contextmanager
 def _closing_descriptors(folder: str) -> Iterator[None]:
-    """Closes the files and pipes that virtual processes leave open."""
-    before = {name for name in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{name}")}
+    """Closes the files and pipes that virtual processes leave open.
+
+    Other pipes must stay open. Their owners would close the same numbers again, when a later story has reused them.
+    """
+    owned = [folder]
+    real_pipe = os.pipe
+
+    def pipe() -> tuple[int, int]:
+        ends = real_pipe()
+        owned.append(os.readlink(f"/proc/self/fd/{ends[0]}"))  # the name of both ends, and of their duplicates
+        return ends
+
     try:
-        yield
+        with replacing([(os, "pipe", pipe)], []):
+            yield
     finally:
-        for name in set(os.listdir("/proc/self/fd")) - before:
+        for name in os.listdir("/proc/self/fd"):
             with contextlib.suppress(FileNotFoundError):  # the descriptor of the listing
-                if os.readlink(f"/proc/self/fd/{name}").startswith((folder, "pipe:")):
+                if os.readlink(f"/proc/self/fd/{name}").startswith(tuple(owned)):
                     os.close(int(name))
 
 

@@ -10,8 +10,11 @@ TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
 TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
 REFUSED = re.compile(r"non-finite|has a newer state")
 CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route|[nr]ccl", re.IGNORECASE)
+FILE_ERRNO = r"\[Errno (5|28|30|116|122)\]"
+"""EIO, ENOSPC, EROFS, ESTALE and EDQUOT. The other errors of a file system may also come from a socket."""
 COMMUNICATION = re.compile(
-    r"^(Dist\w*|Transport|OS)Error|PeerGone|[nr]ccl|gloo|ibv_|NET/|connect|socket|network|unreachable|no route"
+    rf"^OSError(?!: {FILE_ERRNO})"
+    r"|^(Dist\w*|Transport)Error|PeerGone|[nr]ccl|gloo|ibv_|NET/|connect|socket|network|unreachable|no route"
     r"|broken pipe|abort|timeout|timed out|lost a peer|process group",
     re.IGNORECASE,
 )

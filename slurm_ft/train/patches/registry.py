@@ -295,6 +295,11 @@ PATCHES = {
         reason="Logs only the first traceback of a sync step.",
         without="a dead peer causes one traceback per parameter",
     ),
+    "dump_path": _torchft(
+        target="Manager._update_fr_path",
+        reason="Puts the quorum into the name of a flight recorder dump, and creates no directory for it.",
+        without="no new quorum commits while the file system is full or stalled",
+    ),
     "http_address": _torchft(
         target="HTTPTransport.address",
         reason="Advertises an address that peers can reach instead of the hostname.",

@@ -1,6 +1,8 @@
 """Subclasses that override private methods of torchft."""
 
 # No postponed annotations: DistributedDataParallel checks those of its communication hook.
+import contextlib
+import os
 from typing import Any
 
 import torch
@@ -12,7 +14,7 @@ from slurm_ft.train.patches.wrapping import require
 
 
 class ManagerBase(torchft.Manager):  # type: ignore[misc]
-    """Adds the `on_healed` hook to torchft's Manager."""
+    """Adds the `on_healed` hook to torchft's Manager, and keeps the file system out of its quorums."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -28,6 +30,20 @@ class ManagerBase(torchft.Manager):  # type: ignore[misc]
         super()._apply_pending_state_dict()
         if received:
             self.on_healed()
+
+    def _update_fr_path(self) -> None:
+        """torchft creates a directory for each quorum's flight recorder dumps, and fails the vote if it cannot."""
+        with applying("dump_path"):
+            prefix = self._original_fr_dump_temp_file
+            if prefix is None:
+                return
+            torch_appends_rank = os.environ.get("TORCH_FR_DUMP_DYNAMIC_FILE_NAME", "0") == "0"
+            rank = "" if torch_appends_rank else self._group_rank
+            os.environ["TORCH_FR_DUMP_TEMP_FILE"] = f"{prefix}_quorum_{self._quorum_id}_{self._replica_id}_{rank}"
+            is_starting = self._quorum_id < 0
+            if is_starting:
+                with contextlib.suppress(OSError):
+                    os.makedirs(os.path.dirname(prefix), exist_ok=True)
 
 
 class DistributedDataParallelBase(torchft.DistributedDataParallel):  # type: ignore[misc]

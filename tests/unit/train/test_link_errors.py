@@ -1,5 +1,8 @@
 """How a rank notices and describes a failed link."""
 
+import errno
+import os
+
 import pytest
 
 from slurm_ft.core import vote_errors
@@ -19,6 +22,14 @@ def test_the_cause_of_an_nccl_error_is_kept(kind, cause, is_local):
     text = describe_error(RuntimeError(f"NCCL error in: NCCLUtils.cpp:94\n{kind}: A hint.\nLast error:\n{cause}"))
     assert text == f"RuntimeError: NCCL error in: NCCLUtils.cpp:94 {kind}: {cause}"
     assert vote_errors.is_local(text) is is_local
+
+
+@pytest.mark.parametrize(
+    ("number", "is_communication"), [(errno.EDQUOT, False), (errno.EIO, False), (errno.EHOSTDOWN, True)]
+)
+def test_a_file_system_error_is_no_failed_link(number, is_communication):
+    text = describe_error(OSError(number, os.strerror(number)))
+    assert bool(vote_errors.COMMUNICATION.search(text)) is is_communication
 
 
 @pytest.mark.parametrize(("configured", "limits"), [("300", [300, 80, 160, 80]), ("900", [900] * 4)])

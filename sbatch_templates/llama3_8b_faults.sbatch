@@ -26,4 +26,6 @@ export SLURM_FT_SITE=${SLURM_FT_SITE:-mi300x-infiniband}
 # FAULT_EVERY=30d gives the baseline without faults.
 slurm-ft inject "$SLURM_JOB_ID" --wait 1800 --kind "${FAULT:-replica-abort}" --every "${FAULT_EVERY:-180s}" --for 24h --seed 1 &
 
-exec slurm-ft run -- titan --config llama3_8b --seq-len 8192 --mode diloco --sync-steps 20 --steps 1000 --seed 1 "$@"
+# The config would profile all ranks every 100 steps. A restarted replica does so at other steps, and its peers would wait.
+exec slurm-ft run -- titan --config llama3_8b --seq-len 8192 --mode diloco --sync-steps 20 --steps 1000 --seed 1 \
+    --profiler.no-enable-profiling "$@"

@@ -107,6 +107,7 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
     assert {event.data["kind"] for event in experiment.events(Kind.INJECTED)} == {"replica-abort"}
     assert len(experiment.events(Kind.RANKS_STARTED)) <= 2 + len(experiment.events(Kind.INJECTED))
     experiment.assert_equal_weights()
+    assert "Profiling active" not in experiment.output(0)
     report = experiment.report()
     assert "training replicas over time" in report and "loss over training steps" in report
 

@@ -85,6 +85,7 @@ class RunPaths:
         self.previous_spec = self.secret / "previous_run.json"
         self.save_seconds = self.secret / "save_seconds"
         self.state_bytes = self.secret / "state_bytes"
+        self.sharded_save_bytes = self.secret / "sharded_save_bytes"
         self.save_deadline = self.secret / "save_deadline"
         self.networks = self.secret / "networks"
         self.compile_caches = self.secret / "compile_caches"

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import slow_storage_workers
 import train_workers as workers
 
 from slurm_ft.errors import UsageError
@@ -66,6 +67,26 @@ def test_late_replica_checks_for_a_checkpoint_at_its_first_commit(in_fork):
 
 def test_repeated_steps_replace_earlier_ones_in_tensorboard(in_fork, tmp_path):
     in_fork(workers.curves, tmp_path)
+
+
+def test_tensorboard_outlasts_a_stall_and_a_full_disk(in_fork, tmp_path):
+    in_fork(slow_storage_workers.tensorboard, tmp_path)
+
+
+def test_unwritable_profile_only_warns(in_fork):
+    in_fork(slow_storage_workers.profile)
+
+
+def test_new_quorum_creates_no_directory_for_the_flight_recorder(in_fork, tmp_path):
+    in_fork(slow_storage_workers.flight_recorder, tmp_path)
+
+
+def test_ranks_wait_for_their_data_outside_of_collectives(in_fork):
+    in_fork(slow_storage_workers.reads)
+
+
+def test_first_commit_publishes_the_size_of_a_checkpoint(in_fork, tmp_path):
+    in_fork(slow_storage_workers.save_size, tmp_path)
 
 
 def test_completion_marker(in_fork, tmp_path):

@@ -895,6 +895,7 @@ def curves(folder: Path) -> None:
     killed = TensorBoard(folder, None)
     again = TensorBoard(folder, None)
     log(killed, range(1, 11), 1.0)
+    assert killed._thread.drain(60)
     killed._writer.flush()
     log(again, range(6, 13), 2.0)
     log(again, range(12, 14), 3.0)

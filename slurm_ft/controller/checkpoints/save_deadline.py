@@ -5,7 +5,8 @@ by which the head advances its time limit warning. `save_deadline` is the Unix t
 order to requeue itself. After a preemption, the end of the grace time takes its place.
 
 The keepers need time as well, to store a state whose size rank 0 has written to `state_bytes`. If the ranks have not
-saved by then, they begin with the last snapshot.
+saved by then, they begin with the last snapshot. `titan` writes `sharded_save_bytes` instead, which reserves no time
+for the keepers.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ class SaveDeadline:
     """Called repeatedly once the keepers have to begin."""
     limit: float | None = None
     state_bytes: float = 0.0
+    sharded_save_bytes: float = 0.0
+    """The size of a checkpoint of which each node of one replica writes its share."""
     _urgent_since: float | None = None
 
     def store_seconds(self) -> float:
@@ -69,12 +72,16 @@ class SaveDeadline:
         """Returns how long before the time limit the run must begin to stop."""
         return self.estimate.seconds + self._first_write_seconds() + self.store_seconds()
 
+    def _guessed_write_seconds(self) -> float:
+        """Unless a checkpoint is known to be sharded, assumes the slowest kind: one that rank 0 writes alone."""
+        return max(self.state_bytes, self.sharded_save_bytes / self.spec.replica.hosts) / WRITE_RATE
+
     def _first_write_seconds(self) -> float:
-        """Until a checkpoint has been timed, assumes the slowest kind: one that rank 0 writes alone.
+        """Until a checkpoint has been timed, guesses its duration.
 
         That can be an hour, so it applies only if the newest steps depend on that checkpoint.
         """
-        seconds = self.state_bytes / WRITE_RATE
+        seconds = self._guessed_write_seconds()
         is_untimed = self.takes_requests() and not self.estimate.write_seconds
         remaining = self.estimate.remaining_seconds
         phases = {phase for replica in self.stopper.supervisor.state.replicas for phase in replica.phases.values()}
@@ -159,11 +166,13 @@ class SaveDeadline:
             with contextlib.suppress(OSError):
                 state_bytes = await files.do(partial(read_number, paths.state_bytes))
                 self.state_bytes = state_bytes or self.state_bytes
+                save_bytes = await files.do(partial(read_number, paths.sharded_save_bytes))
+                self.sharded_save_bytes = save_bytes or self.sharded_save_bytes
                 seconds = self.needed_seconds() if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):
                     await files.do(partial(linked_files.write, paths.save_seconds, str(seconds)))
                     published = seconds
-            is_large = self.state_bytes / WRITE_RATE > MIN_STORE_SECONDS
+            is_large = self._guessed_write_seconds() > MIN_STORE_SECONDS
             if is_large or self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:
                 self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit
             await asyncio.sleep(EXCHANGE_INTERVAL)

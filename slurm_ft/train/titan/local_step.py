@@ -89,11 +89,22 @@ class LocalStep:
             report_nonfinite(step)
         self.streak.extend(step)
 
+    def _read_together(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Waits on the host until all ranks have the step's batches, which torchtitan reads before its first pass.
+
+        A read may stall or seek for minutes. The other ranks would meanwhile wait in a collective, whose timeout ends
+        the replica. That timeout stays short, because it finds a hung GPU soonest and dumps the flight recorder.
+        """
+        for count, batch in enumerate(batches, 1):
+            if count == self._trainer.batches_per_step:
+                self._trainer.group.barrier()
+            yield batch
+
     def train(self, batches: Iterator[Any]) -> None:
         """Runs an inner step of DiLoCo or LocalSGD. A non-finite gradient costs its batch, and not the interval."""
         trainer = self._trainer
         self.begin()
-        self.compute(batches, trainer.gradient_accumulation_steps)
+        self.compute(self._read_together(batches), trainer.gradient_accumulation_steps)
         if self.is_finite():
             self.streak.reset()
             self.apply()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +17,13 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import State
+from slurm_ft.util.io_thread import IOThread
 
 logger = logging.getLogger(__name__)
+
+RETRY_DELAY = 60.0
+"""Seconds without TensorBoard after an error. Each try creates a file, which counts against a quota too."""
+CLOSE_TIMEOUT = 60.0
 
 
 class Metrics(MetricsProcessorBase):
@@ -58,7 +65,10 @@ class Metrics(MetricsProcessorBase):
 
 class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
     """A TensorBoard logger in which a repeated training step replaces the values logged before, even by an earlier
-    attempt."""
+    attempt.
+
+    It writes in a thread. All replicas log at the same step, so a file system error or stall would stop them all.
+    """
 
     def __init__(self, folder: Path, tag: str | None) -> None:
         self._folder = folder
@@ -66,11 +76,27 @@ class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
         self._writer: SummaryWriter | None = None
         self._last_step = -math.inf
         self._logged_names = set[str]()
+        self._failed_at = -math.inf
+        self._thread = IOThread("slurm-ft tensorboard")
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
+        self._thread.post(partial(self._write, dict(metrics), step), self._on_error)
+
+    def close(self) -> None:
+        self._thread.post(self._close_file, self._on_error)
+        self._thread.drain(CLOSE_TIMEOUT)
+
+    def _on_error(self, error: OSError) -> None:
+        logger.warning("TensorBoard gets no metrics for %d s: %s", RETRY_DELAY, error)
+        self._writer = None  # it would raise this error forever
+        self._failed_at = time.monotonic()
+
+    def _write(self, metrics: dict[str, Any], step: int) -> None:
+        if time.monotonic() < self._failed_at + RETRY_DELAY:
+            return
         repeated = step < self._last_step or (step == self._last_step and not self._logged_names.isdisjoint(metrics))
         if repeated:
-            self.close()
+            self._close_file()
         if self._writer is None:
             self._writer = SummaryWriter(str(self._folder), purge_step=step, flush_secs=1)
         self._logged_names = {*metrics} if repeated or step != self._last_step else self._logged_names | {*metrics}
@@ -78,7 +104,7 @@ class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
         for name, value in metrics.items():
             self._writer.add_scalar(self._prefix + name, value, step)
 
-    def close(self) -> None:
+    def _close_file(self) -> None:
         if self._writer is not None:
             self._writer.close()
             self._writer = None

@@ -58,6 +58,13 @@ def layout(trainer: Replica) -> State:
     }
 
 
+def size(state: State) -> int:
+    """Returns the bytes of the tensors in a state that `capture` returned."""
+    sizes: list[int] = []
+    map_tensors(lambda tensor: sizes.append(local_shard(tensor).nbytes), state)
+    return sum(sizes)
+
+
 def stage(state: State) -> State:
     """Returns a copy in host memory, which can be written while training continues."""
     staged: State = map_tensors(lambda tensor: tensor.to("cpu", copy=True), state)

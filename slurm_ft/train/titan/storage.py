@@ -21,6 +21,8 @@ from typing import Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
+from slurm_ft.run_folder import linked_files
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate
@@ -44,6 +46,7 @@ from slurm_ft.train.titan.replica import Replica
 from slurm_ft.util import private
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.files import write_atomic
+from slurm_ft.util.io_thread import IOThread
 
 logger = logging.getLogger(__name__)
 
@@ -256,6 +259,15 @@ class Storage:
         )
 
     # -- periodic and requested checkpoints
+
+    def publish_size(self) -> None:
+        """Tells the controller, which leaves time for the first checkpoint before the job's time limit."""
+        sizes = self._trainer.group.collect(saves.size(saves.capture(self._trainer)))
+        if self._info.rank == 0 and self._info.run:
+            path = RunPaths(self._info.run).sharded_save_bytes
+            thread = IOThread("slurm-ft save size")
+            thread.post(lambda: linked_files.write(path, str(sum(sizes))))
+            thread.close()
 
     def save_if_due(self, steps: range) -> None:
         """Saves if the controller has requested it, or if a checkpoint interval ended within the committed `steps`."""

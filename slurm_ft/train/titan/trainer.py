@@ -62,6 +62,14 @@ class Start(str, enum.Enum):  # noqa: UP042 (ranks may run Python 3.10)
     """After another replica has finished the run."""
 
 
+def _call_profiler(method: Callable[..., object], *arguments: Any) -> None:
+    """All replicas write their profiles at the same step, so a full disk would end every holder of the state."""
+    try:
+        method(*arguments)
+    except OSError as error:
+        logger.warning("a profile was not written: %s", error)
+
+
 class Trainer(Replica):
     """torchtitan's trainer with a fault-tolerant training loop.
 
@@ -221,9 +229,10 @@ class Trainer(Replica):
                 logger.warning(text, self.dataloader.micro_batches, self.replicas, upstream.GLOBAL_BATCH)
             logger.info("training starts at step %d, %s", self.step + 1, start.value)
             leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
-            profiler = stack.enter_context(
-                self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder, leaf_folder=leaf)
-            )
+            folder = self.config.dump_folder
+            profiler = self.config.profiler.build(global_step=self.step, base_folder=folder, leaf_folder=leaf)
+            _call_profiler(profiler.__enter__)
+            stack.push(lambda *exception: _call_profiler(profiler.__exit__, *exception))
             if start == Start.LATE:
                 self._join_at_next_sync()
             finished = self._loop(start, profiler)
@@ -298,7 +307,7 @@ class Trainer(Replica):
             self._kept_state.commit()
             if self._kept_state.pending:
                 self.step -= 1  # the loop counts it again
-            profiler.step()
+            _call_profiler(profiler.step)
         return True
 
     def _handle_commit(self, manager: SyncManager) -> bool:
@@ -487,6 +496,7 @@ class Trainer(Replica):
                 timeout = max(timeout, STORAGE_TIMEOUT)
                 logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
             dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
+            self._storage.publish_size()
         self._data_ended = data_ended
         if self.should_continue_training():
             if self.manager is not None and self.manager.agreement.request:  # the job may end with this checkpoint

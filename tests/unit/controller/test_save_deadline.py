@@ -178,17 +178,25 @@ def test_estimate_follows_the_step_time_and_earlier_writes():
 
 
 @pytest.mark.parametrize(
-    ("takes_requests", "timed", "seconds"),
-    [(False, 0, 120 + 500), (True, 0, 120 + 500 + 500), (True, 20, 120 + 3 * 20 + 500)],
+    ("file", "takes_requests", "timed", "seconds"),
+    [
+        ("state_bytes", False, 0, 120 + 500),
+        ("state_bytes", True, 0, 120 + 500 + 500),
+        ("state_bytes", True, 20, 120 + 3 * 20 + 500),
+        ("sharded_save_bytes", True, 0, 120 + 500),
+        ("sharded_save_bytes", True, 20, 120 + 3 * 20),
+    ],
 )
-def test_estimate_allows_for_a_large_state_before_anything_has_been_written(tmp_path, takes_requests, timed, seconds):
+def test_estimate_allows_for_a_large_state_before_anything_has_been_written(
+    tmp_path, file, takes_requests, timed, seconds
+):
     index = Index([Event(T0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 1, "seconds": timed})])
     deadline = StoppingRun(30, index=index).deadline
     deadline.spec = replace(deadline.spec, cluster="slurm")
     deadline.takes_requests = lambda: takes_requests
     paths = RunPaths(tmp_path)
     paths.secret.mkdir()
-    paths.state_bytes.write_text("100e9")
+    getattr(paths, file).write_text("100e9")
 
     async def published():
         exchange = asyncio.create_task(deadline.exchange(paths, IOThread("test")))

@@ -97,9 +97,10 @@ class ControllerChild(Child):
         self._result_pipe = -1
 
     def start(self) -> None:
+        read_end, write_end = os.pipe()  # if this fails, the next try must not close the old pipe a second time
         if self._result_pipe >= 0:
             os.close(self._result_pipe)
-        self._result_pipe, write_end = os.pipe()
+        self._result_pipe = read_end
         os.set_blocking(self._result_pipe, False)
         self._pass_fds = (write_end,)
         try:

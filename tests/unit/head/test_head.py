@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import time
@@ -267,3 +268,18 @@ def test_measured_save_time_advances_the_warning(paths: RunPaths, needed: str, s
     subject._alarm._due_at = started + 10_000
     paths.save_seconds.write_text(needed)
     assert asyncio.run(subject._alarm._until_warning(started)) == pytest.approx(seconds, abs=100)
+
+
+def test_controller_restarts_after_a_lack_of_descriptors(tmp_path, monkeypatch):
+    def no_pipe():
+        raise OSError(errno.ENFILE, "Too many open files in system")
+
+    codes = [b"75", b"93"]
+    monkeypatch.setattr(children.Child, "start", lambda self: os.write(self._pass_fds[0], codes.pop(0)))
+    controller = children.ControllerChild(lambda pipe: [], tmp_path / "log")
+    controller.start()
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="Too many"):
+        patch.setattr(os, "pipe", no_pipe)
+        controller.start()
+    controller.start()
+    assert controller.run_ended() == 93

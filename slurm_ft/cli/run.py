@@ -44,6 +44,7 @@ from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.numbered_runs import folder_in_job, mark_skipped
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.program_checks import check_dashes, check_here
+from slurm_ft.submit.scripts.epilogue import handles_time_limit
 from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
 from slurm_ft.submit.scripts.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
@@ -151,7 +152,10 @@ def run_command(**options: Any) -> None:
         sys.exit(skip.code)
     if in_job and is_plain_job:
         warn(*plain_job_warnings(script, len(location.hosts), spec.policy, os.environ))
-    if stage and not stage.may_requeue:
+    has_own_ending = in_job and script is not None and "requeue" not in given and handles_time_limit(script)
+    if has_own_ending:
+        warn("the script traps its --signal, so this run assumes --no-requeue: `#SBATCH --requeue` overrides that")
+    if has_own_ending or (stage and not stage.may_requeue):
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
     sys.exit(_supervise(paths, spec, location, options))
 

@@ -80,6 +80,17 @@ def test_configured_signal_is_the_time_limit_warning(tmp_path: Path, name: str) 
     assert "scontrol requeue 7" in (tmp_path / "calls").read_text()
 
 
+@pytest.mark.parametrize("requeue", ["", "--requeue"])
+def test_script_that_copies_at_the_time_limit_is_requeued_only_on_request(tmp_path, requeue):
+    lines = "trap 'kill -USR1 $!; wait $!; cp p.py copy' USR1\nslurm-ft run -- python p.py &\nwait"
+    script = Script(tmp_path, f"--signal=B:USR1@120 {requeue}", lines)
+    os.kill(script.process.pid, signal.SIGUSR1)
+    _, out = script.end()
+    assert "run ended with exit code 75" in out
+    assert ("scontrol requeue 7" in (tmp_path / "calls").read_text()) == bool(requeue)
+    assert ("this run assumes --no-requeue" in out) != bool(requeue)
+
+
 def test_early_sigterm_stops_the_run_even_if_it_is_the_warning_signal(tmp_path: Path) -> None:
     script = Script(tmp_path, "--signal=B:TERM@120", "exec slurm-ft run -- python p.py")
     os.kill(script.process.pid, signal.SIGTERM)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from slurm_ft.errors import UsageError
 from slurm_ft.node.rank_command import detect_launcher
 from slurm_ft.slurm import job_signals, srun_syntax
-from slurm_ft.submit.scripts import launch_hint, run_line, sbatch_lines, shell, wrappers
+from slurm_ft.submit.scripts import epilogue, launch_hint, run_line, sbatch_lines, shell, wrappers
 from slurm_ft.submit.scripts.script import DIRECTIVE, Script, is_shell_script
 from slurm_ft.submit.time_limit import short_limit_warning
 
@@ -25,7 +25,7 @@ def script_warnings(script: Script, warning: int) -> list[str]:
     """
     value = script.options.get("signal", "")
     job_signal = job_signals.parse_signal(value)
-    warnings = [_ignored_directives(script)]
+    warnings = [_ignored_directives(script), epilogue.requeue_warning(script)]
     if run_line.run_commands(script.text):
         warnings.append(_unsupervised_warning(script.text))
     if job_signal is not None and job_signal.seconds < warning:

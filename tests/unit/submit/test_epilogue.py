@@ -1,0 +1,36 @@
+"""What a requeue would cut off in a batch script."""
+
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.submit.scripts.epilogue import handles_time_limit
+from slurm_ft.submit.scripts.script import parse
+from slurm_ft.submit.scripts.script_checks import script_warnings
+
+
+@pytest.mark.parametrize(
+    ("lines", "warned_line", "is_handled"),
+    [
+        ("trap copy_back USR1\nRUN &\nwait", 3, True),
+        ("RUN &\ntrap -- 'kill $!; sbatch $0' TERM SIGUSR1\nwait", 4, True),
+        ("trap 'cp a b' 10\nRUN", 3, True),
+        ("#SBATCH --requeue\ntrap copy_back usr1\nRUN", 4, False),
+        ("trap 'rsync -a out ~' EXIT\nRUN", 3, False),
+        ("cp data /tmp\nRUN\necho done\n/bin/cp -r out ~", 6, False),
+        ("RUN || exit\ncp -r out ~", None, False),
+        ("RUN && cp -r out ~", None, False),
+        ("RUN\npython evaluate.py", None, False),
+        ("# SLURM_FT --no-requeue\nRUN\ncp -r out ~", None, False),
+        ("trap copy_back USR1\nexec RUN", None, False),
+        ("trap '' USR1\nRUN\ntrap - USR1", None, False),
+        ("trap clean_up INT\nRUN", None, False),
+        ("RUN &\ntrap 'warned=1; kill -USR1 $!' USR1\nwait", None, False),
+    ],
+)
+def test_work_after_the_run_is_found(lines, warned_line, is_handled):
+    lines = lines.replace("RUN", "slurm-ft run -- python train.py")
+    script = parse(f"#!/bin/bash\n#SBATCH --signal=B:USR1@120\n{lines}\n", Path("job"))
+    places = [warning.partition(":")[0] for warning in script_warnings(script, 120) if "requeue" in warning]
+    assert places == ([f"job, line {warned_line}"] if warned_line else [])
+    assert handles_time_limit(script) == is_handled

@@ -26,6 +26,7 @@ from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.job_settings import SBATCH_OPTIONS, sbatch_value
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.starting_point import announce
+from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
 
 if TYPE_CHECKING:
@@ -196,6 +197,8 @@ class Cluster:
         turned_off = [name for name, value in self._options.items() if value is None or value is False]
         named, flags = _sbatch_options(self._options)
         request = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings.without(turned_off))
+        if warning := short_limit_warning(slurm_job.options_of(request).get("time"), warning_seconds(spec.policy)):
+            print_status(f"warning: {warning}")
         # A new variable in the spec would make a finished run of an earlier release count as changed.
         if interface := settings.defaults().get("state_interface"):
             request = replace(request, network=(*request.network, (env.STATE_INTERFACE, interface)))

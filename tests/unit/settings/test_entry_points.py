@@ -382,3 +382,11 @@ def test_tasks_share_the_cpus_of_a_node():
 def test_own_network_variable_wins(entry_point):
     os.environ["NCCL_CROSS_NIC"] = "0"
     assert start(entry_point).variable("NCCL_CROSS_NIC") in ("0", None)
+
+
+@pytest.mark.parametrize(("limit", "is_short"), [("2", True), ("3", False)])
+def test_launch_warns_of_a_time_limit_within_the_margin(capsys, limit, is_short):
+    Path("site.toml").write_text("")
+    with pytest.raises(Started):
+        Cluster("slurm", shared=True, time=limit, requeue=True).launch(print, nodes=1)
+    assert ("the run is warned 120 s before it" in capsys.readouterr().err) is is_short

@@ -238,8 +238,8 @@ class Agent:
         with self._port_reservation.pop_all():
             return free_port(self._port_reservation)
 
-    def _on_signal(self, number: int) -> None:
-        self._spawn(self._shut_down(self._spec.policy.stop_grace, 128 + number))
+    def _on_signal(self, number: int, run_ends: bool = False) -> None:
+        self._spawn(self._shut_down(self._spec.policy.stop_grace, 128 + number, run_ends))
 
     def _on_warning(self) -> None:
         self._time_limit_warned = True
@@ -471,9 +471,9 @@ class Agent:
             waits_for_jit = message.get("jit", True) and message["grace"] > 0
             if not waits_for_jit:
                 self._attempt.jit.cancel()
-            self._spawn(self._shut_down(message["grace"], 0))
+            self._spawn(self._shut_down(message["grace"], 0, message.get("run_ends", False)))
         elif message["type"] == "sigterm":
-            self._sigterm.on_answer(message["keep_ranks"])
+            self._sigterm.on_answer(message["keep_ranks"], message.get("run_ends", False))
         elif message["type"] == "jit":
             self._spawn(self._attempt.jit.write())
         elif message["type"] == "early_jit":
@@ -668,13 +668,12 @@ class Agent:
 
     async def _stop_ranks(self, grace: float) -> None:
         # Without a controller, nobody may have the keepers write what they are given now.
-        is_stop = grace > self._spec.policy.kill_grace  # which is all that a restart or a move gets
-        if is_stop and self._spec.roles:
-            self._socket.broadcast({"type": "stop_actors"})
         has_no_controller = self._sigterm.is_unanswered or self._orphaned
         await self._ranks.clear(grace, partial(self._attempt.jit.write, to_storage=has_no_controller))
 
-    async def _shut_down(self, grace: float, code: int) -> None:
+    async def _shut_down(self, grace: float, code: int, run_ends: bool = False) -> None:
+        if run_ends and self._spec.roles:
+            self._socket.broadcast({"type": "stop_actors"})
         await self._stop_ranks(grace)
         await self._cleaner.release(self._attempt.number + 1)
         await self._ranks.logs.flush()

@@ -19,9 +19,12 @@ SPREAD = 0.5
 
 
 class SigtermHold:
-    """`ask` makes the next heartbeat go out now, and `shut_down` stops the ranks and the agent."""
+    """`ask` makes the next heartbeat go out now, and `shut_down` stops the ranks and the agent.
 
-    def __init__(self, ask: Callable[[], None], shut_down: Callable[[], None]) -> None:
+    Its argument says whether the whole run ends.
+    """
+
+    def __init__(self, ask: Callable[[], None], shut_down: Callable[[bool], None]) -> None:
         self._ask = ask
         self._shut_down = shut_down
         self._timeout: asyncio.TimerHandle | None = None
@@ -45,9 +48,9 @@ class SigtermHold:
 
     def _on_timeout(self) -> None:
         self.is_unanswered = True
-        self.on_answer(keep_ranks=False)
+        self.on_answer(keep_ranks=False, run_ends=True)
 
-    def on_answer(self, keep_ranks: bool) -> None:
+    def on_answer(self, keep_ranks: bool, run_ends: bool) -> None:
         if self._timeout is None:  # a duplicate
             return
         self._timeout.cancel()
@@ -55,7 +58,7 @@ class SigtermHold:
         self.is_preempted = keep_ranks
         if not keep_ranks:
             self.has_shut_down = True
-            self._shut_down()
+            self._shut_down(run_ends)
         self._answered.set()
 
     async def is_preemption(self) -> bool:

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import KeysView
 from dataclasses import dataclass
 
-from slurm_ft.core.state import Replica
+from slurm_ft.core.state import Replica, State
 from slurm_ft.wire.channel import AgentServer
-from slurm_ft.wire.protocol import Command, JitState
+from slurm_ft.wire.protocol import Command, JitState, Shutdown
 
 AgentKey = tuple[int, int, int]
 """Replica, job step and node index. Unlike a connection's name, it can be derived from the event log."""
@@ -198,3 +198,8 @@ class Peers:
         for name in names:
             self._server.send(name, message)
         return bool(names)
+
+
+def shutdown_command(replica: Replica, grace: float) -> Shutdown:
+    """Returns the command that ends the replica's job step."""
+    return {"type": "shutdown", "grace": grace, "run_ends": replica.then in (State.STOPPED, State.DONE)}

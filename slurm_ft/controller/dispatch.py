@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from typing import TypeGuard, get_args
 
-from slurm_ft.controller.agents import AgentKey, Peer, Peers
+from slurm_ft.controller.agents import AgentKey, Peer, Peers, shutdown_command
 from slurm_ft.controller.checkpoints.final_save import FinalSaves
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.checkpoints.manager import CheckpointManager
@@ -274,7 +274,7 @@ class Dispatcher:
             self.supervisor.effects.clear_ranks(replica)
         elif replica.state is State.ENDING:
             grace = replica.ending_grace(self.policy.kill_grace)
-            self.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
+            self.peers.send_to_replica(replica, shutdown_command(replica, grace))
 
 
 def _is_report(message: protocol.AgentMessage) -> TypeGuard[protocol.Report]:

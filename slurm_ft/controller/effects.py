@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import Peers, shutdown_command
 from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, NOT_RESPONDING
@@ -84,5 +84,5 @@ class ClusterEffects:
         if self.lease.may_act():
             if self.cancelled:
                 grace = min(grace, self.policy.kill_grace)
-                self.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace, "jit": False})
+                self.peers.send_to_replica(replica, {**shutdown_command(replica, grace), "jit": False})
             self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))

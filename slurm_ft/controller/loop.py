@@ -8,6 +8,7 @@ never reuses the number of a job step that may be running unrecorded.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Protocol
 
 from slurm_ft.controller.save_requests import save_request
@@ -210,7 +211,7 @@ class Supervisor:
                 advice = self._advice(before) if then is State.FAILED else {}
                 self.record(Kind.STEP_ENDING, replica, **ending, **advice)
                 if before.pid is not None:
-                    self.effects.end_step(before, grace)
+                    self.effects.end_step(replace(before, then=then), grace)
             case actions.EndSave(id, outcome):
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
             case actions.RepeatSave(save):

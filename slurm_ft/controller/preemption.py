@@ -26,7 +26,8 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.views import Preemption, Unreachable
 
 QUERY_TIMEOUT = 10.0
-"""Seconds to wait for Slurm. It must be shorter than the agents' wait for the answer."""
+END_QUERY_TIMEOUT = 3.0
+"""Seconds to wait for Slurm. Together they must be shorter than the agents' wait for the answer."""
 
 
 @dataclass
@@ -84,8 +85,10 @@ class PreemptionCheck:
             if preemption is not None:  # two slow queries in a row would outlast the agents' wait
                 self._answering |= self._asking
                 self._asking = set()
+            run_ends = await self._run_ends()
             for name in sorted(self._answering):
-                self.peers.send(name, {"type": "sigterm", "keep_ranks": self._may_keep_ranks(name, preemption)})
+                keep_ranks = self._may_keep_ranks(name, preemption)
+                self.peers.send(name, {"type": "sigterm", "keep_ranks": keep_ranks, "run_ends": run_ends})
             self._answering = set()
         self._is_busy = False
         self._answered.set()
@@ -103,6 +106,15 @@ class PreemptionCheck:
             )
             return Preemption(grace_ends=None)
         return self.stopper.preemption
+
+    async def _run_ends(self) -> bool:
+        """Slurm's signal may reach an agent before the head. That matters only to the actors of a Monarch job."""
+        supervisor = self.stopper.supervisor
+        if supervisor.state.roles and self._answering and not supervisor.state.stop:
+            with contextlib.suppress(SlurmFTError):
+                if await asyncio.to_thread(SlurmClient(timeout=END_QUERY_TIMEOUT).is_ending, self.job_id):
+                    return True
+        return bool(supervisor.state.stop)
 
     def _may_keep_ranks(self, name: bytes, preemption: Preemption | None) -> bool:
         """Once SIGKILL is on its way, a just-in-time checkpoint is safer than waiting for a step to end."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.agents import Peers, shutdown_command
 from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
@@ -142,7 +142,7 @@ class Steps:
                     return False
             return True
 
-        sent = self._peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
+        sent = self._peers.send_to_replica(replica, shutdown_command(replica, grace))
         if sent and not await wait_for_agents(grace + ESCALATE_AFTER):
             await handle.terminate()
             await wait_for_agents(ESCALATE_AFTER)

@@ -238,6 +238,7 @@ class RankFailed(_RankReport):
     hung: NotRequired[bool]  # a frozen worker loop of Monarch; the controller finds all other hangs
     refused: NotRequired[bool]  # see train/runtime/refusal.py; the rank waits to be killed
     behind_wrapper: NotRequired[bool]  # its wrapper still runs, so there is no code
+    outside_training: NotRequired[bool]  # a worker of a mesh that was not in `as_rank`
 
 
 class Positions(_Report):
@@ -597,6 +598,7 @@ class Shutdown(_Message):
     type: Literal["shutdown"]
     grace: NotRequired[float]  # 0 kills the ranks at once; omitted for a standby agent, which has no ranks
     jit: NotRequired[bool]  # False: do not wait for a just-in-time checkpoint
+    run_ends: NotRequired[bool]  # the other replicas stop too, unlike at a restart or a move
 
 
 class ShowStacks(TypedDict):
@@ -733,6 +735,7 @@ class SigtermAnswer(_Message):
 
     type: Literal["sigterm"]
     keep_ranks: bool
+    run_ends: bool  # as in `Shutdown`
 
 
 Command = (

@@ -6,11 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.jit import JitWrites
+from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.sigterm import ANSWER_TIMEOUT
 from slurm_ft.controller.preemption import QUERY_TIMEOUT
 from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from tests.virtual.cluster import running, training
+from slurm_ft.slurm.client import SlurmClient
+from tests.virtual.cluster import running, simulating, training
 
 
 def assert_preempted(cluster):
@@ -106,3 +109,21 @@ def test_ranks_write_to_storage_if_no_controller_is_left_to_have_the_keepers_wri
         cluster.signal(signal.SIGTERM, "agent")
         cluster.until(lambda: not rank.alive)
         assert commands[0] == {"type": "jit", "to_storage": not has_controller}
+
+
+@pytest.mark.parametrize(
+    ("receiver", "job_ends", "kill_grace", "in_order"),
+    [("controller", False, 30.0, True), ("agent", False, 5.0, False), ("agent", True, 30.0, True)],
+)
+def test_actors_stop_in_order_only_if_the_run_ends(monkeypatch, receiver, job_ends, kill_grace, in_order):
+    commands = []
+    monkeypatch.setattr(RankSocket, "broadcast", lambda self, command: commands.append(command["type"]))
+    replica = ReplicaSpec(("rank",), zygote=False, compile_cache=False)
+    spec = RunSpec("story", replica, 2, policy=Policy(kill_grace=kill_grace), roles=("trainers",) * 2)
+    with simulating(1, spec) as cluster:
+        cluster.trains(0)
+        (rank,) = cluster.ranks(0)
+        monkeypatch.setattr(SlurmClient, "is_ending", lambda self, job_id: job_ends)
+        cluster.signal(signal.SIGTERM, receiver, host="node0")
+        cluster.until(lambda: not rank.alive, within=120)
+        assert ("stop_actors" in commands) is in_order

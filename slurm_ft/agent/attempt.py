@@ -226,6 +226,8 @@ class Attempt:
         self.unreported_exits += 1
         report = await self.exits.describe(rank_exit, self.first_rank, self._ranks().logs)
         self.unreported_exits -= 1
+        if report["type"] == "rank_failed" and rank_exit.rank in self._waiting_for_calls:
+            report["outside_training"] = True
         self._link.report(report)
 
     def _check_worker_loop(self) -> None:

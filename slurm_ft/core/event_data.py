@@ -35,6 +35,7 @@ class FailureDetails(TypedDict, total=False):
     requested: bool
     refused: bool
     behind_wrapper: bool
+    outside_training: bool
 
 
 class RankFailed(FailureDetails):

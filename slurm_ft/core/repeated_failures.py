@@ -22,6 +22,8 @@ EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
 MAX_HISTORY = 500
 OUTLIER_FACTOR = 3
 """A node is blamed only if it has this many times as many failures as any other node."""
+KILLED_OUTSIDE_TRAINING = "SIGKILL outside of the training"
+"""The signature of a mesh's worker that was killed while it served calls, and not for lack of memory."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,8 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         match = EXCEPTION.match(lines[-1])
         name = match.group(1) if match else "an exception"
         return f"{name} at {frames[-1][0]}:{frames[-1][1]}"
+    if data.get("signal") == "SIGKILL" and data.get("outside_training"):
+        return KILLED_OUTSIDE_TRAINING
     if data.get("signal"):
         return str(data["signal"])
     if data.get("behind_wrapper"):
@@ -71,6 +75,8 @@ def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: 
     active = set(replicas)
     if last is None or not last.signature or not active or times <= 0:
         return ""
+    if last.signature == KILLED_OUTSIDE_TRAINING and last.step is None:
+        return ""  # nothing points to the program, or to one place in it, so only the budgets apply
     counts = Counter(
         record.replica for record in failures if (record.signature, record.step) == (last.signature, last.step)
     )

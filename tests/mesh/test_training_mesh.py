@@ -194,6 +194,19 @@ def test_a_crash_loop_reaches_the_program(start):
     assert raised.value.exit_code == Run.attach(mesh.folder).exit_code == 93
 
 
+@pytest.mark.tier("long")
+def test_kills_between_calls_are_no_crash_loop(start):
+    mesh = start(policy=Policy(same_failures=1))
+    failures = []
+    mesh.on_failure(failures.append)
+    os.kill(mesh.call_one(os.getpid).get(TIMEOUT), signal.SIGKILL)
+    wait_until(lambda: failures, TIMEOUT)
+    assert values(mesh.call(lambda: context().incarnation)) == [1]
+    with pytest.raises(UsageError, match=r"the same failure .*: SIGKILL$"):
+        while True:
+            mesh.call(train, 0, lambda: signal.raise_signal(signal.SIGKILL)).get(TIMEOUT)
+
+
 def test_closing_saves_and_the_next_mesh_resumes(start):
     with start(run_dir="run") as mesh:
         mesh.broadcast(train, 10**6)

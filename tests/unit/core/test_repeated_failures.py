@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from slurm_ft.core.events import Kind
 from slurm_ft.core.repeated_failures import PastFailure, crash_loop, failing_hosts, signature
 from slurm_ft.core.spec import Budget, Policy
 from tests.world import World
@@ -141,3 +142,18 @@ def test_backoff_survives_a_controller_restart() -> None:
     assert world.replica(0).attempt == 2
     world.wait(2.0)
     assert world.replica(0).attempt == 3
+
+
+@pytest.mark.parametrize(
+    ("details", "attempts"),
+    [({}, 5), ({"outside_training": False}, 3), ({"oom": True}, 3), ({"signal": "SIGSEGV"}, 3), ({"train_step": 7}, 3)],
+)
+def test_only_the_budgets_limit_kills_of_a_mesh_that_does_not_train(details: dict[str, Any], attempts: int) -> None:
+    world = World(policy=Policy(backoff=0.0, in_place=Budget(4, 600.0), step=Budget(0, 1.0)))
+    world.join(0)
+    kill = {"rank": 0, "what": "killed", "signal": "SIGKILL", "outside_training": True, **details}
+    for attempt in range(1, attempts + 1):
+        world.take(Kind.RANK_FAILED, 0, attempt=attempt, **kill)
+        if world.asked[0] == "clear":
+            world.cleared(0)
+    assert (world.replica(0).attempt, world.asked[0]) == (attempts, "end")

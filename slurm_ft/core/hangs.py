@@ -326,7 +326,8 @@ class HangDetector:
             return {}
         training = [r for r in state.replicas if r.state is State.TRAINING]
         waiting = frozenset(r.id for r in training if self.all_ranks_wait(r))
-        if not 0 < len(waiting) < self._min_replicas:
+        # However many they are: the Lighthouse also needs a majority, and may wait for minutes for a late replica.
+        if not waiting:
             return {}
         suspects = frozenset(r.id for r in training if not state.is_saving(r))
         hung = hanging(self._step_times, suspects, frozenset(), False, now, self._last_call, waiting)

@@ -180,6 +180,14 @@ def test_a_stop_saves_although_a_required_replica_is_frozen():
     assert training.disk[ended.data["path"]].step >= 11
 
 
+def test_a_stop_saves_although_one_of_two_replicas_hangs_and_sends_heartbeats():
+    script = Script(steps=10 * STEPS, replicas=2, delays=(Delay(1, 11, FOR_GOOD),), hang_after=300.0, save_within=60.0)
+    training = play(1, Plan(script, [Strike("stop", "begins step 12")]))
+    (ended,) = training.cluster.events(Kind.SAVE_ENDED)
+    assert ended.data["complete"]
+    assert training.disk[ended.data["path"]].step >= 11
+
+
 def test_a_joiner_that_dies_before_its_quorum_does_not_stall_a_long_training():
     step = 2 * UNBATCHED_COMMITS
     # Replica 1 asks for its first quorum while replica 0 is delayed.

@@ -19,6 +19,7 @@ from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.run_folder.event_log import log_size
 from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.saved import entries
 from slurm_ft.train.recovery.journal import Entry
 from slurm_ft.util.coherence import refreshed
 from slurm_ft.util.files import read_json, write_json
@@ -77,7 +78,8 @@ def install_spec(paths: RunPaths, spec: RunSpec) -> None:
 def recorded_checkpoints(paths: RunPaths) -> list[dict[str, Any]]:
     """Returns the entries of `saved.json`, newest first."""
     try:
-        return [{**save, "step": int(save["step"])} for save in reversed(read_json(paths.saved)["saves"])]
+        saves = entries(read_json(paths.saved), paths.root)
+        return [{**save, "step": int(save["step"])} for save in reversed(saves)]
     except (RunFolderError, KeyError, TypeError, ValueError):
         return []
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from slurm_ft.controller.deliveries import Deliveries
@@ -16,6 +16,7 @@ from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
 from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.util.files import relocated
 
 
 @dataclass
@@ -55,6 +56,12 @@ class History:
         """The training step of the last session that reported one, or 0."""
         return max((progress.step or 0 for progress in self.training.replicas.values()), default=0) or self.earlier_step
 
+    def saves_in(self, folder: str) -> list[Event]:
+        """Returns `saves` for a run folder that may have been moved or copied to `folder` since the last session."""
+        old = self.started.data.get("folder", "") if self.started else ""
+        has_moved = bool(old and folder) and old != folder
+        return [_after_move(event, old, folder) for event in self.saves] if has_moved else self.saves
+
     def catch_up(self, log: Follower) -> None:
         """Applies the events that were appended since the last call."""
         for event in join_records(log.stream()):
@@ -67,6 +74,7 @@ class History:
             self.saves.append(event)
         self.trained = self.trained or event.kind is Kind.PROGRESSED
         if event.kind is Kind.RUN_STARTED:
+            self.saves = self.saves_in(event.data.get("folder", ""))
             self.earlier_step = self.step_reached
             self.protection = None
             self.started = event
@@ -88,3 +96,12 @@ class History:
             self.protection = event.data
         elif notes.topic(event) is notes.Topic.PROTECTION_VERIFIED:
             self.protection_verified = True
+
+
+def _after_move(event: Event, old: str, new: str) -> Event:
+    data = dict(event.data)
+    for key in data.keys() & {"path", "model"}:
+        data[key] = relocated(data[key], old, new)
+    # Retention deletes `files`. Those outside the folder may still belong to the run that it was copied from.
+    data["files"] = [relocated(file, old, new) for file in data.get("files", ()) if file.startswith(f"{old}/")]
+    return replace(event, data=data)

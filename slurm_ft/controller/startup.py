@@ -112,7 +112,7 @@ class Startup:
         """Restores the list of checkpoints. If this session has already started, restores it too and returns True."""
         same_session = history.session == self.session
         self.dispatcher.write_behind.index = history.jit
-        for event in history.saves:
+        for event in history.saves_in(str(self.paths.root)):
             if same_session and event.t >= history.state.started:
                 self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json
             else:
@@ -169,6 +169,7 @@ class Startup:
             Kind.RUN_STARTED,
             session=self.session,
             name=spec.name,
+            folder=str(self.paths.root),
             job_id=job_id,
             **outer_job,
             cluster=spec.cluster,

@@ -95,3 +95,9 @@ def read_log(path: Path, start: int) -> str:
 def absolute(path: str) -> str:
     """Like os.path.abspath, but leaves URLs and the empty path alone."""
     return os.path.abspath(path) if path and "://" not in path else path
+
+
+def relocated(path: str, old: str, new: str | os.PathLike[str]) -> str:
+    """Returns where `path` is after the directory `old` has moved to `new`. `old` is '' if it is unknown."""
+    is_inside = bool(old) and f"{path}/".startswith(f"{old}/")
+    return os.path.abspath(new) + path.removeprefix(old) if is_inside else path

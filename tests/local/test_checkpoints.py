@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import os
+import shutil
 import signal
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.observe import report
 from slurm_ft.observe.render import page
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train import last_save
 from tests.local.running import PYTHON
 
@@ -43,6 +45,31 @@ def test_interval_and_retention(run, mode, options, steps):
     assert [entry["step"] for entry in listed(run)] == [*steps, 37]
     assert on_disk(run) == {f"0-{step}" for step in [*steps, "final"]}
     assert f"final model (training step 37): {run.folder}/checkpoints/0-final" in stderr
+
+
+def test_copied_or_moved_run_folder_resumes_and_deletes_only_its_own_checkpoints(run):
+    def train(folder, steps):
+        run.paths = RunPaths(folder)
+        run.environment["PARENT"] = str(folder)
+        code, stderr = run.start("--keep-saves=2", command=(*PROGRAM, "own", str(steps))).ended()
+        assert code == 0, stderr
+        return stderr
+
+    def names(folder):
+        return sorted(path.name for path in (folder / "checkpoints").iterdir())
+
+    first, copy, moved = (run.folder / name for name in ("first", "first copy", "moved"))
+    train(first, 21)
+    shutil.copytree(first, copy)
+    assert f"checkpoint of step 21: {copy}/checkpoints/0-final" in train(copy, 31)
+    assert names(first) == ["0-10", "0-20", "0-final"]
+    copy.rename(moved)
+    assert last_save(moved).path == f"{moved}/checkpoints/0-final"
+    train(moved, 51)
+    assert "starts at 31\n" in run.log(0, 3)
+    assert names(first) == ["0-10", "0-20", "0-final"]
+    assert "0-30" not in names(moved)
+    assert {Path(entry["path"]).parent for entry in listed(run)} == {moved / "checkpoints"}
 
 
 def test_independent_replicas_resume_from_their_own_checkpoints(run):

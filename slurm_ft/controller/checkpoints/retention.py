@@ -121,7 +121,7 @@ class CheckpointIndex:
     async def _write(self) -> bool:
         self._stale.clear()
         listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
-        content = json.dumps(self.index.to_json(), indent=1) + "\n"
+        content = json.dumps(self.index.to_json() | {"folder": str(self._paths.root)}, indent=1) + "\n"
         # The next controller rebuilds the index from the event log, and would forget what only this file lists.
         await self._writer.do(self._flush_events)
         try:

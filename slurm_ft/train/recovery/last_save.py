@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
+from slurm_ft.run_folder import saved
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
@@ -108,7 +109,7 @@ def _read_index(path: Path) -> Any:
 
 def _listed_saves(folder: str | os.PathLike[str]) -> list[LastSave]:
     try:
-        saves = _read_index(Path(folder, "saved.json"))["saves"]
+        saves = saved.entries(_read_index(Path(folder, "saved.json")), folder)
         replica = os.environ.get("SLURM_FT_REPLICA", "")
         return [_parse_entry(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
     except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError) as error:

@@ -20,7 +20,7 @@ RANK = os.environ["RANK"]
 
 
 def write(step):
-    folder = Path(f"checkpoints/{REPLICA}-{step}").absolute()
+    folder = Path(os.environ.get("PARENT", ""), f"checkpoints/{REPLICA}-{step}").absolute()
     folder.mkdir(parents=True, exist_ok=True)
     while Path("hold").exists() or Path(f"hold-{REPLICA}-{step}").exists():
         if local_saver().requested:

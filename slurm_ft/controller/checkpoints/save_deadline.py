@@ -162,11 +162,11 @@ class SaveDeadline:
     async def exchange(self, paths: RunPaths, files: IOThread) -> None:
         """Publishes the estimate, and reads the head's deadline when that matters."""
         published = 0.0
+        size_files = paths.state_bytes, paths.sharded_save_bytes
         while backend_of(self.spec.cluster).has_time_limit:
             with contextlib.suppress(OSError):
-                state_bytes = await files.do(partial(read_number, paths.state_bytes))
+                state_bytes, save_bytes = await files.do(lambda: [read_number(file) for file in size_files])
                 self.state_bytes = state_bytes or self.state_bytes
-                save_bytes = await files.do(partial(read_number, paths.sharded_save_bytes))
                 self.sharded_save_bytes = save_bytes or self.sharded_save_bytes
                 seconds = self.needed_seconds() if self.spec.policy.extends_saves else 0.0
                 if not math.isclose(seconds, published, rel_tol=TOLERANCE):

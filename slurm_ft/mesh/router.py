@@ -220,10 +220,9 @@ class CallRouter:
 
     def _fail_stopped(self, call: Call) -> None:
         mesh_state = self._state
-        failure = MeshFailure(
-            mesh_state.name, (mesh_state.extent.point(0),), mesh_state.slots[0].host, "the mesh was stopped"
-        )
         for index in list(call.waiting):
+            host = mesh_state.slot_of(mesh_state.processes[index]).host
+            failure = MeshFailure(mesh_state.name, (mesh_state.extent.point(index),), host, "the mesh was stopped")
             call.fail(index, SupervisionError(call.point(index), failure))
 
     # Helpers.

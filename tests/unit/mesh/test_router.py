@@ -254,3 +254,11 @@ def test_running_process_has_each_actor_once(seed: int) -> None:
                 world.answer(index)
             if world.mesh_state.processes[index].state is ProcessState.UP:
                 assert len(world.actors[index]) == len(set(world.actors[index])) == spawned
+
+
+def test_a_stop_names_the_called_process() -> None:
+    world = World()
+    world.call(wait=True)
+    world.router.fail_all()
+    failure = world.calls[0].raw.result()[3].error.failure
+    assert (failure.point, failure.host) == (world.extent.point(3), "h1")

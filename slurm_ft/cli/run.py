@@ -18,7 +18,7 @@ from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import folder_name, spec_options
 from slurm_ft.cli.validation import checked_spec
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import UsageError
+from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
 from slurm_ft.head.head import HeadLocation
 from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.head.skipping import skip_reason
@@ -48,7 +48,7 @@ from slurm_ft.submit.scripts.epilogue import handles_time_limit
 from slurm_ft.submit.scripts.job_script import fetch_job_script, variables_for
 from slurm_ft.submit.scripts.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
-from slurm_ft.submit.time_limit import time_limit_alarm
+from slurm_ft.submit.time_limit import outlast_signal, time_limit_alarm
 
 EPILOG = """\b
 Examples:
@@ -157,7 +157,10 @@ def run_command(**options: Any) -> None:
         warn("the script traps its --signal, so this run assumes --no-requeue: `#SBATCH --requeue` overrides that")
     if has_own_ending or (stage and not stage.may_requeue):
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
-    sys.exit(_supervise(paths, spec, location, options))
+    code = _supervise(paths, spec, location, options)
+    if has_own_ending and code == EXIT_TRY_AGAIN:
+        outlast_signal(spec.policy, location.job_id)
+    sys.exit(code)
 
 
 def _announce_new_run(paths: RunPaths, root: str, name: str, options: dict[str, Any]) -> None:

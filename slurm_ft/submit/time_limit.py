@@ -14,6 +14,7 @@ import contextlib
 import math
 import os
 import signal
+import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -144,6 +145,21 @@ def failover_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.
         seconds = job_signal.seconds if job_signal else 0
         environ = {env.SIGNAL: f"{job_signals.NO_SIGNAL}@{seconds}"}
     return time_limit_alarm(policy, job_id, environ)
+
+
+def outlast_signal(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> None:
+    """Waits until Slurm has sent the job's --signal, if the run has stopped just before it.
+
+    Otherwise a script that waits for the run would end without having run its trap for that signal.
+    """
+    job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
+    view = SlurmClient().job(job_id)
+    if job_signal is None or not isinstance(view, JobView) or not isinstance(view.time_left, int):
+        return
+    seconds = view.time_left - job_signal.seconds
+    if 0 < seconds <= warning_seconds(policy):
+        signal.signal(job_signal.number, signal.SIG_IGN)  # the trap may forward it, which must not change the exit code
+        time.sleep(seconds)
 
 
 def lead_seconds(policy: Policy, job_signal: JobSignal, fatal: bool) -> float:

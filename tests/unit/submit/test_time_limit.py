@@ -7,11 +7,16 @@ import os
 import signal
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.core.spec import Policy
+from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.submit import time_limit
 from slurm_ft.submit.time_limit import warning_would_kill
 from slurm_ft.util.procfs import catches_signal
+from tests.unit.submit.test_takeover import view
 from tests.waiting import wait_until
 
 JOB = {"SLURM_JOB_ID": "7"}
@@ -65,3 +70,14 @@ def test_documented_trap_forwards_the_warning_and_keeps_the_exit_code(tmp_path: 
         if shell.poll() is None:
             os.killpg(shell.pid, signal.SIGKILL)
             shell.communicate()
+
+
+@pytest.mark.parametrize(("time_left", "waits"), [(115, [55]), (50, []), (3600, [])])
+def test_stopped_run_waits_only_for_a_signal_that_is_near(monkeypatch, time_left, waits):
+    slept = []
+    monkeypatch.setattr(SlurmClient, "job", lambda self, job: view(time_left))
+    monkeypatch.setattr(time_limit, "time", SimpleNamespace(sleep=slept.append))
+    handler = signal.getsignal(signal.SIGUSR1)
+    time_limit.outlast_signal(Policy(), "7", {"SLURM_FT_SIGNAL": "B:USR1@60"})
+    signal.signal(signal.SIGUSR1, handler)
+    assert slept == waits

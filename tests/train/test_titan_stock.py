@@ -91,11 +91,13 @@ def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
     run = start_run(1)
     train(run, *arguments, "--steps", "8")
     (run.folder / "titan" / "finished.json").unlink()
+    (run.folder / "titan/final/step-8").mkdir(parents=True)  # the model of a run without --checkpoint.enable
     train(run, *arguments, "--checkpoint.load_step", "2", "--checkpoint.exclude_from_loading", "dataloader", kill_at=5)
     assert [event["step"] for event in run.agent.events if event["type"] == "batch"][8:] == [3, 4, 5, 6]
     assert batches(run, 0)[8:] == batches(run, 0)[:4]
     abandoned = run.folder.glob("titan/checkpoint/abandoned-*/*")
     assert sorted(path.name for path in abandoned) == ["step-4", "step-6", "step-8"]
+    assert [path.name for path in run.folder.glob("titan/final/abandoned-*/*")] == ["step-8"]
 
 
 def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_fork):

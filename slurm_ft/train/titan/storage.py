@@ -136,8 +136,10 @@ class Storage:
         if step not in steps.values() and all(map(self._predates_command, folders)):
             hint = f"there are checkpoints of the steps {sorted(set(steps.values()))}"
             raise UsageError(f"checkpoint.load_step: there is no checkpoint of step {step}", hint)
-        for folder in folders:
-            if steps[folder] > step and self._predates_command(folder):
+        models = Path(self._trainer.config.dump_folder).glob("final/step-*")  # which `export` would prefer too
+        steps |= {folder: int(folder.name[5:]) for folder in models if folder.name[5:].isdigit()}
+        for folder, its_step in steps.items():
+            if its_step > step and self._predates_command(folder):
                 aside = folder.parent / f"abandoned-{self._marker.name}"
                 aside.mkdir(exist_ok=True)
                 with contextlib.suppress(FileNotFoundError):  # another replica was first

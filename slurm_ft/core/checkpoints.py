@@ -81,7 +81,7 @@ class Checkpoint:
 
     `path` is as the program named it, and `files` are the absolute paths that retention may delete. With a `format`
     (`dcp` or `titan`), only that format's files in them belong to the checkpoint. `seconds` is 0 if the write was not
-    timed.
+    timed. With `behind`, its writer had fallen behind a peer that has saved a later step.
     """
 
     step: int
@@ -94,6 +94,7 @@ class Checkpoint:
     files: tuple[str, ...] = ()
     format: str = ""
     seconds: float = 0.0
+    behind: bool = False
 
     @property
     def dcp(self) -> bool:
@@ -114,6 +115,7 @@ class Checkpoint:
             files=tuple(data.get("files", ())),
             format="dcp" if data.get("dcp") else str(data.get("format", "")),  # `dcp` is from earlier releases
             seconds=float(data.get("seconds", 0.0)),
+            behind=bool(data.get("behind")),
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -127,10 +129,10 @@ def _key(checkpoint: Checkpoint) -> str | int:
 
 
 def _stays_newer(known: Checkpoint, added: Checkpoint) -> bool:
-    """A slow background write, or the answer of a replica that has fallen behind, may end after that of a later step.
+    """A slow background write, or the write of a replica that has fallen behind, may end after that of a later step.
     Any other lower step is a rollback."""
     answers_same_request = bool(known.id) and known.id == added.id
-    return known.step > added.step and (known.since > added.since or answers_same_request)
+    return known.step > added.step and (known.since > added.since or answers_same_request or added.behind)
 
 
 class Index:

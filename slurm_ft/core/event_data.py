@@ -125,6 +125,7 @@ class CheckpointWrite(TypedDict, total=False):
     since: float  # the earliest Unix time at which the write may have begun
     requested: bool
     seconds: float
+    behind: bool  # the writer had fallen behind its peers, and one of them has saved a later step
 
 
 class JitStarted(TypedDict):

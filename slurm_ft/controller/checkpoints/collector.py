@@ -25,6 +25,7 @@ class _Write:
     first: CheckpointReport
     shared: bool
     since: float
+    peers_were_ahead: bool  # at its first report: the replica may heal during a background write
     hosts: dict[int, list[Packet]] = field(default_factory=dict)
     seconds: float = 0.0
 
@@ -39,6 +40,7 @@ class Collector:
         self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()  # kind, replica, attempt and ID
         self._unable: dict[tuple[int, int], int] = {}  # attempt, by node whose ranks accept no save requests
         self._previous: dict[int | None, float] = {}  # when each replica's last checkpoint ended
+        self._newest: Event | None = None  # the newest complete checkpoint of this session
         self.defaults: Mapping[str, Any] = {}
         """The program's own values for `every` and `keep`; empty until a rank can save."""
 
@@ -46,6 +48,8 @@ class Collector:
         self._recorded.add((event.kind, event.replica, event.data.get("attempt"), event.data.get("id")))
         if event.kind is Kind.CHECKPOINT_ENDED:
             self._previous[event.replica] = event.t
+            if event.data.get("complete") and not event.data.get("behind"):
+                self._newest = event
 
     def heartbeat(self, replica: int, host: int, message: Heartbeat) -> None:
         if message.get("saver"):
@@ -68,7 +72,10 @@ class Collector:
         earliest_start = max(state.started, self._previous.get(replica, 0.0))
         since = now - message["age"] if message["timed"] else earliest_start
         shared = torchft or state.is_one_training or len(state.replicas) == 1
-        write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since))
+        own_steps = state.replicas[replica].sync_steps
+        writes = "results" not in message or any(part["wrote"] for part in message["results"])  # few replicas do
+        peers_are_ahead = shared and writes and any(peer.sync_steps > own_steps for peer in state.replicas)
+        write = self._writes.setdefault(replica, {}).setdefault(key, _Write(message, shared, since, peers_are_ahead))
         write.since = min(write.since, since)
         if "results" in message:
             write.hosts[host] = message["results"]
@@ -121,7 +128,13 @@ class Collector:
         if data["complete"] or data["error"] or announced or expected:
             requested = state.save is not None and state.save.id == first["id"]
             data |= {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
+            data["behind"] = write.peers_were_ahead and not data["final"] and self._peer_saved_later(replica, data)
             self._record(Kind.CHECKPOINT_ENDED, replica, **_without_empty(data))
+
+    def _peer_saved_later(self, replica: int, data: CheckpointWrite) -> bool:
+        if self._newest is None or self._newest.replica == replica:
+            return False
+        return (self._newest.data.get("step") or 0) > (data["step"] or 0)
 
 
 def _without_empty(data: CheckpointWrite) -> dict[str, Any]:

@@ -190,7 +190,11 @@ class Saver:
 
         An outdated state would become the newest checkpoint. After a failed link, the writer may have been stopped.
         """
-        return "" if self.waiting and (managers.is_outdated() or managers.link_failed()) else self.waiting
+        waiting = self.waiting
+        if not waiting or managers.is_outdated() or managers.link_failed():
+            return ""
+        is_deciding = self._rank == 0 and self._target is None
+        return "" if is_deciding and managers.is_left_behind() else waiting
 
     @property
     def requested(self) -> str:

@@ -31,6 +31,10 @@ class Status:
         """Returns the members of the last quorum whose heartbeat is less than `seconds` old."""
         return {name for name in self.members if self.heartbeats.get(name, seconds) < seconds}
 
+    def has_passed(self, member: str, step: int) -> bool:
+        """Returns whether other replicas have trained on without `member`, whose state has `step` sync steps."""
+        return member not in self.members and any(self.members[name] >= step for name in self.training)
+
     @property
     def replicas(self) -> set[str]:
         """The names (`replica_N`) of all replicas with a recent heartbeat."""

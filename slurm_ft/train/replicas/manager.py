@@ -267,6 +267,12 @@ class Manager(ManagerBase):
         """Whether the controller has refused this replica's last sync step. Only rank 0 knows."""
         return self._fence is not None and self._fence.was_refused
 
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether the peers have trained on without this replica, as during its evaluation. Asks the Lighthouse."""
+        status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+        return status.has_passed(self._view.replica_id, self.current_step())
+
     def announce_handover(self) -> None:
         """Declares that any replica can write the final model, so that none needs to repeat a step for that."""
         if self._fence:

@@ -31,6 +31,11 @@ def is_outdated() -> bool:
     return any(getattr(manager, "is_outdated", False) for manager in list(_managers))
 
 
+def is_left_behind() -> bool:
+    """Returns whether the peers have trained on without this replica. That takes a request to the Lighthouse."""
+    return any(getattr(manager, "is_left_behind", False) for manager in list(_managers))
+
+
 def link_failed() -> bool:
     """Returns whether the last sync step has failed because of a network link."""
     return any(getattr(manager, "link_failed", False) for manager in list(_managers))

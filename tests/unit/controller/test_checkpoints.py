@@ -111,6 +111,18 @@ def test_checkpoint_of_1024_replicas_is_two_events():
     assert cluster.index.newest(SHARED).step == 7 and len(cluster.events) == 2
 
 
+@pytest.mark.parametrize(("peer_committed", "newest"), [(49, 50), (14, 15)], ids=["behind", "rollback"])
+def test_late_checkpoint_of_an_earlier_step_is_the_newest_only_after_a_rollback(peer_committed, newest):
+    cluster = Cluster()
+    cluster.report(1, id="stop", step=50, path="step-50")
+    for replica, committed in zip(cluster.state.replicas, (14, peer_committed), strict=True):
+        cluster.state = cluster.state.with_replica(replace(replica, committed=committed))
+    for name in ("best", "step-15"):
+        cluster.now += 10
+        cluster.report(0, id=name, step=15, path=name)
+    assert cluster.index.newest(SHARED).step == newest
+
+
 def test_host_without_a_saving_rank_is_awaited_only_for_unrequested_checkpoints():
     cluster = Cluster()
     cluster.collector.heartbeat(0, 1, {"attempt": 1})

@@ -15,7 +15,8 @@ from slurm_ft.train import last_save
 from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
-from slurm_ft.train.runtime import progress
+from slurm_ft.train.replicas.lighthouse import Status
+from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 
 
@@ -67,6 +68,22 @@ def test_single_rank_answers_a_request_once(wire: Wire) -> None:
     saver.at_step(3)
     assert steps == [2]
     assert wire.sent == [{"id": "a", "step": 2, "path": "/ckpt/2", "wrote": True, "error": ""}]
+
+
+@pytest.mark.parametrize(
+    ("quorum", "peer_silence", "saved_step"),
+    [({"peer": 49}, 0.1, 51), ({"peer": 49}, 30.0, 15), ({"peer": 3}, 0.1, 15), ({"own": 14, "peer": 14}, 0.1, 15)],
+    ids=["left behind", "peer is dead", "peer is older", "member"],
+)
+def test_replica_that_was_left_behind_saves_after_its_heal(wire, monkeypatch, quorum, peer_silence, saved_step):
+    status = Status(quorum, {"own": 0.1, "peer": peer_silence})
+    saver = Saver(0, 1)
+    saver.callback = lambda step: "/ckpt/latest"
+    saver.receive_request({"id": "a"})
+    for step in (15, 51):
+        monkeypatch.setattr(managers, "is_left_behind", lambda step=step: status.has_passed("own", step))
+        saver.at_step(step)
+    assert [answer["step"] for answer in wire.sent] == [saved_step]
 
 
 class NoException(BaseException):

@@ -1,6 +1,14 @@
 """Replicas have one history and one final model. tests/virtual/replicas/judge.py checks every run."""
 
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
+
+from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+from slurm_ft.train.runtime import managers
+from tests.virtual.replicas.training import Sync
 
 pytest.importorskip("torchft")
 
@@ -205,3 +213,21 @@ def test_a_replica_that_has_rejoined_is_not_taken_for_its_dead_attempt():
     later = [event for event in cluster.events(Kind.COMMIT, 0) if event.data["step"] > rejoined.data["step"]]
     assert later[-1].t - rejoined.t > REPORT_TIMEOUT
     assert all(event.data["committed"] for event in later)
+
+
+def test_a_replica_that_was_left_behind_does_not_overwrite_a_later_checkpoint(tmp_path, monkeypatch):
+    saves = [{"step": 40, "path": str(tmp_path / "out"), "t": 2}, {"step": 20, "path": str(tmp_path / "best"), "t": 1}]
+    (tmp_path / "saved.json").write_text(json.dumps({"saves": saves}))
+    monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
+    written = []
+    optimizer = object.__new__(ReplicatedOptimizer)
+    optimizer.manager = SimpleNamespace(name="own", writers=["own", "peer"], current_step=lambda: 30)
+    optimizer.sync = Sync(optimizer.manager)
+    optimizer._checkpoints = SimpleNamespace(write=lambda folder, *_: written.append(Path(folder).name))
+    monkeypatch.setattr(managers, "is_left_behind", lambda: True)
+    optimizer.save(tmp_path / "out")
+    optimizer.save(tmp_path / "best")
+    assert written == ["best"]
+    monkeypatch.setattr(managers, "is_left_behind", lambda: False)  # all replicas have rolled back
+    optimizer.save(tmp_path / "out")
+    assert written == ["best", "out"]

@@ -21,6 +21,7 @@ from slurm_ft.train.recovery.file_formats import is_truncated
 from slurm_ft.train.runtime import progress, protection
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.debug_log import debug, suppress_logged
+from slurm_ft.util.files import absolute
 from slurm_ft.util.storage import retry
 
 TORCH_SUFFIXES = (".pt", ".pth", ".safetensors")
@@ -80,6 +81,12 @@ def await_listing(step: int) -> None:
             warn("unlisted", f"the checkpoint of step {step} is not complete yet, so last_save() does not find it")
             return
         time.sleep(LISTING_POLL_INTERVAL)
+
+
+def holds_later_step(path: str, step: int) -> bool:
+    """Returns whether this run lists a checkpoint after `step` at the absolute `path`."""
+    saves = _listed_saves(os.environ[env.RUN]) if env.RUN in os.environ else []
+    return any(save.step > step and absolute(save.path) == path for save in saves)
 
 
 def _is_listed(step: int) -> bool:

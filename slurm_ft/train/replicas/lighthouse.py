@@ -33,7 +33,7 @@ class Status:
 
     def has_passed(self, member: str, step: int) -> bool:
         """Returns whether other replicas have trained on without `member`, whose state has `step` sync steps."""
-        return member not in self.members and any(self.members[name] >= step for name in self.training)
+        return member not in self.members and any(theirs >= step for theirs in self.members.values())
 
     @property
     def replicas(self) -> set[str]:

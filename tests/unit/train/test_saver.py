@@ -71,12 +71,12 @@ def test_single_rank_answers_a_request_once(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize(
-    ("quorum", "peer_silence", "saved_step"),
-    [({"peer": 49}, 0.1, 51), ({"peer": 49}, 30.0, 15), ({"peer": 3}, 0.1, 15), ({"own": 14, "peer": 14}, 0.1, 15)],
-    ids=["left behind", "peer is dead", "peer is older", "member"],
+    ("quorum", "saved_step"),
+    [({"peer": 49}, 51), ({}, 15), ({"peer": 3}, 15), ({"own": 14, "peer": 15}, 15)],
+    ids=["left behind", "no quorum", "peer is older", "member"],
 )
-def test_replica_that_was_left_behind_saves_after_its_heal(wire, monkeypatch, quorum, peer_silence, saved_step):
-    status = Status(quorum, {"own": 0.1, "peer": peer_silence})
+def test_replica_that_was_left_behind_saves_after_its_heal(wire, monkeypatch, quorum, saved_step):
+    status = Status(quorum)
     saver = Saver(0, 1)
     saver.callback = lambda step: "/ckpt/latest"
     saver.receive_request({"id": "a"})

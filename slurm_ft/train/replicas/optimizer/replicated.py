@@ -32,6 +32,7 @@ from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
+from slurm_ft.train.recovery.last_save import holds_later_step
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import final_save
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
@@ -218,7 +219,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         folder = absolute(os.fspath(path))
         written = Future[bool]()
         id = self._handover_id() if final and blocking else ""
-        if not (self._wait_for_turn(id) if id else self._is_writer(final)):
+        if not (self._wait_for_turn(id) if id else self._is_writer(folder, final)):
             written.set_result(False)
         elif id:  # the phase ends before the report, or a kill between the two would count as a torn model
             written.add_done_callback(lambda _: report_phase("train"))
@@ -235,14 +236,19 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         report_phase("train")
         return folder
 
-    def _is_writer(self, final: bool) -> bool:
+    def _is_writer(self, folder: str, final: bool) -> bool:
         if self.sync.active_preview():  # the peers have a newer state
             return False
         if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
             return RankInfo.from_environ().replica == 0
         ahead = self.sync.writers_ahead()
-        is_next = _decided_by_rank_0(lambda: ahead is not None and not final_save.remaining(ahead))
-        return is_next and self.current_step() > 0
+        return _decided_by_rank_0(lambda: self._is_next(folder, ahead)) and self.current_step() > 0
+
+    def _is_next(self, folder: str, ahead: Sequence[str] | None) -> bool:
+        if ahead is None or final_save.remaining(ahead):
+            return False
+        # `ahead` is from this replica's last quorum. The peers may have trained on since, and written there themselves.
+        return not (managers.is_left_behind() and holds_later_step(folder, self.current_step()))
 
     def _handover_id(self) -> str:
         """Returns an ID for this final save that is equal in all replicas, or '' if they cannot wait for each other."""

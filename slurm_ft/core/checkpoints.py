@@ -36,13 +36,15 @@ class Writes:
 
     `open` holds the CHECKPOINT_STARTED events without an end. `final_writer` is the replica that completed each owner's
     final checkpoint, and `final_error` says why an owner's final checkpoint is missing. `final_ids` are the final
-    checkpoints that a writer has completed, or given up with an error.
+    checkpoints that a writer has completed, or given up with an error. `failed` are the replicas that have had an
+    error in any write.
     """
 
     open: tuple[Event, ...] = ()
     final_writer: Mapping[int, int | None] = field(default_factory=dict)
     final_error: Mapping[int, str] = field(default_factory=dict)
     final_ids: frozenset[str] = frozenset()
+    failed: frozenset[int | None] = frozenset()
 
     def active(self, running: Mapping[int, int]) -> list[Event]:
         """Returns the open writes whose ranks still run. `running` maps replicas to their attempts."""
@@ -54,6 +56,8 @@ class Writes:
         started = event.kind is Kind.CHECKPOINT_STARTED
         others = tuple(e for e in self.open if e.replica != event.replica or not _replaces(data, e.data))
         after = replace(self, open=(*others, event) if started else others)
+        if data.get("error"):
+            after = replace(after, failed=self.failed | {event.replica})
         if data.get("final") and (data.get("complete") or data.get("error")):
             after = replace(after, final_ids=self.final_ids | {str(data.get("id"))})
         another_wrote_final = self.final_writer.get(owner, event.replica) != event.replica

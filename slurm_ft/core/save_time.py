@@ -85,6 +85,10 @@ class SaveTime:
         return max((checkpoint.seconds for checkpoint in recent), default=0.0)
 
     @property
+    def write_timeout(self) -> float:
+        return max(self._policy.save_timeout, WRITES * self.write_seconds)
+
+    @property
     def seconds(self) -> float:
         """The time to allow from a request to its complete checkpoint."""
         until_sync = 0.0 if self._syncs_early else self._syncs.seconds
@@ -95,7 +99,7 @@ class SaveTime:
         save = state.save
         policy = self._policy
         assert save is not None
-        longest_write = max(policy.save_timeout, WRITES * self.write_seconds)
+        longest_write = self.write_timeout
         deadlines = [save.began + self.seconds]
         deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
         for number in state.awaited_snapshots:

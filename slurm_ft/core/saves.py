@@ -164,11 +164,16 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
 def has_lost_writer(save: Save, holders: Collection[int]) -> bool:
     """Returns whether nobody has written the checkpoint, although one of these torchft replicas could.
 
-    It may have left that to a peer that has died, or that was too early in its startup to get the request.
+    It may have left that to a peer that has died, whose write has failed, or that was too early in its startup to get
+    the request.
     """
+    completions = _completions(save)
+    if Completion.COMPLETE in completions.values():
+        return False
+    if Completion.FAILED in completions.values():
+        return any(completions.get(holder) is Completion.LEFT_TO_OTHERS for holder in holders)
     is_handled = bool(save.answers or save.ranks)
-    has_result = not {Completion.COMPLETE, Completion.FAILED}.isdisjoint(_completions(save).values())
-    return is_handled and not has_result and not all(map(save.awaits, holders))
+    return is_handled and not all(map(save.awaits, holders))
 
 
 def _completions(save: Save) -> dict[int, Completion]:

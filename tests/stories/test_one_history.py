@@ -231,3 +231,22 @@ def test_a_replica_that_was_left_behind_does_not_overwrite_a_later_checkpoint(tm
     monkeypatch.setattr(managers, "is_left_behind", lambda: False)  # all replicas have rolled back
     optimizer.save(tmp_path / "out")
     assert written == ["best", "out"]
+
+
+def write_results(cluster):
+    return [(event.replica, "error" not in event.data) for event in cluster.events(Kind.CHECKPOINT_ENDED)]
+
+
+def test_a_peer_takes_the_periodic_checkpoints_after_a_failed_write_but_not_the_final_model():
+    cluster = finishes(replicas=2, min_replicas=2, save_every=6, broken_mounts=(0,))
+    assert write_results(cluster) == [(0, False), (1, True), (1, True), (0, True)]
+
+
+@pytest.mark.parametrize(
+    ("broken", "expected"), [((0,), [(0, False), (1, True)]), ((0, 1), [(0, False), (1, False), (0, False)])]
+)
+def test_a_stop_asks_a_peer_after_a_failed_write(broken, expected):
+    script = Script(replicas=2, min_replicas=2, steps=200, broken_mounts=broken)
+    training = play(1, Plan(script, [Strike("stop", "begins step 5")]))
+    assert write_results(training.cluster) == expected
+    assert not training.cluster.events(Kind.RANK_FAILED)

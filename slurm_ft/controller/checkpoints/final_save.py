@@ -119,6 +119,9 @@ class FinalSaves:
     def _is_awaited(self, other: Replica, replica: Replica, request: FinalSave, waited: float) -> bool:
         """Returns whether the turn is kept for `other`. A script may prepare the model in its first replica alone, for
         example by loading the best weights after an evaluation."""
+        may_write_in_its_place = other.id > replica.id and replica.id in self._state.writes.failed
+        if may_write_in_its_place:  # possibly to the path of the final model, in the background
+            return waited < REPORT_LAG or (self._state.is_writing(other) and waited < self._outage_timeout)
         if other.id >= replica.id or (replica.sync_steps and not other.sync_steps):
             return False
         is_silent = other.unreachable or self._training.progress.of(other.id).member in request["silent"]

@@ -8,6 +8,7 @@ from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.collector import Collector
+from slurm_ft.controller.checkpoints.hung_writes import HungWrites
 from slurm_ft.controller.checkpoints.retention import CheckpointIndex
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
@@ -30,6 +31,7 @@ class CheckpointManager:
         self._collector = Collector(self._state, supervisor.record)
         flush_events = partial(events.flush, FLUSH_TIMEOUT)
         self.catalog = CheckpointIndex(paths, self._state, self._retention_count, supervisor.note, flush_events)
+        self._hung_writes = HungWrites(spec.policy, self.catalog.index, supervisor.record, supervisor.note)
         self._schedule = Schedule(
             spec,
             self.catalog.index,
@@ -56,6 +58,7 @@ class CheckpointManager:
         self._collector.report(peer.replica, peer.index, report, torchft, self._clock())
 
     def request_if_due(self) -> None:
+        self._hung_writes.check(self._state(), self._clock())
         self._schedule.tick(self._state(), self._collector.defaults, self._clock())
 
     def _retention_count(self) -> int:

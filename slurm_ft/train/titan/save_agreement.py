@@ -30,6 +30,7 @@ class Proposal(NamedTuple):
     request: str
     joining: bool
     early: EarlySync | None
+    failed_writes: int = 0
 
     def encode(self) -> bytes:
         """Returns one line of JSON, without a newline."""
@@ -37,12 +38,15 @@ class Proposal(NamedTuple):
 
     @staticmethod
     def decode(line: bytes) -> Proposal:
-        request, joining, early = json.loads(line)
-        return Proposal(request, joining, early and EarlySync(*early))
+        request, joining, early, failed_writes = json.loads(line)
+        return Proposal(request, joining, early and EarlySync(*early), failed_writes)
 
 
 class Agreement(NamedTuple):
-    """The request that a commit answers, if any, and the replica that writes its checkpoint."""
+    """The request that a commit answers, if any, and the replica that writes its checkpoint.
+
+    Without a request or a failed write, `writer` is None, which stands for the first replica of the quorum.
+    """
 
     request: str = ""
     writer: int | None = None
@@ -51,11 +55,13 @@ class Agreement(NamedTuple):
 
 def agree(proposals: Mapping[int, Proposal]) -> Agreement:
     """Combines the proposals of a quorum, by replica."""
-    asked = [(proposal.joining, replica) for replica, proposal in proposals.items() if proposal.request]
+    order = sorted(proposals, key=lambda r: (proposals[r].joining, proposals[r].failed_writes, r))
+    asked = [replica for replica in order if proposals[replica].request]
     early = min((p.early for p in proposals.values() if p.early and not p.joining), default=None)
     if not asked:
-        return Agreement(early=early)
-    _, writer = min(asked)
+        any_has_failed = any(proposal.failed_writes for proposal in proposals.values())
+        return Agreement(writer=order[0] if any_has_failed else None, early=early)
+    writer = asked[0]
     return Agreement(proposals[writer].request, writer, early)
 
 

@@ -1,7 +1,7 @@
 """When a `titan` replica writes checkpoints and the final model, and which checkpoint it resumes from.
 
-Replicas are equal after a committed sync step, so the first one in the quorum writes for all. The formats are in
-saves.py (slurm-ft's) and dcp.py (torchtitan's).
+Replicas are equal after a committed sync step, so one writes for all: the first in the quorum, of those with the fewest
+failed writes. The formats are in saves.py (slurm-ft's) and dcp.py (torchtitan's).
 """
 
 from __future__ import annotations
@@ -87,6 +87,7 @@ class Storage:
         self._description = self._describe() if self._info.rank == 0 else None
         self._rejected: Candidate | None = None
         self._writer: threading.Thread | None = None
+        self.failed_writes = 0
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
 
@@ -298,10 +299,23 @@ class Storage:
         else:
             writes = [self._start_dcp()] if torchtitan_due else []
             writes += [self._start_own(saves.stage(state))] if slurm_ft_due else []
-            self._writer = threading.Thread(target=_complete, args=(writes, finish), name="checkpoint-writer")
+            self._writer = threading.Thread(target=self._complete, args=(writes, finish), name="checkpoint-writer")
             self._writer.start()
         report_phase("train")
         pause.hold(request, trainer.step)
+
+    def _complete(self, writes: list[Callable[[], str]], finish: Callable[..., None]) -> None:
+        """Runs all writes, and reports the result of the last one. Training continues, so it uses no collective."""
+        for write in writes:
+            try:
+                path = write()
+                error = ""
+            except (Exception, CheckpointException) as failure:  # a failed checkpoint does not end the training
+                path = ""
+                error = describe(failure)
+                self.failed_writes += 1
+                logger.error("the checkpoint failed: %s", error)
+        finish(path, wrote=not error, error=error)
 
     @property
     def _enabled(self) -> bool:
@@ -321,6 +335,8 @@ class Storage:
         if manager.agreement.request:
             return manager.agreement.request, manager.agreement.writer == self._info.replica
         periodic = self._trainer.group.broadcast(lambda: saver.periodic) if saver else ""
+        if manager.agreement.writer is not None:
+            return periodic, manager.agreement.writer == self._info.replica
         return periodic, manager.participating_rank() == 0
 
     def _request(self) -> str:
@@ -474,16 +490,3 @@ class Storage:
 
 def _absolute(path: str) -> str:
     return path if "://" in path else os.path.abspath(path)
-
-
-def _complete(writes: list[Callable[[], str]], finish: Callable[..., None]) -> None:
-    """Runs all writes, and reports the result of the last one. Training continues, so it uses no collective."""
-    for write in writes:
-        try:
-            path = write()
-            error = ""
-        except (Exception, CheckpointException) as failure:  # a failed checkpoint does not end the training
-            path = ""
-            error = describe(failure)
-            logger.error("the checkpoint failed: %s", error)
-    finish(path, wrote=not error, error=error)

@@ -410,7 +410,9 @@ class Trainer(Replica):
     def _contribution(self) -> Contribution:
         """Returns what this replica adds to the current sync step. All its ranks must call this together."""
         joining = self._late or self._was_healed
-        proposal = Proposal(self.group.broadcast(lambda: self._storage.requested), joining, self._early)
+        of_ranks = self.group.gather((self._storage.requested, self._storage.failed_writes))
+        requests, failed_writes = zip(*of_ranks, strict=True)
+        proposal = Proposal(requests[0], joining, self._early, max(failed_writes))
         position = self.dataloader.position()  # before outlook() reads ahead
         return Contribution(self.outlook(), proposal, position)
 

@@ -12,6 +12,7 @@ import pytest
 from slurm_ft.agent.checkpoints import NodeCheckpoints
 from slurm_ft.controller.checkpoints import retention
 from slurm_ft.controller.checkpoints.collector import Collector
+from slurm_ft.controller.checkpoints.hung_writes import HungWrites
 from slurm_ft.controller.checkpoints.retention import CheckpointIndex, delete, expired
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
@@ -319,3 +320,33 @@ def test_hard_link_does_not_keep_a_checkpoint_from_being_deleted(tmp_path):
     os.utime(file, (checkpoint.t, checkpoint.t))
     os.link(file, tmp_path / "preserved")
     assert retention._objection(tmp_path / "old", checkpoint, set(), set()) == ""
+
+
+def test_hung_background_write_restarts_its_replica_and_the_next_gets_twice_the_time():
+    cluster = Cluster()
+    for replica in cluster.state.replicas:
+        cluster.state = cluster.state.with_replica(replace(replica, committed=9))
+    cluster.record(Kind.CHECKPOINT_STARTED, 0, id="a", attempt=1, step=7, files=["step-7"])
+    failed = []
+    hung = HungWrites(Policy(), cluster.index, lambda _, replica, **data: failed.append(replica), pytest.fail)
+    for now, expected in [(3600, []), (3601, [0]), (7200, [0]), (7201, [0, 0])]:
+        hung.check(cluster.state, now)
+        assert failed == expected
+
+
+@pytest.mark.parametrize(
+    ("commits", "files", "hang_after"),
+    [([9], ["c"], 300), ([9, 3], ["c"], 300), ([9, 9], [], 300), ([9, 9], ["c"], 0)],
+    ids=["alone", "last holder", "the script's own write", "no hang detection"],
+)
+def test_hung_write_is_only_noted_if_a_restart_could_do_harm(commits, files, hang_after):
+    cluster = Cluster(len(commits))
+    for replica, committed in zip(cluster.state.replicas, commits, strict=True):
+        cluster.state = cluster.state.with_replica(replace(replica, committed=committed))
+    cluster.record(Kind.CHECKPOINT_STARTED, 0, id="a", attempt=1, step=7, files=files)
+    notes = []
+    hung = HungWrites(Policy(hang_after=hang_after), cluster.index, pytest.fail, notes.append)
+    hung.check(cluster.state, 3601)
+    hung.check(cluster.state, 9000)
+    [note] = notes
+    assert "step 7 was not written within 3600 s" in note

@@ -23,3 +23,10 @@ def test_joining_replicas_neither_write_nor_set_the_step():
 )
 def test_early_step(step, committed, delay, seconds, expected):
     assert early_step(step, committed, 20, delay, seconds) == expected
+
+
+@pytest.mark.parametrize("request_id", ["", "stop"])
+@pytest.mark.parametrize(("failures", "writer"), [((1, 0, 0), 1), ((1, 1, 0), 2), ((1, 1, 1), 0)])
+def test_first_replica_with_the_fewest_failed_writes_is_the_writer(request_id, failures, writer):
+    sent = [Proposal(request_id, False, None, count).encode() for count in failures]
+    assert agree(dict(enumerate(map(Proposal.decode, sent)))) == Agreement(request_id, writer)

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import threading
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from slurm_ft.train.recovery import flushing
 from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
 from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.replicas.lighthouse import Status
+from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.runtime import managers, progress
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 
@@ -238,3 +240,19 @@ def test_slow_flush_lets_training_continue_and_its_failure_fails_the_checkpoint(
     assert not flushing.has_succeeded(flushed)
     (report,) = wire.sent
     assert "not flushed to disk: OSError: [Errno 122] Disk quota exceeded" in report["error"]
+
+
+def test_failed_write_changes_the_writer_only_of_its_series_and_between_writes():
+    failed = FailedWrites()
+    first = Future()
+    second = Future()
+    failed.track("/step-9", first, is_requested=True)
+    first.set_exception(OSError())
+    failed.track("/step-10", second, is_requested=False)
+    assert failed.count() == 0
+    second.set_exception(FloatingPointError())
+    assert failed.count() == 1
+    failed.by_member = {"a": 1, "b": 0}
+    assert failed.affect("/step-11") and not failed.affect("/best")
+    assert failed.reorder("a", [], ["a", "b", "healing"]) == ["b"]
+    assert failed.reorder("b", ["a"], ["a", "b"]) == []

@@ -87,6 +87,8 @@ class Manager:
         self.name = f"replica_{info.replica}:{ranks.members[0].host}"
         self.state = UNTRAINED
         self.writers = None
+        self.failed_writes = None  # those of its optimizer
+        self._failure_counts = {}
         self.has_left = False
         self.last_quorum = None
         self.catching_up = training.has_training_peers(info.is_restart)
@@ -194,7 +196,10 @@ class Manager:
         def is_overdue(seconds):
             return self._limit.is_exceeded(seconds, self._training.script.step_seconds)
 
-        states = self._collective.all_gather(self.state, self.last_quorum.replica_ids, is_overdue)
+        row = self.name, self.state, self.failed_writes.count()
+        rows = self._collective.all_gather(row, self.last_quorum.replica_ids, is_overdue)
+        self._failure_counts = {name: count for name, _, count in rows}
+        states = [state for _, state, _ in rows]
         assert len(set(states)) == 1, f"a quorum averages the gradients of different states: {states}"
         return State(self.state.step + 1, self.last_quorum.source, self.state)
 
@@ -207,6 +212,7 @@ class Manager:
         self._limit.on_vote(committed)
         if committed:
             self.state = result
+            self.failed_writes.by_member = {name: self._failure_counts[name] for name in self.last_quorum.current}
             self.catching_up = False
             self._training.judge.committed(self)
         self._training.commits[self.process.pid].append(step)

@@ -21,6 +21,7 @@ from slurm_ft.train import hooks
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.on_save import on_save
 from slurm_ft.train.replicas import lighthouse
+from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime import ending, progress
@@ -70,6 +71,7 @@ class Script:
         heals_over_link: Whether a dead link also breaks state transfers.
         reports_failed_steps: Whether the script calls `report`, and so may save, after a step that has not committed.
         save_within: A fixed time for the checkpoint of a stop, or 0 for the default.
+        broken_mounts: The replicas that can write only the final model.
     """
 
     replicas: int = 3
@@ -86,6 +88,7 @@ class Script:
     reports_failed_steps: bool = False
     hang_after: float = HANG_AFTER
     save_within: float = 0.0
+    broken_mounts: tuple[int, ...] = ()
     delays: tuple[Delay, ...] = ()
 
     def spec(self):
@@ -113,6 +116,7 @@ class Sync:
     def __init__(self, manager):
         self.manager = manager
         self.current_step = manager.current_step
+        self.failed_writes = manager.failed_writes = FailedWrites()
         self._view = SimpleNamespace(replica_id=manager.name)
 
     @property
@@ -240,7 +244,8 @@ class Training:
         manager.ranks.gather()
         pause(f"writes {what}")
         sleep(self.script.write_seconds)
-        if any(manager.ranks.gather(self.writes_fail)):
+        is_broken = replica_of(this_process()) in self.script.broken_mounts and folder != self.final_path
+        if any(manager.ranks.gather(self.writes_fail or is_broken)):
             self.judge.failed_writes.append(manager.state)
             raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), folder)
         if manager.ranks.rank() == 0:

@@ -219,11 +219,13 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         folder = absolute(os.fspath(path))
         written = Future[bool]()
         id = self._handover_id() if final and blocking else ""
-        if not (self._wait_for_turn(id) if id else self._is_writer(folder, final)):
+        saver = local_saver()
+        self.sync.failed_writes.track(folder, written, is_requested=bool(saver and saver.is_answering))
+        if not (self._wait_for_turn(id, folder) if id else self._is_writer(folder, final)):
             written.set_result(False)
         elif id:  # the phase ends before the report, or a kill between the two would count as a torn model
             written.add_done_callback(lambda _: report_phase("train"))
-        if saver := local_saver():
+        if saver:
             saver.track(self.current_step(), folder, written, final, id)
         if written.done():
             return folder
@@ -236,12 +238,19 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         report_phase("train")
         return folder
 
+    def _writers_ahead(self, folder: str) -> list[str] | None:
+        ahead = self.sync.writers_ahead()
+        if ahead is None or not self.sync.failed_writes.affect(folder):
+            return ahead
+        member = ManagerView(self.manager).replica_id
+        return self.sync.failed_writes.reorder(member, ahead, self.manager.last_quorum.replica_ids)
+
     def _is_writer(self, folder: str, final: bool) -> bool:
         if self.sync.active_preview():  # the peers have a newer state
             return False
         if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
             return RankInfo.from_environ().replica == 0
-        ahead = self.sync.writers_ahead()
+        ahead = self._writers_ahead(folder)
         return _decided_by_rank_0(lambda: self._is_next(folder, ahead)) and self.current_step() > 0
 
     def _is_next(self, folder: str, ahead: Sequence[str] | None) -> bool:
@@ -259,8 +268,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         _final_saves[self.current_step()] += 1
         return f"final-{self.current_step()}.{_final_saves[self.current_step()]}"
 
-    def _wait_for_turn(self, id: str) -> bool:
-        ahead = self.sync.writers_ahead() if self.manager.last_quorum else None
+    def _wait_for_turn(self, id: str, folder: str) -> bool:
+        ahead = self._writers_ahead(folder) if self.manager.last_quorum else None
         member = ManagerView(self.manager).replica_id
         return _decided_by_rank_0(lambda: final_save.wait_for_turn(id, self.current_step(), member, ahead))
 

@@ -31,6 +31,7 @@ from slurm_ft.train.replicas import collectives, launch_order
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
+from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
@@ -99,6 +100,7 @@ class Row(NamedTuple):
     digest: float = 0
     learning_rate: float = 0
     attachment: float = 0  # in bytes
+    failed_writes: float = 0
 
 
 class SyncStep:
@@ -127,6 +129,7 @@ class SyncStep:
         self.global_batch = False
         self.unscaled = False
         self.stream: Any = None
+        self.failed_writes = FailedWrites()
         self.preview: Preview | None = None
         self._step: int | None = None  # what the script sees from the quorum request until `finish`
         self._last_request = _Request()
@@ -332,6 +335,7 @@ class SyncStep:
             digest=self.state.digest() if compares_states else 0,
             learning_rate=self.state.learning_rate(),
             attachment=attachment,
+            failed_writes=self.failed_writes.count(),
         )
         sums = self._sum(row, flags)
         if not self.failed and any(other.edited for other in self._rows):  # the early sums are outdated
@@ -414,7 +418,8 @@ class SyncStep:
         self._writers = None
         if self.applies:
             members = zip(self.manager.last_quorum.replica_ids, self._rows, strict=True)
-            self._writers = [name for name, row in members if row.age]
+            self.failed_writes.by_member = {name: row.failed_writes for name, row in members if row.age}
+            self._writers = list(self.failed_writes.by_member)
             self._reducer.write(self._used, self.batches)
             if self._rows[self.member[0]].batches:
                 self._nonfinite_steps.reset()

@@ -1,0 +1,51 @@
+"""Passes the requested checkpoints to another replica when writes fail, as they do on a node with a broken mount.
+
+The replicas exchange their counts in the sync step, so all change the writer at the same commit. Other checkpoints stay
+with the first replica, which may be the only one that evaluates and saves the best model.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from concurrent.futures import Future
+
+
+class FailedWrites:
+    """`by_member` has the counts of the last commit, by torchft ID."""
+
+    def __init__(self) -> None:
+        self.by_member: dict[str, float] = {}
+        self._series: set[str] = set()
+        self._uncounted: list[Future[bool]] = []
+        self._count = 0
+
+    def track(self, folder: str, write: Future[bool], is_requested: bool) -> None:
+        if is_requested:
+            self._series.add(_series_of(folder))
+        if _series_of(folder) in self._series:
+            self._uncounted.append(write)
+
+    def count(self) -> int:
+        """Returns this rank's count. That does not change during a write, because the next writer may use its path."""
+        if all(write.done() for write in self._uncounted):
+            errors = filter(None, (write.exception() for write in self._uncounted))
+            # A state that is not finite is the same in all replicas.
+            self._count += sum(not isinstance(error, FloatingPointError) for error in errors)
+            self._uncounted.clear()
+        return self._count
+
+    def affect(self, folder: str) -> bool:
+        """The path decides, and not who asks for it: a script may also save to the paths of its callback by itself."""
+        return any(self.by_member.values()) and _series_of(folder) in self._series
+
+    def reorder(self, own: str, ahead: Sequence[str], members: Sequence[str]) -> list[str]:
+        """Returns the members that precede `own` as writers. `ahead` are those that would without failed writes."""
+        failures = self.by_member.get(own, 0)
+        with_fewer = [name for name in members if self.by_member.get(name, failures) < failures]
+        with_as_many = [name for name in ahead if self.by_member.get(name, failures) == failures]
+        return with_fewer + with_as_many
+
+
+def _series_of(folder: str) -> str:
+    return re.sub(r"\d+", "#", folder)

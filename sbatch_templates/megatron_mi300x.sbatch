@@ -5,6 +5,7 @@
 #SBATCH --nodes=17
 #SBATCH --gpus-per-node=8
 #SBATCH --exclusive                    # all CPUs of each node; for part of a node, use --cpus-per-task
+#SBATCH --mem=0                        # all of its memory; for part of a node, give a size such as 64G
 #SBATCH --time=8:00:00
 #SBATCH --ntasks-per-node=1            # slurm-ft starts the ranks itself
 #SBATCH --no-kill                      # keep the job running when a node fails

@@ -71,6 +71,11 @@ def test_all_templates_have_the_required_options(folder: Path) -> None:
         assert (required | own).items() <= script.parse(templates.text(name), Path(name)).options.items()
 
 
+def test_templates_that_take_whole_nodes_request_all_memory() -> None:
+    requests = [script.parse(templates.text(name), Path(name)).options for name in SCRIPTS]
+    assert {options.get("mem") for options in requests if "exclusive" in options} == {"0"}
+
+
 def test_list_show_and_copy(folder: Path) -> None:
     listed = call("templates", "list").stdout
     assert [line.split()[0] for line in listed.splitlines()] == templates.names()

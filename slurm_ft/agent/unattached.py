@@ -29,7 +29,7 @@ NESTED_LAUNCHER = (
 )
 SPAWNED = "a worker that the script has started, as with mp.spawn (let --ranks-per-node or torchrun start the ranks)"
 COST = (
-    "a failure only runs the command again, and it gets no progress reports, hang detection or "
+    "only a nonzero exit code runs the command again, and it gets no progress reports, hang detection or "
     "checkpoint requests (see `slurm-ft docs launching if-slurm-ft-cannot-attach`)"
 )
 NO_HOOKS = (

@@ -7,7 +7,7 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
-from slurm_ft.observe.jobs import job_of, running_job
+from slurm_ft.observe.jobs import array_warning, job_of, running_job
 
 
 @common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))
@@ -19,6 +19,7 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     A local run gives its ranks `--save-within` (60 s) to save. To be sure of a checkpoint, use `slurm-ft stop`.
     """
     paths = runs.find(run, runs_folder)
+    common.warn(array_warning(run, paths))
     status = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
     if status.ended is not None and not control.pending_job(paths, status):
         common.print_message(f"run {paths.root.name} has already ended with exit code {status.ended}")

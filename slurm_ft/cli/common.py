@@ -19,7 +19,9 @@ from slurm_ft.settings import config
 
 PARAMETERS = {"runs": ("runs", "runs_folder")}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""
-TORCHRUN_OPTIONS = {
+FOREIGN_OPTIONS = {
+    "--array": "write `#SBATCH --array=...` in the job's script; see `slurm-ft docs submitting job-arrays`",
+    "--nodes": "write `#SBATCH --nodes=N` in a script; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
     "--nnodes": "a run trains on all nodes of its job; with `slurm-ft submit -- COMMAND`, use --nodes-per-replica",
     "--nproc-per-node": "each GPU gets one rank; for another number, use --ranks-per-node",
 }
@@ -42,6 +44,9 @@ class Configured(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         has_separator = "--" in args
         own_args = args[: args.index("--")] if has_separator else list(args)  # the parser consumes `args`
+        takes_separator_as_folder = has_separator and own_args[-1:] in (["--run-dir"], ["--runs"])
+        if takes_separator_as_folder and not ctx.resilient_parsing:
+            raise UsageError(f"{own_args[-1]} has no value before `--`", "name a folder; a shell variable may be unset")
         keys_by_parameter = {
             item.name: key for item in self.params for key in self.keys if item.name in PARAMETERS.get(key, (key,))
         }
@@ -60,8 +65,8 @@ class Configured(click.Command):
 
 
 def _hint_for_option(name: str, own_args: list[str], has_separator: bool) -> str:
-    """Returns a hint for an option that is torchrun's or the program's, or ""."""
-    if hint := TORCHRUN_OPTIONS.get(name.replace("_", "-")):
+    """Returns a hint for an option that is sbatch's, torchrun's or the program's, or ""."""
+    if hint := FOREIGN_OPTIONS.get(name.replace("_", "-")):
         return hint
     follows_script = any(word.endswith((".py", ".sh")) for word in takewhile(lambda word: word != name, own_args))
     return "put `--` in front of your program and its options" if follows_script and not has_separator else ""

@@ -12,7 +12,7 @@ from slurm_ft.cli import common
 from slurm_ft.errors import RunFailed
 from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs, status, story, text, training
-from slurm_ft.observe.jobs import JobWatch, array_id_of, describe_job, whole_run
+from slurm_ft.observe.jobs import JobWatch, array_id_of, array_warning, describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
 from slurm_ft.run_folder.paths import RunPaths
@@ -52,6 +52,7 @@ def status_command(
     """
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
+    common.warn(array_warning(run, paths))
     if following:
         status.select(runs.read(paths, time.time()).status, replicas)  # an unknown job ID must not follow another run
         ctx.exit(_follow(paths, verbose))

@@ -10,7 +10,7 @@ from slurm_ft.cli import common
 from slurm_ft.control import commands as control
 from slurm_ft.errors import EXIT_TRY_AGAIN, RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
-from slurm_ft.observe.jobs import job_of, other_jobs, was_cancelled
+from slurm_ft.observe.jobs import array_warning, job_of, other_jobs, was_cancelled
 from slurm_ft.observe.text import exit_meaning
 
 
@@ -27,6 +27,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     Anyone with write access to the run folder can stop a running job with `touch stop` there.
     """
     paths = runs.find(run, runs_folder)
+    common.warn(array_warning(run, paths))
     status = control.await_settled(paths, control.Deadline(0.0 if dry_run else control.SETTLE_TIMEOUT))
     is_queued = status.queued is not None and not status.queued.state.state.running
     others = () if is_queued else other_jobs(paths, status, control.pending_job(paths, status) or job_of(paths, status))

@@ -83,7 +83,7 @@ def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: 
     affected = [replica for replica in active if counts[replica] >= times]
     if 2 * len(affected) <= len(active):
         return ""
-    where = "before the first training step" if last.step is None else f"at training step {last.step}"
+    where = "before any reported training step" if last.step is None else f"at training step {last.step}"
     scope = f" in {len(affected)} of {len(active)} replicas" if len(active) > 1 else ""
     return f"the same failure {where} occurred {times} times{scope}: {last.signature}"
 

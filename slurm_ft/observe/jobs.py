@@ -57,6 +57,17 @@ def array_id_of(paths: RunPaths, job: str) -> str:
     return job
 
 
+def array_warning(run: str | None, paths: RunPaths) -> str:
+    """Returns a warning if the RUN argument is an array's ID, or "". One of the tasks has that as its own job ID."""
+    task = array_id_of(paths, run) if run else ""
+    if not task.startswith(f"{run}_"):
+        return ""
+    return (
+        f"job {run} is an array, and this command covers only the run of its task {task}. "
+        f"Name other tasks in that form; `squeue --jobs={run}` lists those that remain"
+    )
+
+
 def possible_jobs(paths: RunPaths, status: RunStatus) -> list[str]:
     """Returns the jobs that may continue the run: its latest and the submitted ones, in their likely order."""
     latest = job_of(paths, status)

@@ -374,7 +374,10 @@ def select(status: RunStatus, selector: str | None) -> RunStatus:
     if missing:
         valid = f"the replicas are 0 to {len(status.replicas) - 1}" if status.replicas else "it has not started"
         if selector.isdecimal():
-            valid += f". If you mean job {selector}, no run is known for it: a job records its run when it starts"
+            valid += (
+                f". If you mean job {selector}, no run is known for it: it has not started one yet, or failed first. "
+                f"See its log, by default slurm-{selector}.out"
+            )
         raise UsageError(f"the run has no replica {missing[0]}", valid)
     return replace(status, replicas=tuple(row for row in status.replicas if row.id in wanted))
 

@@ -26,6 +26,7 @@ from slurm_ft.submit.scripts.script import DASHES
 from slurm_ft.util.installation import install_hint
 
 MAX_SOURCE_BYTES = 4 << 20
+JOB_SCRIPT_SUFFIXES = (".sbatch", ".slurm")
 EXPANSION = re.compile(r"[$`*?~{]")
 
 
@@ -57,8 +58,13 @@ def check_before_queue(command: Sequence[str], surroundings: Surroundings, may_r
     problems = []
     with contextlib.chdir(surroundings.directory):
         if surroundings.has_same_environment and Path(command[0]).name not in surroundings.mentioned:
-            # Compute nodes may have programs that a login node lacks.
-            problems += [problem._replace(is_certain=False) for problem in _missing_executable(command)]
+            # Compute nodes may have programs that a login node lacks, but a job script is read here.
+            is_missing_job_script = command[0].endswith(JOB_SCRIPT_SUFFIXES) and not os.path.exists(command[0])
+            if is_missing_job_script and not shutil.which(command[0]):
+                hint = f"paths are relative to {Path.cwd()}"
+                problems.append(Problem(f"there is no job script `{command[0]}`", hint, surroundings.has_same_files))
+            else:
+                problems += [problem._replace(is_certain=False) for problem in _missing_executable(command)]
         if script and not may_be_created and not EXPANSION.search(script):
             # Outside its directory, they may also have other file systems.
             is_known = surroundings.has_same_files and Path(os.path.abspath(script)).is_relative_to(Path.cwd())

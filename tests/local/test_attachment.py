@@ -94,7 +94,7 @@ def test_unattached_training_is_reported(run, prefix, cause):
     program = "import os, time\nopen('/proc/self/comm', 'w').write('pt_gloo_runloop')\n"
     (run.folder / "train.py").write_text(program + "while not os.path.exists('finish'): time.sleep(0.02)")
     run.start("--checkpoints=last.pt", command=[*prefix.split(), "train.py"])
-    run.noted("could not attach", cause, "only runs the command again")
+    run.noted("could not attach", cause, "only a nonzero exit code runs the command again")
     run.until(Kind.PROTECTION)  # without resume arguments to add, this is no reason to stop
     assert run.finished() == 0
 

@@ -73,7 +73,7 @@ def prepare_environment() -> None:
 
 
 class _ShortLog(logging.Filter):
-    """Cuts torchtitan's model dump to its first line, and drops messages about unused features."""
+    """Cuts torchtitan's model dump to its first line, and drops messages about unused features and routine commits."""
 
     NOISE = (
         "Error running lspci",
@@ -81,6 +81,7 @@ class _ShortLog(logging.Filter):
         "initial_load_model_only=True has no effect",
         "model.safetensors.index.json not found",
         "Unable to reset NCCL flight recorder",
+        "should_commit=True",
     )
 
     def filter(self, record: logging.LogRecord) -> bool:

@@ -157,3 +157,8 @@ def test_only_the_budgets_limit_kills_of_a_mesh_that_does_not_train(details: dic
         if world.asked[0] == "clear":
             world.cleared(0)
     assert (world.replica(0).attempt, world.asked[0]) == (attempts, "end")
+
+
+def test_crash_loop_does_not_claim_that_a_program_without_reports_never_trained() -> None:
+    failures = [PastFailure(t, 0, "node1", "exit code 124", step=None) for t in range(3)]
+    assert "before any reported training step" in crash_loop(failures, [0], times=3)

@@ -276,6 +276,7 @@ def test_an_unknown_number_may_be_a_job_that_has_not_started(tmp_path, options):
     result = CliRunner().invoke(cli, ["status", "4900", "--runs", str(tmp_path), *options])
     assert result.exit_code == 2
     assert "no replica 4900" in result.output and "job 4900, no run is known" in result.output
+    assert "slurm-4900.out" in result.output
 
 
 @pytest.mark.parametrize("has_other_run", [False, True])

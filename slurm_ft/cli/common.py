@@ -45,7 +45,9 @@ class Configured(click.Command):
         has_separator = "--" in args
         own_args = args[: args.index("--")] if has_separator else list(args)  # the parser consumes `args`
         takes_separator_as_folder = has_separator and own_args[-1:] in (["--run-dir"], ["--runs"])
-        if takes_separator_as_folder and not ctx.resilient_parsing:
+        # Options that `submit` reads from a script have no parent, and lack the values that only the job knows.
+        is_command_line = ctx.parent is not None and not ctx.resilient_parsing
+        if takes_separator_as_folder and is_command_line:
             raise UsageError(f"{own_args[-1]} has no value before `--`", "name a folder; a shell variable may be unset")
         keys_by_parameter = {
             item.name: key for item in self.params for key in self.keys if item.name in PARAMETERS.get(key, (key,))

@@ -21,6 +21,7 @@ from slurm_ft.head.headless import record_end, store_held_states
 from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
+from slurm_ft.launch.slurm.srun_command import array_task
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import is_mesh_worker
 from slurm_ft.run_folder import lease as leases
@@ -32,6 +33,7 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.seed import create_seed
 from slurm_ft.run_folder.submission import begin_submission
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.slurm.views import Preemption
 from slurm_ft.train.world.results import describe_files
 from slurm_ft.util import log_level, secrets
 from slurm_ft.util.files import read_json, write_json
@@ -41,6 +43,7 @@ from slurm_ft.wire.channel import make_keys
 
 PREVIOUS_JOB_TIMEOUT = 600.0
 PREVIOUS_JOB_POLL = 5.0
+SIGNAL_QUERY_TIMEOUT = 5.0
 
 
 def open_run(paths: RunPaths, spec: RunSpec) -> None:
@@ -202,7 +205,7 @@ def _wait_while_deposed(paths: RunPaths, spec: RunSpec) -> int:
     print_status("another node has taken over this run; waiting for it to end")
     for signum, (_, code) in SIGNALS.items():
         is_warning = code == EXIT_TRY_AGAIN
-        signal.signal(signum, signal.SIG_IGN if is_warning else partial(_request_stop, paths))
+        signal.signal(signum, signal.SIG_IGN if is_warning else partial(_request_stop, paths, spec))
     ended = leases.wait_for_end(paths.lease, spec.policy.orphan_timeout, RENEW)
     if ended is None:
         why = "no head is supervising this run any more"
@@ -224,7 +227,18 @@ def _discard_stop_of_other_jobs(paths: RunPaths, job_id: str) -> None:
             paths.stop.unlink()
 
 
-def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:
+def _slurm_ends_job() -> bool:
+    """Returns whether the job is known to be preempted, requeued or cancelled."""
+    job_id = array_task(os.environ) or os.environ.get("SLURM_JOB_ID", "")
+    slurm = SlurmClient(timeout=SIGNAL_QUERY_TIMEOUT)
+    with contextlib.suppress(SlurmFTError):
+        return isinstance(slurm.preemption(job_id), Preemption) or slurm.is_ending(job_id)
+    return False
+
+
+def _request_stop(paths: RunPaths, spec: RunSpec, signum: int, frame: object) -> None:
+    if signum == signal.SIGTERM and backend_of(spec.cluster).uses_slurm and _slurm_ends_job():
+        return  # the new head gets this signal too, and a user's stop would prevent the requeue
     with contextlib.suppress(OSError):
         if not paths.again.exists():  # otherwise the signal comes from the requeue, and would stop the next job
             paths.stop.touch()

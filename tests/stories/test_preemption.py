@@ -13,7 +13,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.slurm.client import SlurmClient
-from tests.virtual.cluster import running, simulating, training
+from tests.virtual.cluster import HEAD, running, simulating, training
 
 
 def assert_preempted(cluster):
@@ -48,6 +48,23 @@ def test_head_in_a_job_step_tells_a_preemption_from_a_stop():
         cluster.adopted()
         cluster.slurm.preempt(cluster.now + 120)
         assert_preempted(cluster)
+
+
+@pytest.mark.parametrize("is_preempted", [True, False])
+def test_deposed_head_forwards_sigterm_unless_it_is_a_preemption(is_preempted):
+    with training(1, 2) as cluster:
+        cluster.signal(signal.SIGSTOP, *HEAD)
+        cluster.adopted()
+        cluster.signal(signal.SIGCONT, *HEAD)
+        cluster.wait(10.0)
+        for rank in cluster.ranks():  # so that the stop takes a while
+            rank.blocked.add(signal.SIGTERM)
+        if is_preempted:
+            cluster.slurm.preempt(cluster.now + 120)
+        cluster.wait(2.0)
+        cluster.batch_script.signal(signal.SIGTERM)  # the first head of a mesh is a job step
+        assert cluster.ended() == (EXIT_TRY_AGAIN if is_preempted else 143)
+        assert not cluster.paths.stop.exists()
 
 
 def test_sigterm_to_all_agents_counts_as_a_preemption_if_slurm_does_not_respond():

@@ -15,7 +15,7 @@ from slurm_ft.submit.scripts.prologue import INERT
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.shell import Command
 
-FORWARDING = INERT | names("kill pkill scancel wait exit")
+FORWARDING = INERT | names("kill pkill scancel touch slurm-ft wait return exit")
 """The commands of a trap that only passes its signal on."""
 COPYING = names("cp mv rsync scp tar rclone sgather")
 
@@ -47,7 +47,7 @@ def _time_limit_trap(script: Script) -> Command | None:
     spellings = {name, name.removeprefix("SIG"), str(int(job_signal.number))}
     for command in shell.commands(script.text):
         is_trapped = not spellings.isdisjoint(word.upper() for word in command.argv[2:])
-        if is_trapped and not _programs_in_trap(command) <= FORWARDING:
+        if is_trapped and not _programs_in_trap(command, script) <= FORWARDING:
             return command
     return None
 
@@ -58,7 +58,7 @@ def _final_copy(script: Script) -> Command | None:
         return None
     run = run_line.run_commands(script.text)[-1]
     for command in shell.commands(script.text):
-        if _programs_in_trap(command) & COPYING:
+        if _programs_in_trap(command, script) & COPYING:
             return command
         if command.span <= run.span:
             continue
@@ -69,11 +69,13 @@ def _final_copy(script: Script) -> Command | None:
     return None
 
 
-def _programs_in_trap(command: Command) -> set[str]:
-    """Returns the programs and functions that a `trap` command calls, and nothing for other commands."""
+def _programs_in_trap(command: Command, script: Script) -> set[str]:
+    """Returns the programs that a `trap` command calls, directly or in a function, and nothing for other commands."""
     match [word for word in command.argv if word != "--"]:
         case ["trap", action, _, *_] if action != "-":
-            return set(map(_program, shell.commands(action)))
+            functions = shell.functions(script.text)
+            bodies = (functions.get(name, name) for name in map(_program, shell.commands(action)))
+            return {_program(each) for body in bodies for each in shell.commands(body)}
     return set()
 
 

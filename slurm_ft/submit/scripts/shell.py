@@ -162,6 +162,13 @@ def commands(text: str, inherited: Mapping[str, str] | None = None) -> list[Comm
     return result
 
 
+def functions(text: str) -> dict[str, str]:
+    """Returns the bodies of the functions that a script defines at its top level, by name."""
+    statements = _parse(text.encode(errors="replace")).children
+    definitions = (node.named_children for node in statements if node.type == "function_definition")
+    return {_text(name): " ".join(map(_text, body)) for name, *body in definitions}
+
+
 def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:
     children = [child for child in node.children if child.type != "comment"]
     types = ["", *(child.type for child in children), ""]

@@ -228,7 +228,8 @@ def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
     known: list[str] = []
     unknown: dict[str, Any] = {}
     for arg in argv:
-        option = arg if arg.startswith("-") else known.pop() if known and "$" in arg else ""
+        follows_option = bool(known) and known[-1] in names
+        option = arg if arg.startswith("-") else known.pop() if follows_option and "$" in arg else ""
         if "$" in arg or "`" in arg:
             unknown[names.get(option.partition("=")[0]) or ""] = None
         else:

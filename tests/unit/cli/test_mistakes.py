@@ -32,7 +32,9 @@ def test_wrong_option_is_refused(line, message):
     assert result.exit_code == 2 and message in result.stderr
 
 
-@pytest.mark.parametrize("folder", ["$OUT", "$1", "$(mktemp -d)", "runs/`date +%F`", "$OUT $EXTRA", "runs/a $EXTRA"])
+@pytest.mark.parametrize(
+    "folder", ["$OUT", "$1", "$(mktemp -d)", "runs/`date +%F`", "$OUT $EXTRA", "runs/a $EXTRA", "a --replicas 1 $EXTRA"]
+)
 def test_run_folder_that_only_the_job_knows_is_accepted(tmp_path, folder):
     script = f"#!/bin/bash\n#SBATCH -N 1\nsource env.sh\nexec slurm-ft run --run-dir {folder} -- true\n"
     (tmp_path / "job.sbatch").write_text(script)

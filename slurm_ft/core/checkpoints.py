@@ -9,7 +9,7 @@ checkpoint_completion.py decides what is complete.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile, zip_longest
 from typing import Any
@@ -37,7 +37,7 @@ class Writes:
     `open` holds the CHECKPOINT_STARTED events without an end. `final_writer` is the replica that completed each owner's
     final checkpoint, and `final_error` says why an owner's final checkpoint is missing. `final_ids` are the final
     checkpoints that a writer has completed, or given up with an error. `failed` are the replicas that have had an
-    error in any write.
+    error in any write. `final_path` is that of the last complete one.
     """
 
     open: tuple[Event, ...] = ()
@@ -45,6 +45,7 @@ class Writes:
     final_error: Mapping[int, str] = field(default_factory=dict)
     final_ids: frozenset[str] = frozenset()
     failed: frozenset[int | None] = frozenset()
+    final_path: str | None = None
 
     def active(self, running: Mapping[int, int]) -> list[Event]:
         """Returns the open writes whose ranks still run. `running` maps replicas to their attempts."""
@@ -60,13 +61,17 @@ class Writes:
             after = replace(after, failed=self.failed | {event.replica})
         if data.get("final") and (data.get("complete") or data.get("error")):
             after = replace(after, final_ids=self.final_ids | {str(data.get("id"))})
+        if data.get("behind") and data.get("path", "") == self.final_path:  # the two writes have overlapped
+            overwritten = f"replica {event.replica} has overwritten it with training step {data['step']}"
+            return replace(after, final_error={**self.final_error, owner: overwritten})
         another_wrote_final = self.final_writer.get(owner, event.replica) != event.replica
         is_only_writer = str(data.get("id")).startswith(HANDOVER_PREFIX)  # so the other wrote another model
         if not data.get("final") or (another_wrote_final and not is_only_writer):
             return after
         if data.get("complete"):
             errors = {other: why for other, why in self.final_error.items() if other != owner}
-            return replace(after, final_writer={**self.final_writer, owner: event.replica}, final_error=errors)
+            writers = {**self.final_writer, owner: event.replica}
+            return replace(after, final_writer=writers, final_error=errors, final_path=data.get("path"))
         why = f"replica {event.replica} did not finish writing it" if started else data.get("error")
         why = why or self.final_error.get(owner, "no replica wrote it")
         return replace(after, final_error={**self.final_error, owner: why})
@@ -179,6 +184,12 @@ class Index:
         for entry in (checkpoint, *reversed(later)):
             known.pop(_key(entry), None)
             known[_key(entry)] = entry
+
+    def rename(self, new_path: Callable[[str], str]) -> None:
+        """Changes the paths that are shown to the user, after the run folder has moved."""
+        for owner, known in self.owners.items():
+            moved = [replace(each, path=new_path(each.path), model=new_path(each.model)) for each in known.values()]
+            self.owners[owner] = {_key(each): each for each in moved}
 
     def discard(self, owner: int, checkpoint: Checkpoint) -> None:
         if self.owners[owner].get(checkpoint.path) == checkpoint:

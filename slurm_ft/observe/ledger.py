@@ -26,6 +26,7 @@ from slurm_ft.observe.pace import Pace
 from slurm_ft.observe.transfers import Transfers
 from slurm_ft.run_folder.event_log import Follower, fold_cached
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import relocated
 
 MALFORMED = (KeyError, ValueError, TypeError, AttributeError, OverflowError)
 """What applying a malformed event may raise."""
@@ -175,6 +176,8 @@ class Ledger:
         if before.roles:
             self.earlier_warnings += self.training.warnings.values()
         self.began = event.t if self.began is None else self.began
+        if folder := event.data.get("folder"):
+            self.checkpoints.rename(lambda path: relocated(path, self.run_info.get("folder", ""), folder))
         self.run_info = dict(event.data)
         self.end_reason = ""
         self.last_save = None

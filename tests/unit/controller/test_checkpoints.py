@@ -22,6 +22,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.errors import SpecError
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.settings import config
 from slurm_ft.submitit_plugin.parameters import build_spec
@@ -122,6 +123,28 @@ def test_late_checkpoint_of_an_earlier_step_is_the_newest_only_after_a_rollback(
         cluster.now += 10
         cluster.report(0, id=name, step=15, path=name)
     assert cluster.index.newest(SHARED).step == newest
+
+
+@pytest.mark.parametrize(
+    ("path", "errors"), [("best", []), ("out", ["replica 0 has overwritten it with training step 30"])]
+)
+def test_late_write_over_the_final_model_fails_the_run(path, errors):
+    cluster = Cluster()
+    cluster.state = cluster.state.with_replica(replace(cluster.state.replicas[1], committed=39))
+    cluster.report(0, id="own", ended=False)
+    cluster.report(1, id="final-40.1", step=40, path="out", final=True)
+    cluster.report(0, id="own", step=30, path=path)
+    assert list(cluster.state.writes.final_error.values()) == errors
+
+
+def test_reports_name_the_checkpoints_of_a_moved_run_folder():
+    ledger = Ledger()
+    start = {"session": "a", "replicas": [["node"]], "ranks_per_host": 1}
+    ledger.add(Event(0, Kind.RUN_STARTED, None, start | {"folder": "/old"}))
+    for path in ("/old/a", "/older/a"):
+        ledger.add(Event(1, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "shared": True, "step": 1, "path": path}))
+    ledger.add(Event(2, Kind.RUN_STARTED, None, start | {"folder": "/new"}))
+    assert [each.path for each in ledger.checkpoints.owners[SHARED].values()] == ["/new/a", "/older/a"]
 
 
 def test_host_without_a_saving_rank_is_awaited_only_for_unrequested_checkpoints():

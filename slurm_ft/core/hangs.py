@@ -324,6 +324,8 @@ class HangDetector:
         save = state.save
         if not state.stop or save is None or save.answers or save.due - wall >= self._last_call:
             return {}
+        if any(write.data.get("id") == save.id for write in state.writes.active(state.running)):
+            return {}  # the checkpoint needs no further quorum
         training = [r for r in state.replicas if r.state is State.TRAINING]
         waiting = frozenset(r.id for r in training if self.all_ranks_wait(r))
         # However many they are: the Lighthouse also needs a majority, and may wait for minutes for a late replica.

@@ -256,3 +256,15 @@ def test_failed_write_changes_the_writer_only_of_its_series_and_between_writes()
     assert failed.affect("/step-11") and not failed.affect("/best")
     assert failed.reorder("a", [], ["a", "b", "healing"]) == ["b"]
     assert failed.reorder("b", ["a"], ["a", "b"]) == []
+
+
+def test_no_write_is_left_to_a_restarted_peer_that_does_not_know_its_series():
+    first = FailedWrites()
+    restarted = FailedWrites()
+    write = Future()
+    write.set_exception(OSError())
+    first.track("/step-9", write, is_requested=True)
+    for is_asked in (False, True):
+        restarted.track("/step-10", Future(), is_requested=is_asked)
+        first.by_member = restarted.by_member = {"a": first.count(), "b": restarted.count()}
+        assert first.affect("/step-11") == restarted.affect("/step-11") == is_asked

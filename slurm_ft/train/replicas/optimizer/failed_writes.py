@@ -10,6 +10,9 @@ import re
 from collections.abc import Sequence
 from concurrent.futures import Future
 
+NOT_ASKED = -1
+"""The count of a replica that has had no request since its start, and so cannot tell which paths to take over."""
+
 
 class FailedWrites:
     """`by_member` has the counts of the last commit, by torchft ID."""
@@ -28,6 +31,8 @@ class FailedWrites:
 
     def count(self) -> int:
         """Returns this rank's count. That does not change during a write, because the next writer may use its path."""
+        if not self._series:
+            return NOT_ASKED
         if all(write.done() for write in self._uncounted):
             errors = filter(None, (write.exception() for write in self._uncounted))
             # A state that is not finite is the same in all replicas.
@@ -37,7 +42,8 @@ class FailedWrites:
 
     def affect(self, folder: str) -> bool:
         """The path decides, and not who asks for it: a script may also save to the paths of its callback by itself."""
-        return any(self.by_member.values()) and _series_of(folder) in self._series
+        counts = self.by_member.values()
+        return any(counts) and NOT_ASKED not in counts and _series_of(folder) in self._series
 
     def reorder(self, own: str, ahead: Sequence[str], members: Sequence[str]) -> list[str]:
         """Returns the members that precede `own` as writers. `ahead` are those that would without failed writes."""

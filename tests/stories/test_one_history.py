@@ -6,19 +6,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
-from slurm_ft.train.runtime import managers
-from tests.virtual.replicas.training import Sync
-
 pytest.importorskip("torchft")
 
 from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
+from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+from slurm_ft.train.runtime import managers
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
-from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script
+from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script, Sync
 
 pytestmark = pytest.mark.tier("ci")
 

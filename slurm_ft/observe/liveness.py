@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 
@@ -16,6 +17,8 @@ from slurm_ft.util.coherence import refreshed
 FAILOVER_SECONDS = 40.0
 """How long after the last lease renewal a new head may still take over. Covers the default `head_timeout` of 10 s,
 the election among the agents and the new head's startup."""
+RECONNECT_SECONDS = 90.0
+"""How much later than this node the head may reach a file server that has paused. NFS retries every 60 s."""
 
 
 def stale_warning(paths: RunPaths, status: RunStatus, now: float, alive: bool | None) -> str:
@@ -71,8 +74,22 @@ class AbandonedCheck:
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
         self._paths = paths
         self._now = now
+        self._alive_at = math.inf  # the start of the previous call, if that found the run alive
+        self._undecided_until = -math.inf
 
     def __call__(self) -> bool:
+        began = time.monotonic()
+        if not self._looks_abandoned():
+            self._alive_at = began
+            return False
+        now = time.monotonic()
+        was_blocked = now - self._alive_at > FAILOVER_SECONDS / 2
+        if was_blocked:  # after a pause of the file server, all files are old
+            self._undecided_until = now + RECONNECT_SECONDS
+        self._alive_at = math.inf
+        return now >= self._undecided_until
+
+    def _looks_abandoned(self) -> bool:
         try:
             idle = self._now() - self._paths.events.stat().st_mtime
         except OSError:

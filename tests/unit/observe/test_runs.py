@@ -3,6 +3,7 @@ import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -264,3 +265,19 @@ def test_array_task_is_found_by_its_slurm_name(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "titan-15", [], name="titan")
     write_json(paths.session, {"job_id": "15", "task": "12_3"})
     assert runs.find("12_3", tmp_path, {}).root.name == "titan-15"
+
+
+@pytest.mark.parametrize(("pause", "noticed_at"), [(0, int(liveness.STALE_SECONDS) + 1), (100, 191)])
+def test_run_is_not_abandoned_right_after_a_pause_of_the_file_server(tmp_path, monkeypatch, pause, noticed_at):
+    paths = RunPaths(tmp_path)
+    paths.create()
+    paths.events.touch()
+    os.utime(paths.events, (0, 0))
+    now = 0
+    monkeypatch.setattr(liveness, "time", SimpleNamespace(monotonic=lambda: now))
+    is_abandoned = liveness.AbandonedCheck(paths, lambda: now)
+    assert not is_abandoned()
+    now += pause + 1
+    while not is_abandoned() and now < 1000:
+        now += 1
+    assert now == noticed_at

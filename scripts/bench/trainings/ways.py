@@ -51,8 +51,6 @@ ENVIRONMENT = {
     "PYTHONUNBUFFERED": "1",
     # torch does a reverse DNS lookup for each connection. By default, a lost query would add 5 s.
     "RES_OPTIONS": "timeout:1 attempts:1",
-    # Huge pages speed up steps and process exit. All launchers get them.
-    "THP_MEM_ALLOC_ENABLE": "1",
     # torch 2.13 shares one store across torchrun's restarts, so a restarted gloo reads the dead group's addresses
     # (pytorch #135712). Without this setting, every restart fails.
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from slurm_ft.node import gpus
 from slurm_ft.node.interfaces import GLOO, SOCKET, ipv4_address, match_names
-from slurm_ft.node.nccl_plugins import network_plugins, requested_plugins
+from slurm_ft.node.nccl_plugins import DEFAULT_PLUGINS, network_plugins, requested_plugins
 
 HCA = "NCCL_IB_HCA"
 PLUGIN_SYMBOLS = tuple(f"ncclNetPlugin_v{number}" for number in range(12, 3, -1))
@@ -91,7 +91,7 @@ def plugin_faults(environ: Mapping[str, str], load: Callable[[str], object] = ct
         return []
     candidates = network_plugins(environ)
     # If the user requested plugins, one of them must load. Otherwise NCCL and RCCL use the first that exists.
-    candidates = candidates[: len(requested)] if requested else [plugin for plugin in candidates if plugin.path]
+    candidates = candidates[: -len(DEFAULT_PLUGINS)] if requested else [plugin for plugin in candidates if plugin.path]
     if not candidates and any(name.startswith("FI_CXI_") for name in environ):
         return ["no RCCL or NCCL network plugin was found: data would go over TCP (is the site's module loaded?)"]
     reasons = [_plugin_fault(plugin.path or plugin.name, load) for plugin in candidates]

@@ -112,6 +112,15 @@ def test_network_plugin_must_load_and_export_its_symbol(tmp_path: Path) -> None:
     assert faults("missing")[0].startswith("the network plugin missing does not load: libnccl-net-missing.so")
 
 
+@pytest.mark.parametrize("file", ["libnccl-net-ofi.so", "librccl-net-ofi.so"])
+def test_short_plugin_name_has_the_prefix_of_either_library(tmp_path, file):
+    compiled(tmp_path, file, "ncclNetPlugin_v8")
+    compiled(tmp_path, "librccl-net.so", "ncclNetPlugin_v8")
+    environ = {"LD_LIBRARY_PATH": str(tmp_path)}
+    assert plugin_faults(environ | {"NCCL_NET_PLUGIN": "missing,ofi"}) == []
+    assert plugin_faults(environ | {"NCCL_NET_PLUGIN": "missing"}), "the default plugin is not the requested one"
+
+
 def test_slingshot_needs_a_network_plugin() -> None:
     assert plugin_faults({}) == []
     (fault,) = plugin_faults({"FI_CXI_RX_MATCH_MODE": "hybrid"})

@@ -12,7 +12,6 @@ Like hooks.py, this module needs only the standard library.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import struct
 import time
@@ -20,7 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime.connections import open_connections
+from slurm_ft.train.runtime.connections import map_tcp
 
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import Send
@@ -145,22 +144,17 @@ Link = tuple[str, float, int]
 
 def links() -> dict[str, Link]:
     """Returns this process's TCP connections to other nodes, by socket inode."""
-    result = {}
-    for inode, descriptor in open_connections().items():
-        with contextlib.suppress(OSError, struct.error), socket.socket(fileno=os.dup(descriptor)) as connection:
-            if link := _link(connection):
-                result[inode] = link
-    return result
+    return {inode: link for inode, link in map_tcp(_link).items() if link}
 
 
 def _link(connection: socket.socket) -> Link | None:
-    if connection.family not in (socket.AF_INET, socket.AF_INET6) or connection.type != socket.SOCK_STREAM:
-        return None
     source = connection.getsockname()[0]
     destination = connection.getpeername()[0]
     if source == destination:
         return None
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LIMITED + 8)
+    if len(info) < LIMITED + 8:  # this kernel lacks the counters
+        return None
     (acked,) = struct.unpack_from("Q", info, ACKED)
     (busy, limited) = struct.unpack_from("2Q", info, BUSY)
     return f"{source}>{destination}", max(0, busy - limited) / 1e6, acked

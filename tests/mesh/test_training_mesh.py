@@ -3,7 +3,6 @@
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -17,6 +16,7 @@ from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import SupervisionError, TrainingFinished, as_rank, context
 from slurm_ft.run_folder import lease
 from slurm_ft.train import keep, last_save, on_save, report
+from slurm_ft.train.runtime import connections
 from tests.processes import lives
 from tests.waiting import wait_until
 
@@ -96,13 +96,8 @@ def test_a_killed_process_restarts_its_replica_only(start):
 
 def break_connections(port):
     """Returns how many TCP connections this process had accepted on the port."""
-    count = 0
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as each:
-            if each.getsockname() == ("127.0.0.1", port) and each.getpeername():
-                each.shutdown(socket.SHUT_RDWR)
-                count += 1
-    return count
+    addresses = connections.map_tcp(lambda each: each.getsockname())
+    return connections.shut_down(inode for inode, address in addresses.items() if address == ("127.0.0.1", port))
 
 
 def test_a_reconnect_neither_loses_nor_repeats_a_call(start):

@@ -3,6 +3,9 @@
 Every run is checked by tests/virtual/judge.py. The stories aim their faults at a window that chance seldom hits.
 """
 
+import contextlib
+import mmap
+import os
 from dataclasses import replace
 
 import pytest
@@ -13,9 +16,11 @@ import torch
 
 from slurm_ft.core.events import Kind
 from slurm_ft.train.recovery.jit import shares
+from slurm_ft.util import syscalls
+from slurm_ft.util.processes import raise_open_file_limit
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
-from tests.virtual.keep_loop import HANG_AFTER, Script
+from tests.virtual.keep_loop import HANG_AFTER, Script, keeping
 from tests.virtual.search import Plan, draw, play
 
 pytestmark = pytest.mark.tier("ci")
@@ -191,3 +196,17 @@ def test_agent_that_is_cut_off_during_a_preemption_does_not_depose_the_head():
     failover = Strike("kill node", "has made update 2", host="node0")
     strikes = failover, Strike("preempt", "begins update 8"), Strike("cut", skips=32, host="node2", seconds=15.0)
     assert resumes(replace(DDP, spares=1), *strikes, seed=1102847) == [2, 8]
+
+
+def test_story_leaves_a_mapping_its_descriptor_although_many_files_are_open():
+    """The mapping would close that number again, when a later story has reused it."""
+    raise_open_file_limit(5000)
+    with contextlib.ExitStack() as files:
+        for _ in range(2100):
+            files.enter_context(open(os.devnull))
+        with keeping(1, DDP) as loop, open(syscalls.memfd_create("slurm-ft-test")) as file:
+            memory = loop.cluster.sockets.duplicate(file.fileno())
+            os.ftruncate(memory, 8)
+            mapping = files.enter_context(mmap.mmap(memory, 8))
+        assert mapping.size() == 8
+        assert not os.path.exists(f"/proc/self/fd/{memory}")

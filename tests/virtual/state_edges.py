@@ -30,7 +30,7 @@ from slurm_ft.train.recovery.jit import hand_over
 from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
 from slurm_ft.train.runtime import collectives, sigterm, timeouts
 from slurm_ft.train.state import rng
-from slurm_ft.util import capacity, syscalls
+from slurm_ft.util import capacity, procfs, syscalls
 from tests.virtual import distributed, stdlib
 from tests.virtual.edges import Attributes, Objects, nothing, replacing
 from tests.virtual.kernel import pause, sleep, this_process
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from tests.virtual.cluster import Cluster
 
 PLENTY = 1 << 40
-FIRST_DESCRIPTOR = 2000
-"""Memory gets descriptors from here on, so that those of killed processes can be closed at the end."""
+OTHER_DESCRIPTORS = 2000
+"""More than a story opens for files and mappings."""
 FINALIZED = (store.Entry, pieces.Piece, server._OwnedDescriptor)
 """The classes that close a descriptor when they are collected."""
 
@@ -63,8 +63,23 @@ class _Spent:
     """Replaces the class of an object whose descriptor has been closed."""
 
 
-def _high(descriptor: int) -> int:
-    return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR)
+class _MemoryDescriptors:
+    """Numbers a story's memory above its other files, so that the memory of killed processes can be closed at the end.
+
+    A mapping has a duplicate with the lowest free number. That must stay open, because the mapping will close it.
+    """
+
+    def __init__(self) -> None:
+        self._earlier = set(procfs.descriptors())
+        self._first = len(self._earlier) + OTHER_DESCRIPTORS
+
+    def duplicate(self, descriptor: int) -> int:
+        return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, self._first)
+
+    def close(self) -> None:
+        for number, target in procfs.descriptors().items():
+            if number >= self._first and number not in self._earlier and target.startswith("/memfd:slurm-ft"):
+                os.close(number)
 
 
 def _before(action: Callable[[], None], real: Callable) -> Callable:
@@ -143,7 +158,7 @@ def _objects(cluster: Cluster, hardware: Hardware, group: Callable[[], distribut
 
     def memfd_create(name: str) -> int:
         with open(real_memfd(name), "rb") as file:
-            return _high(file.fileno())
+            return cluster.sockets.duplicate(file.fileno())
 
     def acquire_lock(directory: Path) -> int | None:
         keepers = cluster.kernel.living("keeper", host=this_process().host)
@@ -179,7 +194,8 @@ def state_edges(cluster: Cluster, hardware: Hardware, group: Callable[[], distri
     """`group` returns the process group of the calling rank."""
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    cluster.sockets.duplicate = _high
+    memory = _MemoryDescriptors()
+    cluster.sockets.duplicate = memory.duplicate
     finalized: list[weakref.ref] = []
     attributes = [*_storage(hardware), *_keeper(hardware, finalized), *_rank(hardware, group)]
     libc = SimpleNamespace(signal=lambda number, _: stdlib.set_signal_handler(number, signal.SIG_DFL))
@@ -193,11 +209,4 @@ def state_edges(cluster: Cluster, hardware: Hardware, group: Callable[[], distri
         finally:
             for each in filter(None, (reference() for reference in finalized)):
                 each.__class__ = _Spent
-            _close_memory()
-
-
-def _close_memory() -> None:
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # the descriptor of the listing
-            if int(name) >= FIRST_DESCRIPTOR and os.readlink(f"/proc/self/fd/{name}").startswith("/memfd:slurm-ft"):
-                os.close(int(name))
+            memory.close()

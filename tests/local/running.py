@@ -130,7 +130,7 @@ class Run:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=SECONDS,
+            timeout=STARTUP,  # some commands import torchtitan
         )
 
     def inject(self, replica: int, kind: str, rank: int = 0) -> None:

@@ -105,7 +105,8 @@ class LineFile:
         try:
             descriptor = self._open() if self._descriptor is None else self._descriptor
             assert self._offset is not None
-            if os.fstat(descriptor).st_size < self._offset + len(self._tail):  # lost without an error
+            # Data may be lost without an error. On NFS, an append by another node may also replace lines with zeros.
+            if os.fstat(descriptor).st_size != self._offset + len(self._tail):
                 descriptor = self._open()
             written = 0
             while written < len(self.pending):

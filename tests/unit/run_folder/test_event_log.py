@@ -27,6 +27,19 @@ def test_a_missing_log_is_an_empty_one(tmp_path: Path) -> None:
     assert Follower(tmp_path / "none.jsonl").poll() == []
 
 
+@pytest.mark.parametrize("overwritten", [0, 20])
+def test_the_zeros_of_a_deposed_writer_on_nfs_cost_no_event(tmp_path, overwritten):
+    path = tmp_path / "events.jsonl"
+    log = EventLog(path)
+    log.append(COMMIT)
+    with path.open("r+b") as other:
+        other.seek(-overwritten, os.SEEK_END)
+        other.write(bytes(158))
+    log.append(NOTE)
+    log.close()
+    assert list(read(path)) == [COMMIT, NOTE]
+
+
 def test_a_log_is_read_back_in_order(tmp_path: Path) -> None:
     write_log(tmp_path / "events.jsonl", COMMIT, NOTE)
     write_log(tmp_path / "events.jsonl", COMMIT)

@@ -325,6 +325,8 @@ class Controller:
         self.liveness.head_host = host
         self.tasks.spawn(self.lease.keep_renewed(self.liveness.is_connected, wakeup.set))
         await self.startup.run(hosts, job_id, host, self.server.endpoint)
+        if self.supervisor.state.save:  # of the previous controller
+            await self.save_deadline.read_limit(self.paths, self.files)
         self._ticked_at = decided_at = time.monotonic()
         self.stopper.install_signal_handlers()
         for service in self.services:
@@ -344,6 +346,7 @@ class Controller:
                 decided_at = time.monotonic()
                 continue
             decided_at = time.monotonic()
+            self.save_deadline.check_if_overdue()
             self.supervisor.act()
             self.survivors.notify()  # after act(), because the restart takes longer and should begin first
             self.state_writer.log_changes()

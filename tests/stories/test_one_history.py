@@ -1,6 +1,7 @@
 """Replicas have one history and one final model. tests/virtual/replicas/judge.py checks every run."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -248,3 +249,23 @@ def test_a_stop_asks_a_peer_after_a_failed_write(broken, expected):
     training = play(1, Plan(script, [Strike("stop", "begins step 5")]))
     assert write_results(training.cluster) == expected
     assert not training.cluster.events(Kind.RANK_FAILED)
+
+
+def test_a_write_for_a_stop_outlasts_a_failover_that_takes_longer_than_save_within(monkeypatch):
+    def with_slow_failover(script):
+        spec = real_spec(script)
+        return replace(spec, policy=replace(spec.policy, head_timeout=80.0))
+
+    real_spec = Script.spec
+    monkeypatch.setattr(Script, "spec", with_slow_failover)
+    strikes = [
+        Strike("stop", "begins step 12"),
+        Strike("freeze head", "writes a checkpoint", host="node0", seconds=FOR_GOOD),
+        Strike("freeze controller", skips=20, seconds=FOR_GOOD),
+    ]
+    script = Script(steps=100 * STEPS, replicas=2, step_seconds=2.0, write_seconds=120.0, hang_after=300.0)
+    training = play(1, Plan(script, strikes))
+    (ended,) = training.cluster.events(Kind.SAVE_ENDED)
+    assert ended.epoch == 2
+    assert ended.data["complete"]
+    assert training.disk[ended.data["path"]].step >= 11

@@ -127,6 +127,12 @@ class SaveDeadline:
         if due > max(now, state.save.due) + 1.0:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
 
+    def check_if_overdue(self) -> None:
+        """Call this before a decision. No request is extended during a failover, or while this process is paused."""
+        save = self.stopper.supervisor.state.save
+        if save is not None and save.due < self.clock() + 1.0:
+            self.check()
+
     def _end_of_stop(self, now: float) -> float:
         """Returns when the state must be in storage, or infinity if the run is not stopping or has no limit."""
         preemption = self.stopper.preemption
@@ -174,5 +180,8 @@ class SaveDeadline:
                     published = seconds
             is_large = self._guessed_write_seconds() > MIN_STORE_SECONDS
             if is_large or self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:
-                self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit
+                await self.read_limit(paths, files)
             await asyncio.sleep(EXCHANGE_INTERVAL)
+
+    async def read_limit(self, paths: RunPaths, files: IOThread) -> None:
+        self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit

@@ -30,7 +30,7 @@ from slurm_ft.run_folder.lease import Lease, LeaseHolder
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import garbage, log_level
 from slurm_ft.util.files import read_json
-from slurm_ft.util.processes import raise_open_file_limit
+from slurm_ft.util.processes import avoid_blocking_vfork, raise_open_file_limit
 from slurm_ft.util.stdio import ignore_stdio_errors
 from slurm_ft.util.storage import retry
 from slurm_ft.wire.channel import AgentServer
@@ -83,6 +83,7 @@ async def _main(options: argparse.Namespace) -> int:
 
 def main() -> None:
     ignore_stdio_errors()
+    avoid_blocking_vfork()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("run-dir", "host", "address"):
         parser.add_argument(f"--{name}", required=True)

@@ -7,6 +7,8 @@ import ctypes
 import os
 import resource
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import BinaryIO
@@ -15,6 +17,15 @@ from slurm_ft.util import procfs
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
+
+
+def avoid_blocking_vfork() -> None:
+    """Keeps this process's other threads running while one starts a program, which waits for a stalled file system.
+
+    Early releases of Python 3.11, such as Debian 12's, hold the GIL from vfork until the child's exec.
+    """
+    if sys.version_info < (3, 12):
+        subprocess._USE_VFORK = False  # type: ignore[misc]
 
 
 def signal_main_thread(pid: int, number: int) -> bool:

@@ -169,6 +169,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (syscalls.ProcessHandle, stdlib.ProcessHandle),
         (processes.die_with_parent, lambda parent, number=signal.SIGKILL, **options: number),
         (processes.signal_main_thread, lambda pid, number: True),
+        (processes.avoid_blocking_vfork, nothing),
         (processes.raise_open_file_limit, nothing),
         (stdio.ignore_stdio_errors, nothing),
         (detached.detach_srun, detach_srun),

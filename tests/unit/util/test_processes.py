@@ -18,3 +18,21 @@ raise_open_file_limit({agents})
 print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [str(allowed), "4096"]
+
+
+def test_other_threads_run_while_a_program_waits_for_its_file(tmp_path):
+    """A lease blocks the exec for 45 s, unless the main thread can release it."""
+    program = """
+import fcntl, shutil, signal, subprocess, threading, time
+from slurm_ft.util.processes import avoid_blocking_vfork
+avoid_blocking_vfork()
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+with open(shutil.copy(shutil.which("echo"), "echo")) as file:
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    threading.Thread(target=subprocess.run, args=(["./echo", "started"],)).start()
+    while fcntl.fcntl(file, fcntl.F_GETLEASE) == fcntl.F_WRLCK:
+        time.sleep(0.01)
+    print("releasing", flush=True)
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True, timeout=40)
+    assert output.split() == ["releasing", "started"]

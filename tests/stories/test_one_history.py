@@ -9,6 +9,7 @@ import pytest
 
 pytest.importorskip("torchft")
 
+from slurm_ft.controller.checkpoints import save_deadline
 from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
@@ -16,6 +17,7 @@ from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.runtime import managers
 from tests.virtual.cluster import seed_offset
 from tests.virtual.faults import Strike
+from tests.virtual.kernel import UNIX_TIME
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script, Sync
 
@@ -251,15 +253,18 @@ def test_a_stop_asks_a_peer_after_a_failed_write(broken, expected):
     assert not training.cluster.events(Kind.RANK_FAILED)
 
 
-def test_a_write_for_a_stop_outlasts_a_failover_that_takes_longer_than_save_within(monkeypatch):
+@pytest.mark.parametrize("stop", ["stop", "time-limit"])
+def test_a_write_for_a_stop_outlasts_a_failover_that_takes_longer_than_save_within(stop, monkeypatch):
     def with_slow_failover(script):
         spec = real_spec(script)
         return replace(spec, policy=replace(spec.policy, head_timeout=80.0))
 
     real_spec = Script.spec
     monkeypatch.setattr(Script, "spec", with_slow_failover)
+    published = {"save_deadline": UNIX_TIME + 600}  # the virtual Slurm has no time limit
+    monkeypatch.setattr(save_deadline, "read_number", lambda path: published.get(path.name))
     strikes = [
-        Strike("stop", "begins step 12"),
+        Strike(stop, "begins step 12"),
         Strike("freeze head", "writes a checkpoint", host="node0", seconds=FOR_GOOD),
         Strike("freeze controller", skips=20, seconds=FOR_GOOD),
     ]

@@ -149,6 +149,9 @@ class Faults:
             case ["stop"]:
                 cluster.paths.stop.touch()
                 self._loop.judge.is_stop_requested = True
+            case ["time-limit"]:
+                cluster.signal(signal.SIGUSR2, "head")
+                self._loop.judge.is_stop_requested = True
             case ["preempt"]:
                 cluster.slurm.preempt(cluster.now + GRACE_SECONDS)
             case _:

@@ -142,8 +142,8 @@ class Judge:
         """Returns whether the faults are a reason for this exit code."""
         kinds = {fault.kind for fault in self.faults}
         has_dead_link = any("link" in kind for kind in kinds)
-        if self.failed_writes or "stop" in kinds or "time-limit" in kinds:
+        if self.failed_writes or "stop" in kinds:
             return True
         if code == EXIT_TRY_AGAIN:
-            return has_dead_link or not kinds.isdisjoint({"kill node", "freeze node", "cut"})
+            return has_dead_link or not kinds.isdisjoint({"kill node", "freeze node", "cut", "time-limit"})
         return has_dead_link and "the replicas cannot communicate" in self.cluster.events(Kind.RUN_ENDED)[0].data["why"]

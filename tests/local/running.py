@@ -121,7 +121,7 @@ class Run:
         self.finish()
         return self.ended()[0]
 
-    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def call(self, *arguments: str, seconds: float = SECONDS) -> subprocess.CompletedProcess[str]:
         """Runs a slurm-ft command and captures its output."""
         return subprocess.run(
             [SLURM_FT, *arguments],
@@ -130,7 +130,7 @@ class Run:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=STARTUP,  # some commands import torchtitan
+            timeout=seconds,
         )
 
     def inject(self, replica: int, kind: str, rank: int = 0) -> None:

@@ -20,12 +20,13 @@ print(*resource.getrlimit(resource.RLIMIT_NOFILE))
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [str(allowed), "4096"]
 
 
-def test_other_threads_run_while_a_program_waits_for_its_file(tmp_path):
+def test_a_controllers_other_threads_run_while_a_program_waits_for_its_file(tmp_path):
     """A lease blocks the exec for 45 s, unless the main thread can release it."""
     program = """
-import fcntl, shutil, signal, subprocess, threading, time
-from slurm_ft.util.processes import avoid_blocking_vfork
-avoid_blocking_vfork()
+import contextlib, fcntl, shutil, signal, subprocess, threading, time
+from slurm_ft.controller.main import main
+with contextlib.suppress(SystemExit):  # it sets up the process, and then misses its arguments
+    main()
 signal.signal(signal.SIGIO, signal.SIG_IGN)
 with open(shutil.copy(shutil.which("echo"), "echo")) as file:
     fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)

@@ -128,7 +128,7 @@ class SaveDeadline:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
 
     def check_if_overdue(self) -> None:
-        """Call this before a decision. No request is extended during a failover, or while this process is paused."""
+        """Makes up for checks that were missed in a failover or a pause, before a decision ends the request."""
         save = self.stopper.supervisor.state.save
         if save is not None and save.due < self.clock() + 1.0:
             self.check()

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+pytest.importorskip("trustme")
+
 from slurm_ft import Allocation, Policy
 from slurm_ft.core.saves import Save
 from slurm_ft.core.state import RunState
@@ -15,6 +17,8 @@ from slurm_ft.mesh.future import Future
 from slurm_ft.monarch import run
 from slurm_ft.monarch.checkpoints import Checkpoints
 from slurm_ft.monarch.slots import Slot
+
+pytestmark = pytest.mark.tier("ci")  # the quick tier does not install the monarch extra
 
 
 class Job:

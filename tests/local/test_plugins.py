@@ -77,6 +77,7 @@ def test_long_tier_runs_failed_then_new_then_oldest_tests(suite, tmp_path):
 
     output = suite("--tier=long", "--minutes=9", "-n1", "--dist=loadgroup", "--no-loadscope-reorder", code=1)
     assert sorted("abcd", key=lambda name: output.index(f"test_variant[{name}]")) == list("dcba")
+    assert output.index("assert 'c' != 'c'") < output.index("test_variant[b]"), "a failure is shown at once"
     assert [row[1] for row in rows(record)] == ["passed", "passed", "failed", "passed"]
     assert min(row[2] for row in rows(record)) > "2002"
 

@@ -42,7 +42,8 @@ def turn(last_run):
 class Recorder:
     """Runs in the main process, and writes the record after each test, so that an interrupted run counts too."""
 
-    def __init__(self):
+    def __init__(self, config):
+        self.config = config
         self.runs = read_record(RECORD)
         self.results = {}
 
@@ -50,10 +51,21 @@ class Recorder:
         name = getattr(report, "test_name", report.nodeid)  # the report of a crashed worker has no name
         if not report.passed:
             self.results[name] = OUT_OF_TIME if OUT_OF_TIME in report.longreprtext else report.outcome
+        if report.failed:
+            self.show_failure(name, report)
         result = self.results.get(name, "passed")
         if report.when == "teardown" and result != OUT_OF_TIME:
             self.runs[name] = LastRun(result, time.strftime("%Y-%m-%d %H:%M", time.gmtime()))
             write_record(self.runs, RECORD)
+
+    def show_failure(self, name, report):
+        """pytest shows failures only at the end, which may be hours away."""
+        terminal = self.config.pluginmanager.get_plugin("terminalreporter")
+        terminal.write_sep("_", name)
+        terminal.write_line(report.longreprtext)
+        for title, text in report.sections:
+            terminal.write_sep("-", title)
+            terminal.write_line(text)
 
 
 def pytest_addoption(parser):
@@ -68,7 +80,7 @@ def pytest_configure(config):
         raise pytest.UsageError("--minutes needs a positive number, and --tier=long")
     config.stash[DEADLINE] = time.monotonic() + 60 * minutes
     if not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Recorder())
+        config.pluginmanager.register(Recorder(config))
 
 
 def pytest_collection_modifyitems(config, items):

@@ -70,6 +70,8 @@ def test_fault_in_slurm_ft_fails_its_part(tmp_path, name, kind):
     assert source.read_text().count(old) == 1
     source.write_text(source.read_text().replace(old, new))
     variables = emulated_gpu("cuda") | {"EMULATED_GPU_COPY_RATE": "5e6"}
+    if name == "fsdp1":  # without a lag, a snapshot usually reads the parameters before the next forward pass begins
+        variables["EMULATED_GPU_LAG"] = "0.1"
     variables["PYTHONPATH"] += f":{package.parent}"
     part = check(tmp_path, variables, f"--only={name}")[name]
     assert part["verdict"] == "failed" and part["problems"][0]["kind"] == kind, part

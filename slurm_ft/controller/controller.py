@@ -78,11 +78,12 @@ from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.aio import Tasks
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.util.storage import retry
-from slurm_ft.wire.channel import AgentServer
+from slurm_ft.wire.channel import MAX_RECONNECT_INTERVAL_MS, AgentServer
 
 TICK = 0.25
-CATCH_UP = 1.0
-"""Seconds for which a controller that was blocked reads the agents' queued messages before it decides again."""
+CATCH_UP = MAX_RECONNECT_INTERVAL_MS / 1000 + 1.0
+"""Seconds for which a controller that was blocked reads the agents' queued messages before it decides again. An agent
+that could not connect meanwhile needs time for its next try."""
 FINAL_WRITE_TIMEOUT = 5.0
 
 log = logging.getLogger("slurm_ft.controller")

@@ -37,6 +37,8 @@ HEARTBEAT = 1.0
 TCP_TIMEOUT_MS = 3000
 """A connection is closed when TCP data stays unacknowledged for this long. ZeroMQ's own heartbeats are not used: with a
 thousand agents, they take a fifth of the controller's CPU time."""
+MAX_RECONNECT_INTERVAL_MS = 2000
+"""An agent without a connection tries again at least this often."""
 
 Incoming = TypeVar("Incoming", bound=Mapping[str, object])
 Outgoing = TypeVar("Outgoing", bound=Mapping[str, object])
@@ -256,7 +258,7 @@ def agent_socket(context: zmq.Context[Any], keys: Keys, identity: bytes, endpoin
     socket.setsockopt(zmq.IDENTITY, identity)
     socket.setsockopt(zmq.LINGER, 500)
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
-    socket.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_INTERVAL_MS)
     # Reconnect when a heartbeat is not acknowledged. After a one-minute partition, TCP's exponential backoff could
     # otherwise take another minute.
     socket.setsockopt(zmq.TCP_MAXRT, TCP_TIMEOUT_MS)

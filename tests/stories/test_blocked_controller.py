@@ -3,6 +3,8 @@
 import itertools
 import signal
 
+import pytest
+
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.events import Kind
@@ -49,8 +51,10 @@ def test_blocked_during_training():
         assert cluster.attempts() == [1, 1]
 
 
-def test_blocked_while_the_agents_connect():
-    with running(2, 1, 2, spares=1, **NO_ELECTION) as cluster:
+@pytest.mark.parametrize("seed", range(2))
+def test_blocked_while_the_agents_connect(seed):
+    """Each agent tries again at a random time after the block."""
+    with running(seed, 1, 4, spares=1, **NO_ELECTION) as cluster:
         while not cluster.events(Kind.STEP_LAUNCHED):
             cluster.wait(0.01)
         block(cluster)

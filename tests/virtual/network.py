@@ -8,12 +8,12 @@ from collections import Counter
 from unittest import mock
 
 from slurm_ft.util.files import write_atomic
-from slurm_ft.wire.channel import TCP_TIMEOUT_MS
+from slurm_ft.wire.channel import MAX_RECONNECT_INTERVAL_MS, TCP_TIMEOUT_MS
 from slurm_ft.wire.protocol import VERSION
 from tests.virtual.kernel import Kernel, this_process
 
 TCP_TIMEOUT = TCP_TIMEOUT_MS / 1000
-RECONNECT_INTERVAL = 0.1, 2.0
+RECONNECT_INTERVAL = 0.1, MAX_RECONNECT_INTERVAL_MS / 1000
 
 
 class Network:

@@ -160,7 +160,9 @@ def test_stop_in_the_last_step_waits_for_the_final_snapshot_of_all_nodes():
 @pytest.mark.parametrize("seed", range(3))
 def test_first_rank_serves_the_store_until_all_have_restored(seed):
     """With nothing left to train, it exits at once. The full quota keeps the ranks from meeting again before that."""
-    strikes = Strike("full-quota", "begins update 8", seconds=45.0), Strike("kill rank", "has finished")
+    full_quota = Strike("full-quota", "begins update 8", seconds=45.0)
+    # The repeated strike lets one rank pass: the final state is complete only when the other has finished too.
+    strikes = full_quota, full_quota._replace(anchor="has finished"), Strike("kill rank", "has finished")
     script = replace(FSDP, step_seconds=2.0, save_every=2)
     assert resumes(script, *strikes, seed=seed) == [8]
 

@@ -129,6 +129,7 @@ def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a
     with training(seed, 3) as cluster:
         cluster.slurm.srun_fault = lambda client: EXIT_LAUNCH if len(tries(cluster)) == 1 else None
         cluster.cut("node0")
+        cluster.signal(signal.SIGKILL, "deputy")  # it could claim before any agent
         cluster.until(lambda: len(tries(cluster)) == 2)
         assert sorted(tries(cluster)) == ["node1", "node2"]
         cluster.adopted()

@@ -290,11 +290,13 @@ def stop(cluster):
         cluster.wait(0.01)
 
 
-@pytest.mark.parametrize(("replicas", "hosts", "delay"), [(1, 2, 0.1), (3, 1, 0.4)])
-def test_job_ends_although_the_head_node_dies_just_after_a_stop(replicas, hosts, delay):
+@pytest.mark.parametrize(("replicas", "hosts", "exited_steps"), [(1, 2, 0), (3, 1, 1)])
+def test_job_ends_although_the_head_node_dies_just_after_a_stop(replicas, hosts, exited_steps):
+    """No agent is left, but the run has not ended. After that, the head has no successor (docs/limits.md)."""
     with training(1, replicas, hosts) as cluster:
         stop(cluster)
-        cluster.wait(delay)
+        while cluster.kernel.living("agent") or len(cluster.events(Kind.STEP_EXITED)) < exited_steps:
+            cluster.wait(0.001)
         cluster.kill_node("node0")
         assert cluster.ended() == 143
 

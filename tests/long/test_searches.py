@@ -5,11 +5,14 @@ import random
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
+MUTATION_BATCHES = 10
+"""All mutations together take longer than the timeout of one test."""
 
 pytestmark = [pytest.mark.tier("long"), pytest.mark.cold, pytest.mark.timeout(1800)]
 needs_slurm = pytest.mark.skipif(not shutil.which("slurmctld"), reason="needs Slurm")
@@ -44,8 +47,12 @@ def test_soak_with_a_new_seed(program, minutes):
 
 
 @needs_slurm
-def test_every_mutation_fails_its_test():
-    assert python("scripts/experiments/without_repairs") == 0
+@pytest.mark.parametrize("batch", range(MUTATION_BATCHES))
+def test_every_mutation_fails_its_test(batch):
+    rows = tomllib.loads((ROOT / "scripts/experiments/without_repairs.toml").read_text())["row"]
+    tests = sorted({row["test"] for row in rows})[batch::MUTATION_BATCHES]  # each test needs only one baseline
+    selection = [f"--only={row['name']}" for row in rows if row["test"] in tests]
+    assert python("scripts/experiments/without_repairs", *selection) == 0
 
 
 @needs_slurm

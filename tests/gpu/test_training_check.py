@@ -62,7 +62,14 @@ training, and does not count that time."""
 
 
 @LONG
-@pytest.mark.parametrize(("name", "kind"), [("fsdp1", "loss"), ("offload", "run"), ("fsdp2", "speed")])
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        ("fsdp1", "loss"),
+        ("offload", "run"),
+        pytest.param("fsdp2", "speed", marks=pytest.mark.serial),  # load would slow the plain training down as much
+    ],
+)
 def test_fault_in_slurm_ft_fails_its_part(tmp_path, name, kind):
     package = shutil.copytree(slurm_ft.__path__[0], tmp_path / "faulty" / "slurm_ft")
     file, old, new = FAULTS[name]

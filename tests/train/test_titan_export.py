@@ -116,11 +116,21 @@ def test_a_new_run_continues_the_data_and_outlives_its_origin(train, in_fork, mo
     in_fork(workers.assert_export, second.folder / "titan/checkpoint/step-3", second.folder, "llama", model)
     train(save, 2, *WHOLE_STATE, error="does not fit 2 data-parallel ranks")
     train(first.folder, 1, error="is not a complete checkpoint")
-    in_fork(workers.make_released, save)
-    spec = RunSpec(name="released", replica=ReplicaSpec(command=("titan", "--config", str(model))))
-    (first.folder / "run.json").write_text(json.dumps(spec.to_json()))
-    in_fork(workers.assert_export, save, first.folder, "llama", model)
     shutil.rmtree(save)
     train(save, 1, error="there is no folder")
     train(save, 1, "--steps", "4", "--checkpoint.last_save_in_hf", save_at=4, run=second)
     in_fork(workers.assert_logits, second.folder / "titan/checkpoint/step-4", second.folder, "saved", "llama", model)
+
+
+@long
+@pytest.mark.parametrize(("is_tied", "fragments"), [(False, "2"), (True, "1")])
+def test_export_of_an_earlier_release(train, in_fork, model, is_tied, fragments):
+    """Those releases put a tied weight into two fragments, so it had an agreed value only with one fragment."""
+    in_fork(workers.make_model, model, is_tied)
+    first = train(model, 1, "--fragments", fragments, "--steps", "2")
+    save = first.folder / SAVE
+    in_fork(workers.make_released, save)
+    command = "titan", "--config", str(model), "--seq-len", "16"
+    spec = RunSpec(name="released", replica=ReplicaSpec(command=command))
+    (first.folder / "run.json").write_text(json.dumps(spec.to_json()))
+    in_fork(workers.assert_export, save, first.folder, "llama", model)

@@ -31,8 +31,13 @@ RECIPES_0_4 = [
 RECIPES = RECIPES_0_4 if titan_workers.V0_4 else RECIPES_0_3
 
 
+def case(name, ranks, layers, options):
+    """Eight ranks need both cores of a small machine to finish in time."""
+    return pytest.param(name, ranks, layers, options, id=name, marks=pytest.mark.serial if ranks == 4 else ())
+
+
 @pytest.mark.tier("long")
-@pytest.mark.parametrize(("name", "ranks", "layers", "options"), RECIPES, ids=[recipe[0] for recipe in RECIPES])
+@pytest.mark.parametrize(("name", "ranks", "layers", "options"), [case(*recipe) for recipe in RECIPES])
 def test_a_recipe_learns_and_heals(start_run, in_fork, tmp_path, name, ranks, layers, options):
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=5000)
     run.environment |= {"RECIPE": name, "LAYERS": str(layers)}

@@ -74,6 +74,7 @@ class Watcher:
         self._last_begun = self._first_step, 0  # the step of the latest checkpoint, and this process's updates by then
         self._writes: list[_Write] = []
         self._has_begun = False
+        self._path_to_recheck = ""
         self._syncing: threading.Thread | None = None
         self._accepts_requests = False
         self._request = ""
@@ -230,6 +231,10 @@ class Watcher:
                 return
             self._require_own_path(path)
             self._spare_older_file(path)
+            self._path_to_recheck = path
+        elif self._path_to_recheck:  # a replica that began at the same moment had not recorded its checkpoint yet
+            self._require_own_path(self._path_to_recheck)
+            self._path_to_recheck = ""
         self._has_begun = True
         for write in self._writes:
             if background is not None and write.background is background:

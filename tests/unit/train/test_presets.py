@@ -174,6 +174,14 @@ def test_run_whose_only_checkpoint_another_process_has_overwritten_does_not_star
         program.restart()
 
 
+def test_replicas_that_begin_the_same_checkpoint_at_once_are_refused_at_the_next(tmp_path):
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt", "5")
+    shutil.copytree(program.journal.folder, program.journal.folder.with_name("1"))
+    with pytest.raises(Refused, match=r"replica 1 writes its checkpoint to .*ckpt\.pt too"):
+        program.train(5).save("ckpt.pt", "10")
+    assert read(tmp_path / "ckpt.pt") == "5"
+
+
 # Directories
 
 

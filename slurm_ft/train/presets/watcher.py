@@ -233,8 +233,9 @@ class Watcher:
             self._spare_older_file(path)
             self._path_to_recheck = path
         elif self._path_to_recheck:  # a replica that began at the same moment had not recorded its checkpoint yet
-            self._require_own_path(self._path_to_recheck)
-            self._path_to_recheck = ""
+            with contextlib.suppress(OSError):  # this checkpoint must still be recorded; the next one tries again
+                self._require_own_path(self._path_to_recheck)
+                self._path_to_recheck = ""
         self._has_begun = True
         for write in self._writes:
             if background is not None and write.background is background:

@@ -182,6 +182,15 @@ def test_replicas_that_begin_the_same_checkpoint_at_once_are_refused_at_the_next
     assert read(tmp_path / "ckpt.pt") == "5"
 
 
+def test_unreadable_journal_of_a_peer_does_not_cost_the_second_checkpoint(tmp_path, monkeypatch):
+    def fail():
+        raise OSError("Stale file handle")
+
+    program = Program(tmp_path, PRESETS["nanogpt"]).train(5).save("ckpt.pt")
+    monkeypatch.setattr(program.journal, "other_replicas", fail)
+    assert program.train(5).save("ckpt.pt").train().restart().resumed.step == 10
+
+
 # Directories
 
 

@@ -274,3 +274,14 @@ def test_a_write_for_a_stop_outlasts_a_failover_that_takes_longer_than_save_with
     assert ended.epoch == 2
     assert ended.data["complete"]
     assert training.disk[ended.data["path"]].step >= 11
+
+
+def test_a_frozen_node_keeps_its_controller_frozen_when_a_shorter_freeze_ends():
+    cluster = finishes(
+        Strike("freeze controller", "begins step 5", seconds=1.0),
+        Strike("freeze node", host="node0", seconds=15.0),
+        replicas=2,
+        min_replicas=2,
+    )
+    # A controller that ran on that node would find the other node unreachable.
+    assert not cluster.events(Kind.AGENT_UNREACHABLE)

@@ -42,6 +42,7 @@ class Faults:
         self._strikes = list(strikes)
         self._skipped: int | None = None  # until the anchor
         self._cuts: Counter[str] = Counter()  # those that last, by node
+        self._freezes: Counter[Process] = Counter()  # likewise, by process
         self.injected: list[str] = []
         self._kernel.on_mark = self._on_mark
 
@@ -130,7 +131,8 @@ class Faults:
             case ["freeze", role]:
                 ends = self._begin("cut", host, []) if role == "node" else []  # its kernel does not answer either
                 _signal(victims, signal.SIGSTOP)
-                return [*ends, partial(_signal, victims, signal.SIGCONT)]
+                self._freezes.update(victims)
+                return [*ends, partial(self._end_freeze, victims)]
             case ["cut"]:
                 cluster.cut(host)
                 self._cuts[host] += 1
@@ -163,6 +165,11 @@ class Faults:
         self._cuts[host] -= 1
         if not self._cuts[host]:
             self._cluster.heal(host)
+
+    def _end_freeze(self, victims: list[Process]) -> None:
+        """A process on a frozen node stays frozen, although a freeze of its own ends."""
+        self._freezes.subtract(victims)
+        _signal([process for process in victims if not self._freezes[process]], signal.SIGCONT)
 
 
 def _signal(victims: list[Process], number: int) -> None:

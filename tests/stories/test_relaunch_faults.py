@@ -19,7 +19,10 @@ def relaunching(delay):
         while not cluster.events(Kind.LAYOUT):
             assert cluster.kernel.now < 60.0
             cluster.wait(0.01)
-        cluster.wait(delay)
+        # With some seeds, the new ranks would be training before the longest delay is over.
+        deadline = cluster.kernel.now + delay
+        while cluster.kernel.now < deadline and not cluster.events(Kind.RANKS_STARTED, ranks=3):
+            cluster.wait(0.01)
         yield cluster
 
 

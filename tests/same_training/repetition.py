@@ -74,10 +74,18 @@ def own_checkpoint(scenario, reached):
     return (reached - 1) // scenario.save_steps * scenario.save_steps if is_usable and is_found else 0
 
 
+def is_overwritten_by_rerun(scenario, rollback):
+    """Returns whether the rerun has repeated another training from its start, in the same directory."""
+    others = (each for each in rollbacks(rollback.earlier) if each.training != rollback.training)
+    return scenario.shared_directory and any(each.follows("rerun") and each.resumed == 0 for each in others)
+
+
 def earliest_step(scenario, rollback):
     """Returns the earliest step from which this training may resume."""
     is_rerun = rollback.follows("rerun")
     if may_start_over(scenario, rollback):
+        return 0
+    if is_rerun and is_overwritten_by_rerun(scenario, rollback):
         return 0
     if is_rerun:  # a run that succeeds deletes slurm-ft's own copies, and has completed its last checkpoint
         return own_checkpoint(scenario, rollback.reached + 1)

@@ -134,6 +134,14 @@ def test_rerun_repeats_only_the_steps_after_the_last_checkpoint(save_steps, earl
     assert repetition.earliest_step(scenario, rollback) == earliest
 
 
+@pytest.mark.parametrize(("shared", "repeated", "earliest"), [("true", 1, 0), ("true", 0, 8), ("false", 1, 8)])
+def test_rerun_of_another_training_overwrites_the_checkpoints_of_a_shared_directory(shared, repeated, earliest):
+    earlier = [update(8), RERUN, *[update(1)] * repeated]
+    rollback = repetition.Rollback("second", reached=8, resumed=0, earlier=earlier)
+    scenario = parse(f"front=trainer,ranks=1,save_steps=4,several=shell,shared_directory={shared},rerun=unchanged")
+    assert repetition.earliest_step(scenario, rollback) == earliest
+
+
 @pytest.mark.parametrize(
     ("fields", "earliest"),
     [

@@ -78,6 +78,7 @@ def claim(start: Start) -> Training:
         training.entry.replaces = place
     elif training is None:
         _announce_new(start, waiting, [usable[key] for key in match.in_doubt], submission.force_resume)
+        _warn_of_inherited_seeds(start, waiting)
         training = _begin(start, known)
     training.identity = start.identity
     training.draws = start.draws
@@ -185,10 +186,30 @@ def _would_duplicate(start: Start, earlier: Training) -> bool:
     """A loop that skips a finished training gives the next one its initial weights and its split."""
     new = start.identity
     old = earlier.entry.identity
-    has_its_seed = bool(start.seed) and earlier.entry.draws.startswith(start.seed) and start.is_unseeded is not False
-    is_equal = old.weights == new.weights and not changes(old.settings | old.data, new.settings | new.data)
-    is_same_loop = has_its_seed and old.inputs == new.inputs
-    return earlier.entry.is_over and is_same_loop and is_equal and not new.has_loaded
+    is_equal = old.inputs == new.inputs and not changes(old.settings | old.data, new.settings | new.data)
+    return is_equal and _has_draws_of_finished(start, earlier)
+
+
+def _has_draws_of_finished(start: Start, earlier: Training) -> bool:
+    entry = earlier.entry
+    has_its_seed = bool(start.seed) and entry.draws.startswith(start.seed) and start.is_unseeded is not False
+    has_its_weights = entry.identity.weights == start.identity.weights and not start.identity.has_loaded
+    return entry.is_over and has_its_seed and has_its_weights
+
+
+def _warn_of_inherited_seeds(start: Start, waiting: Sequence[Training]) -> None:
+    """Warns if the next process of a shell loop may have been taken for one that died after its training.
+
+    It cannot get new seeds at its start, where it looks like the same process behind a wrapper that has changed a
+    value. Nor can it fail now, because a loop without `set -e` would go on and leave this training out.
+    """
+    others = (each for each in waiting if each.entry.identity.inputs != start.identity.inputs)
+    if any(_has_draws_of_finished(start, each) for each in others):
+        warn(
+            "inherited_seeds",
+            "this training has the default seeds and initial weights of a finished one with other arguments. If they "
+            "must be independent, as in an ensemble, set a different seed for each in the script",
+        )
 
 
 def _has_other_draws(training: Training, start: Start) -> bool:

@@ -249,6 +249,24 @@ def test_training_with_the_draws_of_a_skipped_one_needs_new_seeds(run, was_inter
     assert (training.entry.number, training.repeats_draws) == (1, False)
 
 
+@pytest.mark.parametrize(
+    ("change", "warns"),
+    [
+        ({}, True),
+        ({"lr": 0.2}, True),
+        ({"process_seed": "b"}, False),
+        ({"process_seed": ""}, False),
+        ({"weights": "other"}, False),
+        ({"argv": ["0"]}, False),  # this one restarts with new seeds
+    ],
+)
+def test_next_process_of_a_shell_loop_warns_of_inherited_seeds(run, change, warns):
+    run.train("member-0", argv=["0"], process_seed="a")
+    run.restart()
+    run.claim("member-1", **{"argv": ["1"], "process_seed": "a"} | change)
+    assert ("inherited_seeds" in run.warnings) == warns
+
+
 def test_repeated_training_may_have_its_own_draws(run):
     run.train(process_seed="a")
     run.restart()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from slurm_ft.train.state import fingerprint, tensor_bytes
+from slurm_ft.util.debug_log import suppress_logged
 
 Checksums = dict[str, int]
 STANDARD = ("state_dict", "optimizer_states", "lr_schedulers", "loops", "callbacks", "hyper_parameters")
@@ -38,7 +38,8 @@ class WatchedCheckpoint(dict[str, Any]):
 
     def _note(self, key: str) -> None:
         if key in self and key not in STANDARD and key not in self._loaded:
-            with contextlib.suppress(Exception):  # a hook may have added what cannot be pickled
+            # A hook may have added what cannot be pickled.
+            with suppress_logged(f"the checkpoint's entry {key!r} is not compared", Exception):
                 self._loaded.update(checksums({key: super().__getitem__(key)}))
 
     def __getitem__(self, key: str) -> Any:

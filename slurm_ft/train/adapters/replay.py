@@ -6,7 +6,6 @@ the rest, which may fill the memory, only checksums are held, and it is read aga
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from slurm_ft.train.runtime import collectives
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.rank_state import RankState
 from slurm_ft.train.state.training_state import BUFFER, TrainingState
+from slurm_ft.util.debug_log import suppress_logged
 
 OPTIMIZER = "optimizer."
 
@@ -70,7 +70,8 @@ class Replay:
     def _read_entries(self) -> Checksums:
         sources = self._sources
         found: Checksums = {}
-        with contextlib.suppress(Exception):  # a hook may need what only a later one creates
+        # A hook may need what only a later one creates.
+        with suppress_logged("some entries of the state are not compared", Exception):
             found |= checksums(self._state.large(self._items, modules={}))
             saved = sources.framework.state_dict() if sources.framework and sources.calls_script else {}
             found |= checksums({key: value for key, value in saved.items() if key in self._loaded})

@@ -14,6 +14,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.presets import resume
 from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
 from slurm_ft.train.runtime import progress, protection, refusal, volatile
+from slurm_ft.util.debug_log import suppress_logged
 
 if TYPE_CHECKING:
     from slurm_ft.train.presets.verification import Verifier
@@ -56,7 +57,7 @@ class ResumeCheck:
 
     @functools.cached_property
     def _verifier(self) -> Verifier | None:
-        with contextlib.suppress(Exception):  # the program's torch or Python may be too old
+        with suppress_logged("a resume is not verified", Exception):  # the program's torch or Python may be too old
             from slurm_ft.train.presets.verification import Verifier
 
             return Verifier(self._saved)

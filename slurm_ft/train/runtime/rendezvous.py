@@ -14,6 +14,7 @@ from typing import Any
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.runtime import attachment, progress
+from slurm_ft.util.debug_log import suppress_logged
 
 _stores: list[Any] = []
 """Keeps the store alive until this process exits. Each attempt has its own port."""
@@ -54,7 +55,7 @@ def replica_store() -> Any:
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not os.environ.get("MASTER_PORT"):
         return None
-    with contextlib.suppress(Exception):
+    with suppress_logged("the replica's store is not used", Exception):
         serve()
         return distributed.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
     return None

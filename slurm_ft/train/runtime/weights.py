@@ -29,6 +29,7 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.patches.torch_internals import is_flat_parameter
 from slurm_ft.train.runtime.load_tracker import LoadTracker
 from slurm_ft.train.runtime.protection import world_size
+from slurm_ft.util.debug_log import debug
 
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import Send, WeightSample
@@ -173,7 +174,8 @@ class WeightMonitor(logging.Handler):
                 self._fetch(*self._pending)
             elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
                 self._sample(vote, [p for group in optimizer.param_groups for p in group["params"]])
-        except Exception:  # an unsupported tensor type disables fingerprints and must not stop training
+        except Exception as error:  # an unsupported tensor type must not stop training
+            debug(f"the weights are no longer compared: {error!r}")
             self._enabled = False
             self._pending = None
 

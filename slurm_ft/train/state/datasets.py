@@ -16,6 +16,7 @@ from torch.utils.data import ConcatDataset, IterableDataset, Subset, TensorDatas
 
 from slurm_ft.train.runtime.volatile import mask
 from slurm_ft.train.state.tensor_bytes import as_bytes, is_plain
+from slurm_ft.util.debug_log import debug
 
 SAMPLED_ROWS = 32
 SAMPLED_INDEXES = 4096
@@ -36,7 +37,8 @@ def describe(dataset: Any, with_attributes: bool = True) -> dict[str, str]:
         description = {"the number of training examples": str(len(dataset))}
         for name, rows in _samples(dataset, "", with_attributes, MAX_DEPTH):
             description[f"the training data{name and f' ({name[1:]})'}"] = f"#{zlib.crc32(repr(rows).encode()):08x}"
-    except Exception:  # an unusual data set stays unverified
+    except Exception as error:
+        debug(f"the data set stays unverified: {error!r}")
         return {}
     return description
 

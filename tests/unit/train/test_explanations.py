@@ -8,6 +8,8 @@ from slurm_ft import env
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
 from slurm_ft.train.recovery.last_save import last_save
+from slurm_ft.train.runtime.rendezvous import replica_store
+from slurm_ft.train.state.datasets import describe
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.world.identity import Identity, Known, recognize
 from tests.unit.train.fake_run import FakeStore
@@ -54,6 +56,22 @@ def test_unreachable_keeper_is_logged(run, said):
     RemoteKeepers(run.paths).survey(["unregistered"], only=["unregistered"])
     (line,) = said()
     assert line.startswith("the states in the keeper on unregistered are left out: ")
+
+
+def test_unverified_data_set_names_its_error(said):
+    class Unsized:
+        def __len__(self):
+            raise NotImplementedError("no index")
+
+    assert describe(Unsized()) == {}
+    assert said() == ["the data set stays unverified: NotImplementedError('no index')"]
+
+
+def test_unusable_store_names_its_error(said, monkeypatch):
+    monkeypatch.setenv("MASTER_PORT", "29500")
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    assert replica_store() is None
+    assert said() == ["the replica's store is not used: KeyError('MASTER_ADDR')"]
 
 
 @pytest.mark.parametrize(

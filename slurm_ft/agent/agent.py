@@ -519,6 +519,7 @@ class Agent:
         self._socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": refusal, "wait": wait})
 
     def _start_attempt(self, message: Start) -> None:
+        """Plans this node's ranks for a new attempt, and starts them in the background."""
         attempt = message["attempt"]
         if attempt <= self._attempt.number:  # a duplicate from a restarted controller
             return

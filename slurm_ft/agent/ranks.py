@@ -385,6 +385,7 @@ class Ranks:
             self.on_exit(Exit(number, EXIT_FAILED, time.monotonic(), wrapper_runs=True))
 
     def _report(self, rank: _Rank, code: int, at: float) -> None:
+        """Passes a rank's exit to `on_exit` once, unless the agent is ending the ranks itself."""
         if not self._clearing and not rank.reported:
             rank.reported = True
             numbers = rank.launched or [rank.plan.rank]
@@ -399,6 +400,7 @@ class Ranks:
             self._ranks[number].signal(signal.SIGTERM)
 
     def _on_forked_exit(self, number: int, code: int, at: float) -> None:
+        """Removes a rank whose exit the zygote has reported."""
         self._remove(self._ranks[number], code, at)
 
     def _on_zygote_exit(self) -> None:

@@ -111,6 +111,7 @@ class Dispatcher:
             self.peers.send(name, ack)
 
     def _dispatch_from_peer(self, name: bytes, peer: Peer, message: protocol.AgentMessage) -> None:
+        """Routes the message of a known agent by its type. Any message shows that the agent is alive."""
         now = time.monotonic()
         self.peers.mark_seen(peer, now)
         if message["type"] == "alive":
@@ -141,6 +142,7 @@ class Dispatcher:
                 self.peers.request_hello(name)
 
     def _on_report(self, peer: Peer, report: protocol.Report) -> None:
+        """Routes an agent's report to the part of the controller that handles it."""
         replica = peer.replica
         training = self.training
         if report["type"] in ("commit", "member", "stepped") and report.get("rank") != 0:

@@ -178,6 +178,7 @@ class Supervisor:
         return has_acted
 
     def perform(self, action: actions.Action) -> None:
+        """Carries out one action of `decide`."""
         match action:
             case actions.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)

@@ -47,6 +47,7 @@ RUNS_WORKER_LOOP = "it runs a Monarch worker loop; actors are not watched for ha
 
 
 def decide(now: float, state: RunState, policy: Policy) -> Decision:
+    """Returns the actions that are due at `now`, and the replicas' status messages."""
     if state.ended is not None or not state.replicas:
         return [], {}
     if state.relaunch is not None and not state.stop:

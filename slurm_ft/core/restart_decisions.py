@@ -86,6 +86,7 @@ def _clearing_deadline(replica: Replica, policy: Policy) -> float:
 
 
 def _apply_remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> Choice:
+    """Chooses the next action of the remedy that `blame` selects for a failed replica."""
     what = replica.failure.what if replica.failure else "its job step exited"
     if replica.awaits_keepers:
         return _await_keepers(replica, policy, what)

@@ -128,6 +128,7 @@ class FencedClient(ClientProxy):
         return bool(self.quorum.lineage > 0 and self.quorum.heal)
 
     def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
+        """Casts this rank's vote, or a veto if the quorum must not commit. Returns whether the step is committed."""
         # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
             limit = default_timeouts().get("timeout", 60.0)

@@ -33,6 +33,7 @@ class Description:
     snapshot_steps: int = 0
     snapshot_seconds: int = 0
     one_copy: bool = False
+    skips_restore: bool = False
     peers: bool = False
     min_replicas: int = 1
     local_steps: bool = False
@@ -205,6 +206,10 @@ def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
 
 
 def _assess(state: Description, setup: Setup) -> Statement:
+    if state.skips_restore and (state.jit or state.live or state.snapshots):
+        reason = "the script does not restore its kept state"
+        remedy = "call restore() on the result of keep(), at every start"
+        state = replace(state, jit=False, live=False, snapshots=False, reason=reason, remedy=remedy)
     job = _checkpoint_cost(state, setup)
     # What each store would lose after a failed rank and a failed node. A restart uses the best one.
     after_rank = [job]

@@ -1,5 +1,6 @@
 """A `keep` loop that has ended goes on after a restart, unless it may have skipped its `break`."""
 
+import contextlib
 import os
 import signal
 import sys
@@ -11,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.train import keep, notices
 from slurm_ft.train.recovery import last_save
 from slurm_ft.train.runtime import automatic, managers, progress, protection, refusal, sigterm
@@ -229,6 +231,27 @@ def test_own_checkpoints_are_protection_only_if_the_script_loads_them(monkeypatc
     protection.update(resumes=True)  # as `on_save` does
     one_step("loop", newer_than, after=protection._reporter.on_step)
     assert protection._reporter._sent["states"][0]["resumes"] == counts
+
+
+@pytest.mark.usefixtures("attempt")
+@pytest.mark.parametrize("store", ["jit", "live", "snapshots"])
+@pytest.mark.parametrize(("restores_at", "counts"), [(0, True), (1, True), (None, False)])
+def test_kept_state_is_protection_only_if_the_script_restores_it(monkeypatch, store, restores_at, counts):
+    monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with contextlib.closing(keep(model, optimizer, name="loop")) as kept:
+        for step in range(2):
+            if step == restores_at:
+                kept.restore()
+            model(torch.ones(1)).backward()
+            with kept.step():
+                optimizer.step()
+        protection.update(kept.owner, **{store: True})
+        protection._reporter.on_step()
+    statement = assess([Description.from_json(protection._reporter._sent["states"][0])], Setup(ranks=2))
+    assert statement.protected == counts
+    assert any("call restore()" in advice for advice in statement.advice) != counts
 
 
 @pytest.mark.usefixtures("attempt")

@@ -110,6 +110,7 @@ class Kept:
         if training is not None and owner is None:  # an adapter does this part by itself
             self._loop = LoopRecovery(training, self._recovery, sources, jit, self._epochs, SNAPSHOT in modes)
             ending.succeeded.subscribe(self._finish)
+        self._expects_restore = owner is None
         self._has_candidates = False
         self._common: list[Candidate] = []  # the keeper's states that all ranks have
         self._restored = NONE  # the kind of state that has been restored from the keeper
@@ -304,6 +305,8 @@ class Kept:
     def continue_at(self, step: int) -> None:
         """Follows the restore, from any source. For slurm-ft's own front ends."""
         self.count = step
+        self._expects_restore = False
+        protection.update(self.owner, skips_restore=False)  # it may follow steps that only warm up
         if self._restored == NONE and (self._has_candidates or self._reasons):
             self._reasons[:] = self._reasons or ["the ranks have no newer state in common"]
             logger.info("slurm-ft: no state restored from memory: %s", "; ".join(self._reasons))
@@ -402,6 +405,9 @@ class Kept:
             snapshot: Take a snapshot even if none is due.
         """
         self.count = step
+        if self._expects_restore:
+            self._expects_restore = False
+            protection.update(self.owner, skips_restore=True)
         if self._loop:
             self._loop.after_update(step)
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)

@@ -40,6 +40,7 @@ class Protection(NamedTuple):
         snapshot_steps: The most training steps between two snapshots, or 0 if that is not fixed.
         snapshot_seconds: The longest time between two snapshots, if they are spaced by their cost.
         one_copy: The snapshots do not reach another node, although the run keeps copies.
+        skips_restore: The script trains without having called `Kept.restore`, so it would load none of the above.
         peers: A torchft Manager heals this rank from other replicas.
         min_replicas: The fewest replicas with which that Manager commits.
         local_steps: Replicas train on their own between sync steps, as with DiLoCo.
@@ -59,6 +60,7 @@ class Protection(NamedTuple):
     snapshot_steps: int = 0
     snapshot_seconds: int = 0
     one_copy: bool = False
+    skips_restore: bool = False
     peers: bool = False
     min_replicas: int = 1
     local_steps: bool = False

@@ -10,8 +10,12 @@ import pytest
 T = TypeVar("T")
 
 TIMEOUT = 20.0
-STARTUP = 240.0
+STARTUP = 300.0
 """The timeout for a wait that includes a run's first start. Beside other tests, importing torchtitan can take 90 s."""
+
+
+class WaitTimeout(pytest.fail.Exception):
+    """A wait has reached its deadline. Unlike a wrong value, that can be the fault of a loaded machine."""
 
 
 def wait_until(
@@ -31,7 +35,7 @@ def wait_until(
         if gone:
             pytest.fail(f"the run exited while waiting for: {what or condition}")
         if started > deadline:
-            pytest.fail(f"timed out after {seconds:g} s waiting for: {what or condition}")
+            raise WaitTimeout(f"timed out after {seconds:g} s waiting for: {what or condition}")
         # Conditions parse whole logs and scan /proc. Poll expensive ones less often, to leave the CPU to the run.
         time.sleep(min(0.01 + 10 * (time.monotonic() - started), 0.25))
 
@@ -41,7 +45,7 @@ async def until(condition: Callable[[], T], seconds: float = 10.0, what: str = "
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() > deadline:
-            pytest.fail(f"timed out after {seconds:g} s waiting for: {what or condition}")
+            raise WaitTimeout(f"timed out after {seconds:g} s waiting for: {what or condition}")
         await asyncio.sleep(0.005)
     return value
 

@@ -107,7 +107,7 @@ def site(request: pytest.FixtureRequest, slurm_programs: None, slurm_root: str) 
             yield Site(root, cluster)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_node_that_fails_two_users_is_named_and_avoided(site: Site) -> None:
     first, second, third = USERS
     with_spare = ("--nodes-per-replica=2", "--spares=1", "--", "python", "train.py", "--token=hunter2")

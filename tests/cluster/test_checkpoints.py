@@ -15,7 +15,7 @@ def test_killed_job_resumes_from_its_periodic_checkpoint(devcluster, submit, tmp
     arguments = ("--replicas=1", "--save-every=10", "--keep-saves=1", "--", *program(tmp_path, 25))
     job = submit(*arguments)
     job.until(Kind.CHECKPOINT_ENDED, 0, lambda event: event.data["step"] == 20)
-    job.wait_until(lambda: not (tmp_path / "ckpt-0-10").exists(), 30)
+    job.wait_until(lambda: not (tmp_path / "ckpt-0-10").exists())
     subprocess.run(["scancel", "--signal=KILL", sessions(job)[0]], env=job.environ, check=True, timeout=30)
     wait_until(lambda: not queue(devcluster), 60)
     last = last_save(job.run)

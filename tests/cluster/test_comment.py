@@ -29,7 +29,7 @@ def test_comment_shows_restarts_and_exit_code(submit, tmp_path: Path) -> None:
     job.until(Kind.PROGRESSED, 0)
     state = job.run / "state.json"
     job.wait_until(state.exists)
-    job.wait_until(lambda: '"ends": 1' in state.read_text(), 30, "state.json has the job's end time")
+    job.wait_until(lambda: '"ends": 1' in state.read_text(), "state.json has the job's end time")
     assert 0 < float(re.search(r'"ends": ([\d.]+)', state.read_text())[1]) - time.time() < 600
     assert comment(job) == "", "no comment before the first incident"
     job.kill_rank(0)

@@ -85,7 +85,7 @@ class Training:
         assert not self.call("squeue", "--noheader", "--name=diloco", "--states=running")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(("replicas", "processes"), [(2, 1), (3, 2)])
 def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, processes):
     training = Training(devcluster, tmp_path, replicas, processes)
@@ -144,7 +144,7 @@ def test_mesh_template_refuses_a_wrong_path_before_the_queue(devcluster, tmp_pat
     assert "missing" in training.read("output") and not (tmp_path / "runs").exists()
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("processes", [1, 2])
 def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path, processes):
     training = Training(devcluster, tmp_path, replicas=2, processes=processes)

@@ -11,7 +11,7 @@ PROGRAM = ("--standby=off", "--", "python", str(PROGRAMS / "moves.py"))
 
 def test_a_drained_node_is_vacated_and_no_update_is_lost_or_repeated(submit, tmp_path):  # noqa: F811
     job = submit("--replicas=1", "--nodes-per-replica=2", "--spares=1", "--timeout=drain=1", *PROGRAM, str(tmp_path))
-    job.until(Kind.PROGRESSED, 0, seconds=180)
+    job.until(Kind.PROGRESSED, 0)
     started = job.events(Kind.RUN_STARTED)[0].data
     node = started["head_host"]
 
@@ -20,7 +20,7 @@ def test_a_drained_node_is_vacated_and_no_update_is_lost_or_repeated(submit, tmp
 
     update("State=DRAIN", "Reason=fan | noise")
     try:
-        job.until(Kind.MOVE_ENDED, 0, seconds=180)
+        job.until(Kind.MOVE_ENDED, 0)
     finally:
         update("State=RESUME")
     job.until(Kind.HOST_RESUMED, None)

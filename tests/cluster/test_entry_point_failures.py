@@ -29,7 +29,7 @@ EXPECTED = {
 }
 IN_CI = {("submitit", "kill"), ("submitit", "exception"), ("hydra", "exception")}
 CASES = [
-    pytest.param(entry_point, fault, marks=[] if (entry_point, fault) in IN_CI else pytest.mark.tier("long"))
+    pytest.param(entry_point, fault, marks=[] if (entry_point, fault) in IN_CI else pytest.mark.long)
     for entry_point in CLIENTS
     for fault in EXPECTED
 ]

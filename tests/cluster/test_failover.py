@@ -56,7 +56,7 @@ class Managed(Job):
 
     def ended(self) -> int:
         """Waits for the run to end and returns its exit code."""
-        self.wait_until(lambda: self.events(Kind.RUN_ENDED), SECONDS, "the run ends")
+        self.wait_until(lambda: self.events(Kind.RUN_ENDED), "the run ends")
         return int(self.events(Kind.RUN_ENDED)[-1].data["code"])
 
     def exited(self) -> bool:
@@ -71,7 +71,7 @@ class Managed(Job):
             self.until(Kind.PROGRESSED, replica)
 
     def adopted(self, epoch: int) -> None:
-        self.wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], SECONDS, f"epoch {epoch}")
+        self.wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], f"epoch {epoch}")
 
     def processes(self, *patterns: str) -> dict[int, str]:
         """Returns the run's processes whose command line contains one of the patterns."""
@@ -96,9 +96,7 @@ def managed(devcluster: DevCluster, tmp_path: Path) -> Iterator[Callable[..., Ma
 
     def start(policy: Policy, replicas: int = 3, path: str = "") -> Managed:
         jobs.append(Managed(devcluster, tmp_path, policy, replicas, path))
-        jobs[-1].wait_until(
-            lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, SECONDS, "all steps are launched"
-        )
+        jobs[-1].wait_until(lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, "all steps are launched")
         jobs[-1].trains()
         return jobs[-1]
 
@@ -113,7 +111,6 @@ def _committed(job: Job, replica: int) -> list[Event]:
     return [event for event in job.events(Kind.COMMIT, replica) if event.data["committed"]]
 
 
-@pytest.mark.tier("quick")
 def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
     """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",
@@ -123,7 +120,7 @@ def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevC
     dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
     devcluster.kill_host(dead)
     try:
-        job.until(Kind.COMMIT, 0, lambda e: e.data["attempt"] == 2 and e.data["committed"], 2 * SECONDS)
+        job.until(Kind.COMMIT, 0, lambda e: e.data["attempt"] == 2 and e.data["committed"])
         out = job.finish_training(tmp_path / "end")
     finally:
         devcluster.revive_host(dead)
@@ -160,9 +157,7 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
     for pid in old:
         with contextlib.suppress(ProcessLookupError):  # the deposed head kills its children as soon as it continues
             os.kill(pid, signal.SIGCONT)
-    job.wait_until(
-        lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children exit"
-    )
+    job.wait_until(lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, "its children exit")
     assert job.ranks() == ranks
     job.slurm_ft("inject", str(job.run), "--replica", "2", "--kind", "kill")
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)
@@ -177,7 +172,7 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
     assert [event.epoch for event in job.events(Kind.RUN_ENDED)] == [2]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_job_is_requeued_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
@@ -199,7 +194,7 @@ def test_job_is_requeued_when_failover_is_impossible(managed, devcluster: DevClu
     assert claim is not None and claim.ended == 75
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -> None:
     """The only surviving agent fails MAX_TRIES times while slurmctld is down."""
     job: Managed = managed(Policy(kill_grace=1.0, head_timeout=8.0, orphan_timeout=60.0), 2)
@@ -209,11 +204,11 @@ def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -
     try:
         try:
             tried_again = job.paths.lease / str(2 + MAX_TRIES)
-            job.wait_until(tried_again.exists, 3 * SECONDS, "the agent tries once more than MAX_TRIES")
+            job.wait_until(tried_again.exists, "the agent tries once more than MAX_TRIES")
             assert srun_was_unanswered(job.paths.head_log, 0)
         finally:
             devcluster.start_slurmctld()
-        job.wait_until(lambda: job.events(Kind.ADOPTED), 2 * SECONDS, "a new head has the agent")
+        job.wait_until(lambda: job.events(Kind.ADOPTED), "a new head has the agent")
         assert len(job.ranks()) == 1
         job.done()
         job.until(Kind.RANK_DONE, 1, lambda e: e.data["attempt"] == 1)
@@ -223,7 +218,7 @@ def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -
         devcluster.revive_host(dead)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevCluster) -> None:
     """In-place restarts still work. A new job step waits without using up the restart budget."""
     job: Managed = managed(Policy(kill_grace=1.0, step=Budget(1, 1800.0), backoff=0.1))
@@ -232,9 +227,9 @@ def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevClus
         job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "kill")
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
         job.kill_agent(2)
-        job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches time out")
+        job.wait_until(lambda: len(_unanswered(job)) >= 2, "two launches time out")
         why = "the scheduler does not respond; retrying the launch in"
-        job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "explain shows the outage")
+        job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), "explain shows the outage")
     finally:
         devcluster.start_slurmctld()
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)

@@ -112,7 +112,7 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
     assert "training replicas over time" in report and "loss over training steps" in report
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(experiment):
     experiment.folder.environ["FAULT"] = "comm-abort"
     experiment.submit("--min-replicas=2", "--keeper=both")

@@ -13,7 +13,7 @@ HANG_AFTER = "15"
 hung themselves."""
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_path) -> None:  # noqa: F811
     program = ("python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
     job: Job = submit("--replicas", "3", "--hang-after", HANG_AFTER, "--", *program)
@@ -30,7 +30,7 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
 
     for kind, phrase in (("slow-fs", "is not responding"), ("disk-full", "cannot be written")):
         job.slurm_ft("inject", str(job.run), "--kind", kind, "--seconds", "2")
-        job.wait_until(lambda: noted(phrase), 60, f"a note after {kind}")  # noqa: B023
+        job.wait_until(lambda: noted(phrase), f"a note after {kind}")  # noqa: B023
 
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "gil-deadlock")
     failed = job.until(Kind.RANK_FAILED, 1)
@@ -48,7 +48,7 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
 
 
 @pytest.mark.cold
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:  # noqa: F811
     """This fault needs no root. As with a dead node, no connection is reset."""
     job: Job = submit(

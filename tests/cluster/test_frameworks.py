@@ -13,17 +13,17 @@ FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
 def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe):  # noqa: F811
     folder = tmp_path / "training"
     script = command(program, **{str(folder): {**recipe, "faults": FAULTS}})
     job = submit(*OPTIONS, "--nodes-per-replica=3", "--spares=1", "--", *script)
-    job.wait_until((folder / "protected" / "fault-9").exists, 450, "the third training step")
+    job.wait_until((folder / "protected" / "fault-9").exists, "the third training step", seconds=450)
     node = [event.data["host"] for event in job.events(Kind.AGENT_JOINED) if event.data["index"] == 1][-1]
     devcluster.kill_host(node)
     try:
-        job.wait_until((folder / "protected" / "finished").exists, 300, "the end of training")
+        job.wait_until((folder / "protected" / "finished").exists, "the end of training")
         job.finish(0)
     finally:
         devcluster.revive_host(node)

@@ -276,7 +276,7 @@ IN_CI = {
     "monarch": (save_and_stop, node_drained),
 }
 CASES = [
-    pytest.param(front_end, situation, marks=[] if situation in cheap else pytest.mark.tier("long"))
+    pytest.param(front_end, situation, marks=[] if situation in cheap else pytest.mark.long)
     for front_end, cheap in IN_CI.items()
     for situation in SITUATIONS
 ]
@@ -313,7 +313,7 @@ def test_job_of_a_dead_client_ends_after_its_run_has_saved(start_cluster):
     assert training.saved(0) and training.saved(1)
 
 
-@pytest.mark.parametrize("is_successor", [False, pytest.param(True, marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("is_successor", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_job_of_a_killed_program_fails_after_its_run_has_saved(start_cluster, is_successor):
     training = start_cluster("launch")
     training.environ["SAVE_SECONDS"] = str(EXIT_GRACE + 2)  # long enough for a successor to step in
@@ -351,7 +351,7 @@ def test_node_lost_between_calls_asks_for_another_job(start_cluster):
     training.await_end(75)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_program_that_loses_its_node_without_a_spare_is_requeued(start_cluster):
     training = start_cluster("launch")
     training.start()

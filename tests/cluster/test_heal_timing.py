@@ -40,7 +40,7 @@ def test_tcp_is_timed_and_a_fallback_is_unavailable(devcluster: DevCluster, tmp_
     assert rate.startswith("for `slurm-ft plan`: --heal-rate ")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_libfabric
 def test_libfabric_is_timed_and_its_provider_named(devcluster: DevCluster, tmp_path: Path) -> None:
     result = check(devcluster, tmp_path, "--network", "--json", SLURM_FT_STATE_TRANSPORT="fabric:tcp")
@@ -51,7 +51,7 @@ def test_libfabric_is_timed_and_its_provider_named(devcluster: DevCluster, tmp_p
     assert value["transport"]["node1"].startswith("to node2: ")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_damaged_state_gives_no_advice_and_no_fault(devcluster: DevCluster, tmp_path: Path) -> None:
     python = tmp_path / "python"
     python.write_text(f"#!{sys.executable}{DAMAGING_RANK}")

@@ -70,7 +70,7 @@ main()
 """
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_task_that_always_raises_fails_the_sweep_after_its_other_jobs(devcluster: DevCluster, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(FAILING_PROGRAM)
     settings = ("tasks_per_node=2", "array_parallelism=1", "restarts_in_place=1", "restarts_by_step=0")

@@ -92,15 +92,15 @@ def kill_victim_node(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
             copied.append(step)
         return RESUME_LINE.search(log.read_text()) if log.exists() else None
 
-    match = job.wait_until(resumed, 180, "the spare's rank begins")
+    match = job.wait_until(resumed, "the spare's rank begins")
     return match[1], int(match[2]), copied[-1]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
-        job.wait_until(lambda: copied_step(job) >= STEPS // 4, 180, "a quarter of the interval is copied")
+        job.wait_until(lambda: copied_step(job) >= STEPS // 4, "a quarter of the interval is copied")
         source, step, copied = kill_victim_node(cluster, job)
         assert (source, step) == ("snapshot", copied)
         job.finish(0)
@@ -115,14 +115,14 @@ def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevClus
         assert f"synchronized after step {STEPS} with 4 replicas" in log
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path) -> None:
     for host in cluster.hosts:
         if cluster.is_cut(host):
             cluster.revive_host(host)
     job = start(cluster, tmp_path)
     try:
-        job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 180)
+        job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4])
         assert kill_victim_node(cluster, job) == ("none", 0, -1)
         assert job.events(Kind.PROTECTION)[0].data["failed_node"] == "since_sync"
     finally:

@@ -6,8 +6,6 @@ import json
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
@@ -47,7 +45,6 @@ def no_gap(folder: Path, steps: int) -> None:
         assert group == list(range(group[0], group[0] + len(group)))
 
 
-@pytest.mark.tier("quick")
 def test_run_saves_requeues_and_resumes_at_the_time_limit(
     devcluster: DevCluster,
     submit,
@@ -58,7 +55,7 @@ def test_run_saves_requeues_and_resumes_at_the_time_limit(
     job.until(Kind.PROGRESSED, 0)
     job_id = sessions(job)[0]
     warn(job, job_id)
-    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75
     saved = job.events(Kind.SAVE_ENDED)[0].data
     assert saved["complete"]
@@ -88,7 +85,7 @@ def test_chain_resumes_in_its_next_job_and_cancels_the_rest_when_done(
     links = json.loads((job.run / "chain.json").read_text())["links"]
     assert len(links) == 3 and set(links) <= set(queue(devcluster))
     warn(job, links[0])
-    job.wait_until(lambda: len(sessions(job)) == 2, 60, "the next job of the chain")
+    job.wait_until(lambda: len(sessions(job)) == 2, "the next job of the chain")
     (tmp_path / "go").touch()
     out = job.finish(0)
 
@@ -133,7 +130,7 @@ def test_run_continues_with_fewer_replicas_without_a_spare(
         job.until(Kind.PROGRESS, 0, lambda e: e.t > parked.t)
         job.until(Kind.STRANDED, 1)
         text = f"Slurm has removed {dead} from the job; the other replicas continue"
-        job.wait_until(lambda: text in job.slurm_ft("explain", str(job.run)), 10, "explain shows the loss")
+        job.wait_until(lambda: text in job.slurm_ft("explain", str(job.run)), "explain shows the loss")
         job.slurm_ft("stop", str(job.run))
         job.finish(143)
     finally:

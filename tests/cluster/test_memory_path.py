@@ -13,7 +13,7 @@ from tests.frameworks.test_memory_path import LOOP, lines, results, undisturbed
 SHAPE = ("--replicas=1", "--nodes-per-replica=2", "--spares=1", "--standby=off", "--restarts-in-place=20")
 EVERY_STEP = ("--keeper=snapshot", "--copies=2")
 PLACES = ("forward", "update", "after")
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 
 
 @pytest.mark.parametrize(
@@ -25,14 +25,14 @@ def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit
     command = "python", LOOP, wrapper, str(steps), "1:3:forward:wait", *faults
     with contextlib.chdir(tmp_path):
         job = submit(*SHAPE, *(EVERY_STEP if wrapper == "fsdp" else ()), "--", *command)
-    job.wait_until((tmp_path / "fault-3").exists, 300)
+    job.wait_until((tmp_path / "fault-3").exists)
     job.wait_until(lambda: len(list(job.run.glob("keepers/*.json"))) == 3)
     dead = job.events(Kind.RUN_STARTED)[0].data["replicas"][0][1]
     devcluster.kill_host(dead)
     try:
         down = ["scontrol", "update", f"NodeName={dead}", "State=DOWN", "Reason=Not responding"]
         subprocess.run(down, env=job.environ, check=True, timeout=30)
-        job.wait_until(lambda: len(lines(tmp_path, "result-1")), 500)
+        job.wait_until(lambda: len(lines(tmp_path, "result-1")), seconds=500)
         output = job.finish(0)
     finally:
         devcluster.revive_host(dead)
@@ -54,7 +54,7 @@ def test_without_a_spare_the_requeued_job_gets_the_lost_shard(devcluster, submit
     """Only the other node's keeper has a copy of that shard. Node 0 runs the batch script."""
     command = "sh", "-c", 'cd "$0" && exec python "$@"', str(tmp_path), LOOP, "fsdp", "8", f"{index}:5:forward:wait"
     job = submit("--replicas=1", "--nodes-per-replica=2", *EVERY_STEP, "--", *command)
-    job.wait_until((tmp_path / "fault-5").exists, 300)
+    job.wait_until((tmp_path / "fault-5").exists)
     dead = job.events(Kind.RUN_STARTED)[0].data["replicas"][0][index]
     devcluster.kill_host(dead)
     try:

@@ -143,7 +143,7 @@ def test_restarted_actors_serve_the_current_weights(tmp_path):
     training.check_failed_roles("trainers", "generators")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder, tmp_path):
     with DevCluster(folder=short_folder, hosts=7, die_with=os.getpid()) as cluster:
@@ -199,7 +199,7 @@ def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder,
     training.check_failed_roles("trainers", "evaluator", "generators", "trainers", "trainers", "buffer")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_survives_kills_in_a_save_and_a_restore_and_a_lost_node_without_a_spare(short_folder, tmp_path):
     with DevCluster(folder=short_folder, hosts=5, node_timeout=15, die_with=os.getpid()) as cluster:
@@ -222,7 +222,7 @@ def test_survives_kills_in_a_save_and_a_restore_and_a_lost_node_without_a_spare(
     training.check_failed_roles("trainers", "trainers", "generators")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_bug_ends_the_job_with_its_traceback(tmp_path):
     training = Training(tmp_path)
     training.edit("advantage = rewards -", "advantage = misspelled -")

@@ -84,7 +84,7 @@ def test_a_failure_repeats_the_warning(run_job, tmp_path):
     assert "SLURM_PROCID" in explained.stdout
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_lightning_may_probe_mpi(run_job):
     code, log = run_job(LIGHTNING_PROBES + TRAINS)
     assert code == 0, log

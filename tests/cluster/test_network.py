@@ -235,7 +235,7 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
     victim = joined[2]["host"]
     assert ranks_on(cluster, victim)
     hold.touch()
-    job.wait_until((tmp_path / "held").exists, 30, "its peers wait for it in their collective")
+    job.wait_until((tmp_path / "held").exists, "its peers wait for it in their collective")
     cluster.cut(victim)
     hold.unlink()
     lost = job.until(Kind.AGENT_LOST, 2)
@@ -247,10 +247,10 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
     earlier = [commit for commit in commits(job, 0) if commit.t < notified.t]  # they may have gone on by now
     assert earlier[-1].t < lost.t - 1, "the survivors block until they are notified"
     for replica in (0, 1):
-        job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.t > notified.t, 30)
+        job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.t > notified.t)
     replaced = job.until(Kind.HOST_REPLACED, 2)
     assert replaced.data == {"bad": victim, "spare": job.events(Kind.RUN_STARTED)[0].data["spares"][0]}
-    rejoined = job.until(Kind.COMMIT, 2, lambda e: e.data["committed"] and e.data["attempt"] == 2, 60)
+    rejoined = job.until(Kind.COMMIT, 2, lambda e: e.data["committed"] and e.data["attempt"] == 2)
 
     assert ranks_on(cluster, victim), "the isolated ranks are still running"
     cluster.heal(victim)
@@ -275,7 +275,7 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
 # After a failover, a replica may miss the announcement of a quorum that includes it. Its peers then wait until their
 # process group times out. Replica 0, on the head node, soon requests a quorum from the old Lighthouse.
 @pytest.mark.parametrize("job", [("5,20,20", "0")], indirect=True)
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])
@@ -284,13 +284,13 @@ def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, 
     others = [replica for replica, host in joined.items() if host != victim]
     assert others == [1, 2]
     participants = tmp_path / "participants-0"
-    job.wait_until(lambda: participants.exists() and participants.read_text() == "3", 30, "all train together")
+    job.wait_until(lambda: participants.exists() and participants.read_text() == "3", "all train together")
     cluster.cut(victim)
-    job.until(Kind.HEAD_STARTED, None, lambda e: e.epoch == 2, 60)
-    new = job.until(Kind.CONTROLLER_STARTED, None, lambda e: e.epoch == 2, 60)
+    job.until(Kind.HEAD_STARTED, None, lambda e: e.epoch == 2)
+    new = job.until(Kind.CONTROLLER_STARTED, None, lambda e: e.epoch == 2)
     assert new.data["host"] != victim
     for replica in others:
-        job.until(Kind.COMMIT, replica, lambda e: e.epoch == 2 and e.data["committed"], 60)
+        job.until(Kind.COMMIT, replica, lambda e: e.epoch == 2 and e.data["committed"])
 
     def controllers() -> list[int]:
         return [p.pid for p in cluster.processes(victim) if b"slurm_ft.controller.main" in cmdline(p.pid)]
@@ -301,13 +301,13 @@ def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, 
     cluster.heal(victim)
     for replica in others:
         last = commits(job, replica)[-1]
-        job.until(Kind.COMMIT, replica, lambda e, last=last: e.data["step"] > last.data["step"] + 5, 60)
+        job.until(Kind.COMMIT, replica, lambda e, last=last: e.data["step"] > last.data["step"] + 5)
         assert len(job.events(Kind.RANKS_STARTED, replica)) == 1
         steps = [event.data["step"] for event in commits(job, replica)]
         assert steps == sorted(set(steps))
     assert [event.epoch for event in job.events(Kind.HEAD_STARTED)] == [1, 2]
     job.slurm_ft("stop", str(job.run))
-    job.until(Kind.RUN_ENDED, None, lambda e: e.epoch == 2, 60)
+    job.until(Kind.RUN_ENDED, None, lambda e: e.epoch == 2)
 
 
 @pytest.mark.serial  # load from other tests would make healthy hosts stragglers
@@ -323,7 +323,7 @@ def test_cpu_straggler_is_replaced_and_network_straggler_is_reported(cluster: De
     slow = job.until(Kind.HOST_SLOW, first)
     assert slow.data["host"] == hosts[first] and "for its part of a training step" in slow.data["what"]
     assert job.until(Kind.HOST_REPLACED, first).data["bad"] == hosts[first]
-    job.until(Kind.COMMIT, first, lambda e: e.data["committed"] and e.data["attempt"] == 2, 60)
+    job.until(Kind.COMMIT, first, lambda e: e.data["committed"] and e.data["attempt"] == 2)
 
     cluster.slow(hosts[second], rate="500kbit")
     slow = job.until(Kind.HOST_SLOW, second)
@@ -333,7 +333,6 @@ def test_cpu_straggler_is_replaced_and_network_straggler_is_reported(cluster: De
         output_of = partial(job.slurm_ft, command, str(job.run))
         job.wait_until(
             lambda output_of=output_of: f"the network of {hosts[second]} takes" in output_of(),
-            10,
             f"{command} reports it",
         )
     job.slurm_ft("stop", str(job.run))

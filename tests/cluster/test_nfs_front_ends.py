@@ -11,7 +11,7 @@ from slurm_ft.core.events import Kind
 from tests.cluster.test_nfs import nfs_cluster  # noqa: F401
 from tests.nfs.job import PROGRAMS, GatedJob
 
-pytestmark = pytest.mark.tier("long")
+pytestmark = pytest.mark.long
 
 STEPS = 30
 TITAN = f"--config titan_at_gate:config --mode per-step --constant-batch --steps {STEPS}"

@@ -67,7 +67,7 @@ def write_project(folder, program):
     (folder / "conda" / "conda-meta").mkdir(parents=True)  # an empty environment, so `python` stays this one
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(("program", "way"), [(program, way) for program in LOST_JOB for way in WAYS])
 def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, way):
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "1"}
@@ -107,7 +107,7 @@ def readme_script():
     return re.sub(r"--nodes=\d+", "--nodes=2", re.sub(r"--gpus-per-node=\d+", "--gpus-per-node=1", script))
 
 
-@pytest.mark.parametrize("index", [1, pytest.param(0, marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("index", [1, pytest.param(0, marks=pytest.mark.long)])
 def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, index):
     """Node 0 runs the batch script. The script writes no checkpoint, so only the survivor has the state."""
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "stop"}
@@ -179,7 +179,7 @@ Path(f"weights.{os.environ['REPLICA_GROUP_ID']}").write_bytes(model.weight.detac
 """
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_torchft_program_that_the_scan_cannot_see_gets_its_replicas(devcluster, tmp_path):
     (tmp_path / "hidden.py").write_text(HIDDEN_TORCHFT)
     (tmp_path / "train.py").write_text("__import__('hidden')")

@@ -26,14 +26,14 @@ def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(su
     bad = first["replicas"][0][1]
     assert job.events(Kind.HOST_REPLACED)[0].data["bad"] == bad
     subprocess.run(["scancel", "--batch", "--signal=USR2", first["job_id"]], env=job.environ, check=True, timeout=30)
-    second = job.until(Kind.RUN_STARTED, None, lambda e: e.data["restart"] == 1, 180).data
+    second = job.until(Kind.RUN_STARTED, None, lambda e: e.data["restart"] == 1).data
     assert bad not in second["replicas"][0] + second["spares"]
     assert (second["bad_hosts"], second["trained"]) == ([bad], True)
     job.slurm_ft("stop", str(job.run))
     job.finish(143)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devcluster, submit):  # noqa: F811
     job = submit(*SHAPE, "--", "python", str(PROGRAMS / "steps.py"), "100000")
     job.until(Kind.PROGRESSED, 0)
@@ -50,7 +50,7 @@ def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devclust
         devcluster.revive_host(dead)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, tmp_path):  # noqa: F811
     job = submit(*SHAPE, "--standby=off", "--", "python", SHARDED, str(tmp_path))
     job.until(Kind.PROGRESSED, 0)

@@ -19,7 +19,7 @@ from tests.gpu.environment import emulated_gpu
 from tests.waiting import wait_until
 
 SAVES = Path(__file__).with_name("programs") / "saves.py"
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 CONF = """\
 PreemptType=preempt/partition_prio
 PreemptMode={mode}
@@ -263,7 +263,7 @@ def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program
     environ = emulated_gpu("rocm") if "fsdp" in recipe else {}  # Accelerate shards only on an accelerator
     script = command(program, **{str(folder): {**recipe, "faults": PAUSES}})
     job = start("--replicas=1", "--nodes-per-replica=2", "--", *script, proctrack=proctrack, environ=environ)
-    job.wait_until((protected / "fault-0").exists, 300)
+    job.wait_until((protected / "fault-0").exists)
     job.preempt()
     job.wait_until(lambda: job.events(Kind.SAVE_ASKED)[1:])
     (protected / "continue-0").touch()
@@ -298,7 +298,7 @@ def test_titan_continues_exactly_after_a_preemption(start, tmp_path):
 
     titan = ("--replicas=2", "--min-replicas=2", "--", "titan", "--mode=per-step", "--steps=30", "--seed=1")
     job = start(*titan)
-    reached = job.wait_until(lambda: job.events(Kind.COMMIT)[4:], 300)[-1].data["train_step"]
+    reached = job.wait_until(lambda: job.events(Kind.COMMIT)[4:])[-1].data["train_step"]
     job.preempt()
     assert job.has_stopped().data["code"] == 75
     (save,) = job.events(Kind.SAVE_ENDED)

@@ -11,11 +11,10 @@ from slurm_ft.core.events import Kind
 from tests.cluster import test_preemption, test_training
 from tests.cluster.test_limits import sessions, warn
 from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
-from tests.waiting import STARTUP
 
 submit = test_training.submit  # the fixtures
 start = test_preemption.start
-pytestmark = pytest.mark.tier("long")
+pytestmark = pytest.mark.long
 LOAD = "--resume-args=--load {checkpoint}"
 TWO_NODES = ("--replicas=1", "--nodes-per-replica=2", "--ranks-per-node=1")
 
@@ -36,7 +35,7 @@ def test_program_continues_from_its_newest_checkpoint(
     handler = ["--exit-signal-handler"] if style == "tracker" else []
     command = ("python", PROGRAM, style, str(tmp_path / "out"), "--train-iters=20", "--wait-at=13", *handler)
     job = submit(*TWO_NODES, *options, "--", *command)
-    job.wait_until(lambda: both_ranks_wait(tmp_path), STARTUP)
+    job.wait_until(lambda: both_ranks_wait(tmp_path))
     warn(job, sessions(job)[0])
     job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     (tmp_path / "go").touch()
@@ -52,7 +51,7 @@ def test_preemption_makes_a_program_with_a_signal_handler_save_once(start, tmp_p
     pytest.importorskip("torch")
     arguments = ("tracker", tmp_path / "out", "--train-iters=20", "--wait-at=7", "--exit-signal-handler")
     job = start("--preset=megatron", "--", sys.executable, PROGRAM, *arguments, proctrack=proctrack)
-    job.wait_until(lambda: both_ranks_wait(tmp_path), STARTUP)
+    job.wait_until(lambda: both_ranks_wait(tmp_path))
     job.preempt()
     ended = job.has_stopped()
     assert ended.data["code"] == 75 and "preempted" in ended.data["why"]

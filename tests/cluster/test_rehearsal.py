@@ -15,7 +15,7 @@ REHEARSAL = Path(__file__).parents[2] / "scripts" / "experiments" / "rehearsal"
 SCALED = "--replicas 3 --step 0.5 --sync-steps 14 --compilation 4 --transfer 2 --faults 2 --every 18"
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_no_healthy_replica_loses_an_interval(slurm_programs):
     if reason := devcluster_network.unavailable_reason():

@@ -56,7 +56,6 @@ def test_boot_every_host_runs_a_step_with_the_users_own_python(devcluster: DevCl
     assert sorted(result.stdout.splitlines()) == [f"node{number} none 42" for number in range(1, 5)]
 
 
-@pytest.mark.tier("quick")
 def test_run_recovers_from_kills_and_commands_report_it(submit: Submit, tmp_path: Path) -> None:
     end = tmp_path / "end"
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "until.py"), str(end))

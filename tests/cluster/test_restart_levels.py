@@ -31,7 +31,7 @@ exec /usr/bin/srun "$@"
 LIMIT = 400 << 20
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_launch_failures_do_not_count_as_program_failures(managed, tmp_path) -> None:  # noqa: F811
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()

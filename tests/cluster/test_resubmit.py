@@ -83,7 +83,7 @@ while not Path("finish").exists():
 """
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_requeue_keeps_files_and_seeds_and_a_resubmission_only_the_seeds(submit, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(SAME_WORLD)

@@ -81,7 +81,7 @@ def start(submit, folder: Path, header: str, launch: str, *options: str) -> Job:
     ("header", "scancel_options"),
     [
         ("--signal=B:USR1@300", ("--batch", "--signal=USR1")),
-        pytest.param("--signal=SIGUSR1@240", ("--signal=USR1",), marks=pytest.mark.tier("long")),
+        pytest.param("--signal=SIGUSR1@240", ("--signal=USR1",), marks=pytest.mark.long),
     ],
     ids=["batch", "steps"],
 )
@@ -90,7 +90,7 @@ def test_configured_signal_warns_the_run_and_kills_no_rank(
 ) -> None:
     job = start(submit, tmp_path, f"-N 1 --no-kill --requeue {header}", "exec slurm-ft run")
     subprocess.run(["scancel", *scancel_options, sessions(job)[0]], env=job.environ, check=True, timeout=30)
-    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     (tmp_path / "go").touch()
     job.finish(0)
     assert [event.data["code"] for event in job.events(Kind.RUN_ENDED)] == [75, 0]
@@ -101,7 +101,7 @@ def test_configured_signal_warns_the_run_and_kills_no_rank(
 @pytest.mark.parametrize(
     ("header", "launch", "options"),
     [
-        pytest.param("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", (), marks=pytest.mark.tier("long")),
+        pytest.param("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", (), marks=pytest.mark.long),
         ("", "slurm-ft run", ("--save-within=100",)),
     ],
     ids=["a trap", "no signal"],
@@ -112,7 +112,7 @@ def test_head_uses_a_timer_when_slurms_warning_cannot_reach_it(
     """Without `exec`, the shell defers its trap until slurm-ft exits and forwards no signal. The time limit is 3
     minutes, so the warning is due after 20 s, which leaves the ranks time to start."""
     job = start(submit, tmp_path, f"-N 1 --requeue {header}", launch, "--time", "3", *options)
-    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 60)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and job.events(Kind.SAVE_ENDED)[0].data["complete"]
     (tmp_path / "go").touch()
     job.finish(0)
@@ -146,7 +146,7 @@ def test_program_receives_the_jobs_signal_before_the_run_stops(submit, tmp_path:
         f"exec slurm-ft run -- python {tmp_path}/program.py {tmp_path}/saved\n"
     )
     job: Job = submit("--save-within=100", "--time=3", "--", str(script))
-    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 90)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and (tmp_path / "saved").exists()
     job.finish(0)
 

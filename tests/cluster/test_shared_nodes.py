@@ -72,7 +72,7 @@ def test_ranks_of_every_job_step_get_all_gpus_and_a_later_srun_starts(sbatch, tm
     assert set((tmp_path / "masks").read_text().split()) == {"0,1,2,3"}
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_run_stops_with_the_remedy_if_it_cannot_hold_the_cores(sbatch, tmp_path):
     if sbatch.release >= (26, 5):
         pytest.skip("this Slurm may have the fix")

@@ -48,7 +48,7 @@ def test_check_names_settings_outside_a_job_but_not_as_a_health_check(short_fold
         assert "JobRequeue" not in call(cluster, SLURM_FT, "check", SLURM_JOB_ID="1").stderr
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_check_reads_the_qos(short_folder, slurm_root):
     with DevCluster(hosts=1, folder=short_folder, slurm_root=slurm_root, accounting=True) as cluster:
         call(cluster, "sacctmgr", "-i", "add", "qos", "low", "GraceTime=20").check_returncode()
@@ -77,7 +77,7 @@ def test_pairs_pass_if_srun_has_a_loopback_address(short_folder, slurm_root):
         assert collectives(cluster, **allocate(cluster)) == []
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_slow_and_cut_nodes_are_isolated(short_folder, slurm_root):
     if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
@@ -95,7 +95,7 @@ def test_slow_and_cut_nodes_are_isolated(short_folder, slurm_root):
         cluster.heal("node2")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_pairs_use_the_collective_library_on_each_gpu(short_folder, slurm_root):
     fake = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_GPUS=2, FAKE_NCCL_ROOT=1)
     with DevCluster(hosts=2, gpus=2, folder=short_folder, slurm_root=slurm_root) as cluster:

@@ -154,7 +154,7 @@ def trains_together(folder: str, by_hand: bool) -> tuple[int, float, list[str], 
     return dist.is_initialized(), total.item(), slurm_variables, os.environ["SLURM_FT_ATTEMPT"]
 
 
-@pytest.mark.parametrize("by_hand", [False, pytest.param(True, marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("by_hand", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_two_node_program_restarts_as_one_replica(executor: Any, tmp_path: Path, by_hand: bool) -> None:
     executor.update_parameters(nodes=2, timeout_min=5, name="pair")
     job = executor.submit(trains_together, str(tmp_path), by_hand)
@@ -169,7 +169,7 @@ def creates_manager() -> tuple[str, str, str]:
     return tuple(os.environ[name] for name in ("REPLICA_GROUP_ID", "WORLD_SIZE", "SLURM_FT_ATTEMPT"))  # type: ignore
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_function_that_joins_a_lighthouse_has_a_replica_on_each_node(executor: Any) -> None:
     executor.update_parameters(nodes=2, timeout_min=5)
     job = executor.submit(creates_manager)
@@ -188,7 +188,7 @@ def prints_and_fails_once(number: int) -> int:
     return number
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_array_tasks_restart_and_keep_separate_logs(executor: Any) -> None:
     executor.update_parameters(timeout_min=5, slurm_array_parallelism=2)
     jobs = executor.map_array(prints_and_fails_once, range(3))
@@ -219,7 +219,7 @@ def test_result_waits_across_a_requeue(executor: Any, devcluster: DevCluster, tm
     assert job.result() == "1"
 
 
-@pytest.mark.parametrize("which", [0, pytest.param(1, marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("which", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_job_is_requeued_without_its_dead_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path, which: int
 ) -> None:
@@ -346,7 +346,7 @@ class SavesAndFails:
         return submitit.helpers.DelayedSubmission(SavesAndFails(str(self.file.parent), self.fault, resumes=True))
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "exception", "stuck checkpoint"])
 def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
     executor: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -359,7 +359,7 @@ def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
     assert (tmp_path / "count").read_text() == "3"
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_blocked_task_calls_checkpoint_for_the_job_that_follows_a_lost_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path
 ) -> None:

@@ -71,7 +71,7 @@ def folder(devcluster: DevCluster, tmp_path: Path) -> Folder:
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.tier("long")) if name in LONG else name for name in OPTIONS],
+    [pytest.param(name, marks=pytest.mark.long) if name in LONG else name for name in OPTIONS],
 )
 def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     folder.call(SLURM_FT, "templates", "copy", name)

@@ -22,7 +22,7 @@ def documented_command():
 
 
 def committed(job, attempt):
-    return job.until(Kind.COMMIT, 1, lambda e: e.data["committed"] and e.data["attempt"] >= attempt, 180)
+    return job.until(Kind.COMMIT, 1, lambda e: e.data["committed"] and e.data["attempt"] >= attempt)
 
 
 def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp_path):  # noqa: F811
@@ -35,7 +35,7 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     try:
         committed(job, 3)
         moved = job.events(Kind.COMMIT, 0)[-1].data["train_step"]
-        job.wait_until(lambda: (last := last_save(job.run)) and last.step >= moved, 180, "a checkpoint")
+        job.wait_until(lambda: (last := last_save(job.run)) and last.step >= moved, "a checkpoint")
         job_id = job.events(Kind.RUN_STARTED)[0].data["job_id"]
         subprocess.run(["scancel", "--signal=KILL", job_id], env=job.environ, check=True, timeout=60)
         job.output()

@@ -7,22 +7,21 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import event_log
 from slurm_ft.testing.devcluster import DevCluster
-from tests.event_logs import logged
-from tests.waiting import T, wait_until
+from tests.waiting import wait_until
+from tests.watched_run import WatchedRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 
 
-class Job:
+class Job(WatchedRun):
     """One `slurm-ft submit` that waits for its run, and the run's events."""
 
     def __init__(self, cluster: DevCluster, folder: Path, *arguments: str) -> None:
@@ -39,23 +38,12 @@ class Job:
             argv = [SLURM_FT, "submit", *options, *arguments]
             self.process = subprocess.Popen(argv, env=self.environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
-    def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        return logged(self.run / "events.jsonl", kind, replica)
+    @property
+    def event_log(self) -> Path:
+        return self.run / "events.jsonl"
 
     def exited(self) -> bool:
         return self.process.poll() is not None and "--no-wait" not in self.process.args
-
-    def wait_until(self, condition: Callable[[], T], seconds: float = 90.0, what: str = "") -> T:
-        """Wait for something that the run does. Fails as soon as the run has exited."""
-        return wait_until(condition, seconds, what, self.exited)
-
-    def until(
-        self, kind: Kind, replica: int, predicate: Callable[[Event], object] = bool, seconds: float = 90.0
-    ) -> Event:
-        def matching() -> list[Event]:
-            return [event for event in self.events(kind, replica) if predicate(event)]
-
-        return self.wait_until(matching, seconds, f"{kind} of replica {replica}")[-1]
 
     def output(self) -> str:
         """What `slurm-ft submit` printed, once it has exited."""
@@ -147,7 +135,6 @@ def test_run_exits_with_0_when_all_replicas_succeed(submit) -> None:
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 
-@pytest.mark.tier("quick")
 def test_replica_survives_two_kills_in_a_row(submit, tmp_path) -> None:
     """Uses a plain torchft script."""
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
@@ -172,12 +159,11 @@ def test_a_program_that_always_crashes_ends_the_run_and_its_first_traceback_is_s
     assert len(job.events(Kind.RANKS_STARTED)) == 3
 
 
-@pytest.mark.tier("quick")
 def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end"))
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
-    job.wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "a standby agent runs on the spare")
+    job.wait_until(lambda: list(job.run.glob("spares/*.log")), "a standby agent runs on the spare")
     dead = job.events(Kind.AGENT_JOINED, 1)[-1].data["host"]
     devcluster.kill_host(dead)
     try:
@@ -186,7 +172,7 @@ def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster
         # The next controller must adopt the job step, although it has a standby's name.
         (before,) = job.events(Kind.CONTROLLER_STARTED)
         os.kill(before.data["pid"], signal.SIGKILL)
-        job.wait_until(lambda: job.events(Kind.ADOPTED), 30, "another controller")
+        job.wait_until(lambda: job.events(Kind.ADOPTED), "another controller")
         (tmp_path / "end").touch()
         job.finish(0)
     finally:
@@ -217,7 +203,6 @@ def _is_rank(pid: str) -> bool:
     return "steps.py" in str(argv[2:3])
 
 
-@pytest.mark.tier("quick")
 def test_scancel_stops_the_run_gracefully(submit) -> None:
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "steps.py"), "2000")
     job.until(Kind.PROGRESSED, 0)

@@ -9,7 +9,7 @@ from tests.gpu.environment import emulated_gpu
 from tests.local.running import PYTHON, SLURM_FT
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("platform", ["rocm", "cuda"])
 def test_all_parts_pass_on_two_nodes(devcluster, tmp_path, platform):

@@ -11,7 +11,7 @@ from tests.local.running import a_run
 LAGGING = {"EMULATED_GPU_LAG": "0.03", "EMULATED_GPU_COPY_RATE": "5e6"}
 """A snapshot's copies begin during the next forward pass, and are still running when its update is due."""
 FAULT = "1:5:backward"
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 
 FSDP1 = {"wrapper": "fsdp1"}
 FSDP2 = {"wrapper": "fsdp2"}

@@ -35,7 +35,7 @@ def results(folder):
     return [lines(folder, f"result-{rank}") for rank in (0, 1)]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(("wrapper", "source"), [("ddp", "jit"), ("fsdp", "snapshot")])
 def test_restart_reads_no_storage_and_later_jobs_resume_from_it(tmp_path, wrapper, source):
     """A rank is killed, then the whole job after the state has reached storage, and then the run is stopped."""
@@ -46,9 +46,9 @@ def test_restart_reads_no_storage_and_later_jobs_resume_from_it(tmp_path, wrappe
     command = PYTHON, LOOP, wrapper, "12", *faults
     with a_run(tmp_path) as run:
         run.start(*options, command=command)
-        run.wait_until(lambda: list(run.paths.keepers.glob("*.json")), 300)
+        run.wait_until(lambda: list(run.paths.keepers.glob("*.json")))
         (tmp_path / "continue-2").touch()
-        run.wait_until((tmp_path / "fault-6").exists, 300)
+        run.wait_until((tmp_path / "fault-6").exists)
         _, resumed = lines(tmp_path, "resumes-0")
         step = int(resumed.split()[1])
         assert resumed.startswith(source) and step >= (4 if wrapper == "ddp" else 3)
@@ -60,7 +60,7 @@ def test_restart_reads_no_storage_and_later_jobs_resume_from_it(tmp_path, wrappe
         run.close()
 
         run.start(*options, command=command)
-        run.wait_until((tmp_path / "fault-9").exists, 300)
+        run.wait_until((tmp_path / "fault-9").exists)
         assert lines(tmp_path, "resumes-0")[-1] == f"jit {step}" and lines(tmp_path, "reads-0")
         stop = run.call("stop", str(run.paths.root))
         assert run.ended()[0] == 143 and "just-in-time checkpoint (training step 8)" in stop.stdout + stop.stderr

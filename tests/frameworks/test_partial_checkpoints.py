@@ -12,7 +12,7 @@ from tests.frameworks.test_verification import Annealed, healed, lightning_train
 from slurm_ft.train.adapters import checkpoint_files  # isort: skip
 from slurm_ft.train.recovery import saver  # isort: skip
 
-pytestmark = [pytest.mark.tier("long"), pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 script = test_hooks.script
 ONLY_MODEL = {"save_only_model": True, "save_steps": 2}
 

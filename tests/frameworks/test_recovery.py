@@ -78,10 +78,10 @@ VARIANTS = {
 @pytest.mark.parametrize(
     "program",
     [
-        pytest.param("keep", marks=pytest.mark.tier("long")),
-        pytest.param("trainer", marks=pytest.mark.tier("quick")),
+        pytest.param("keep", marks=pytest.mark.long),
+        "trainer",
         "lightning",
-        pytest.param("trl", marks=pytest.mark.tier("long")),
+        pytest.param("trl", marks=pytest.mark.long),
     ],
 )
 def test_failures_lose_no_update(run, program):
@@ -92,7 +92,7 @@ def test_failures_lose_no_update(run, program):
     assert "nothing" in stated_costs(run)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_ranks_that_die_together_lose_no_update_while_each_has_a_partner(run):
     """Of five ranks, rank 0 has the partners 1 and 3."""
     faults = "0:2:forward 1:2:forward 2:5:update 4:9:backward"
@@ -100,7 +100,7 @@ def test_ranks_that_die_together_lose_no_update_while_each_has_a_partner(run):
     assert_no_loss(run.folder / "five", faults)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
 )
@@ -122,14 +122,14 @@ def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run)
     assert "WithOwnLoop has its own training loop, so a restart uses the last ordinary checkpoint" in output
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("program", ["trainer", "lightning"])
 def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
     """The first recipe fails three times at one step, so it goes back to the checkpoint of step 5."""
     recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}
     start(run, program, recipes, ranks=2)
     folder = run.folder / "stop" / "protected"
-    run.wait_until((folder / "fault-0").exists, 400)
+    run.wait_until((folder / "fault-0").exists, seconds=400)
     assert repeated_updates(run.folder / "again") == [6, 7, 8]
     assert list(run.paths.root.rglob("set-aside/step-8*"))
     plain, resumed = (

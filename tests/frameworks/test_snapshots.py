@@ -13,9 +13,8 @@ from tests.frameworks.recipes import added_waits, assert_identical, records, rep
 from tests.frameworks.test_recovery import finish, run, start, stated_costs  # noqa: F401
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.snapshots import newest_snapshot, read_piece
-from tests.waiting import STARTUP
 
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 EVERY_STEP = "--keeper=snapshot"
 MODES = pytest.mark.parametrize("is_default", [True, False], ids=["default", "every step"])
 SHARDED = {
@@ -35,7 +34,7 @@ def start_sharded(run, program, recipes, *options):
 
 
 def wait_for_fault(run, name, number=0):
-    run.wait_until((run.folder / name / "protected" / f"fault-{number}").exists, STARTUP)
+    run.wait_until((run.folder / name / "protected" / f"fault-{number}").exists)
 
 
 def release(run, name, number=0):
@@ -203,7 +202,7 @@ def test_replicated_tensors_are_rebuilt_from_slices_after_a_killed_rank_and_a_lo
     (keeper,) = [event.data["pid"] for event in run.events(Kind.KEEPER) if event.data["hosts"] == ["local1"]]
     os.kill(keeper, signal.SIGSTOP)  # the injected fault does not reach it
     run.inject(0, "host", rank=2)
-    run.wait_until(lambda: len(sources(run, attempt=3)) == 2, STARTUP)
+    run.wait_until(lambda: len(sources(run, attempt=3)) == 2)
     os.kill(keeper, signal.SIGKILL)
     finish(run)
     assert_identical(run.folder / "wide", faults)

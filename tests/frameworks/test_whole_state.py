@@ -19,8 +19,6 @@ from slurm_ft.train.replicas.optimizer.state import ReplicatedState  # noqa: E40
 from slurm_ft.train.state import codec, rank_state  # noqa: E402
 from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
 
-pytestmark = pytest.mark.tier("quick")
-
 
 @pytest.fixture(autouse=True)
 def isolated(monkeypatch, tmp_path):

@@ -16,7 +16,7 @@ from tests.local.running import PYTHON, SLURM_FT, environment
 from tests.processes import lives
 from tests.waiting import STARTUP, wait_until
 
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 CHECK = (SLURM_FT, "check", "--training", f"--python={PYTHON}")
 
 

@@ -112,9 +112,9 @@ print(json.dumps([preloaded, kernels.answers, torch.cuda.current_device(), cache
     ("more", "reason"),
     [
         ("", ""),
-        pytest.param("kept = torch.cuda.get_device_properties(0)", "keeps the", marks=pytest.mark.tier("long")),
-        pytest.param("torch.cuda.get_device_properties(0).pci_bus_id", "initializes", marks=pytest.mark.tier("long")),
-        pytest.param("index = torch.cuda.current_device()", "initializes", marks=pytest.mark.tier("long")),
+        pytest.param("kept = torch.cuda.get_device_properties(0)", "keeps the", marks=pytest.mark.long),
+        pytest.param("torch.cuda.get_device_properties(0).pci_bus_id", "initializes", marks=pytest.mark.long),
+        pytest.param("index = torch.cuda.current_device()", "initializes", marks=pytest.mark.long),
     ],
 )
 def test_import_may_ask_for_what_all_gpus_have_in_common(tmp_path, capfd, more, reason):

@@ -32,7 +32,7 @@ def until(cluster: KubeCluster, name: str, predicate: Callable[[dict[str, Any]],
     return cluster.api(f"{PODS}/{name}")["status"]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_pods_communicate_and_pod_and_node_failures_are_detected(kubernetes: KubeCluster) -> None:
     kubernetes.api(PODS, pod("server", "node1", SERVE))
     address = until(kubernetes, "server", lambda status: status["phase"] == "Running")["podIP"]

@@ -115,7 +115,7 @@ def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends with the run")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit: Callable[..., Job]) -> None:
     job = submit("--replicas=2", "--min-replicas=1", "--gpus-per-node=3")  # one on each node
     for replica in range(2):
@@ -154,7 +154,7 @@ def kubectl(cluster: KubeCluster, *argv: str) -> None:
     subprocess.run(["kubectl", *argv], env=cluster.environ, check=True, timeout=300)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, submit):
     job = submit(source=COUNTER, run_dir="$(HOME)-$(JOB_UID)")
 
@@ -184,7 +184,7 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
     assert len(saved) == 3 and list(map(int, (job.folder / "starts").read_text().split())) == [0, *saved]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernetes, submit, tmp_path):
     sidecar = {"name": "exporter", "image": IMAGE, "command": ["sleep", "infinity"]}
     template = {"kind": "Pod", "spec": {"containers": [{}, sidecar]}}

@@ -7,22 +7,22 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
 from slurm_ft.launch.local import launcher as local
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent
-from tests.event_logs import logged
 from tests.processes import lives
-from tests.waiting import STARTUP, T, wait_until
+from tests.waiting import wait_until
+from tests.watched_run import WatchedRun
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
@@ -59,7 +59,7 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
 
 
-class Run:
+class Run(WatchedRun):
     """A run that trains until `finish` is called. `folder` is the test's directory, `paths` the run folder."""
 
     def __init__(self, folder: Path, name: str = "my run (v2)") -> None:
@@ -139,35 +139,13 @@ class Run:
 
     # --- inspecting the run ---
 
-    def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        return logged(self.paths.events, kind, replica)
+    @property
+    def event_log(self) -> Path:
+        return self.paths.events
 
     def exited(self) -> bool:
         """The head alone does not decide this: after a failover the run continues without it."""
         return bool(self._heads) and self.head.poll() is not None and not self.ours()
-
-    def wait_until(self, condition: Callable[[], T], seconds: float = SECONDS, what: str = "") -> T:
-        """Wait for something that the run does. Fails as soon as the run has exited."""
-        return wait_until(condition, seconds, what, self.exited)
-
-    def until(self, kind: Kind, replica: int | None = None, count: int = 1) -> Event:
-        """Waits for the `count`-th event of this kind and returns it."""
-
-        def matching() -> list[Event]:
-            events = self.events(kind, replica)
-            return events if len(events) >= count else []
-
-        seconds = STARTUP if kind is Kind.PROGRESSED and count == 1 else 2 * SECONDS
-        return self.wait_until(matching, seconds, f"{count} {kind} of replica {replica}")[count - 1]
-
-    def noted(self, *phrases: str) -> str:
-        """Waits for a note that contains all the phrases, and returns its text."""
-
-        def matching() -> str:
-            texts = (event.data["text"] for event in self.events(Kind.NOTE))
-            return next((text for text in texts if all(phrase in text for phrase in phrases)), "")
-
-        return self.wait_until(matching, SECONDS, f"a note with {phrases}")
 
     def attempts(self, replica: int) -> list[tuple[int, str]]:
         """Returns the number and restart level of each attempt of a replica."""
@@ -176,13 +154,9 @@ class Run:
 
     def trains(self, replica: int, attempt: int = 1, rank: int = 0) -> int:
         """Waits until the attempt makes progress, and returns the pid of the rank."""
-        self.wait_until(
-            lambda: [e for e in self.events(Kind.PROGRESSED, replica) if e.data["attempt"] == attempt],
-            SECONDS,
-            f"attempt {attempt} of replica {replica} trains",
-        )
+        self.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt)
         file = self.folder / f"pid-{replica}-{attempt}-{rank}"
-        return int(self.wait_until(lambda: file.exists() and file.read_text(), SECONDS))
+        return int(self.wait_until(lambda: file.exists() and file.read_text()))
 
     def agent(self, replica: int) -> int:
         return int(self.until(Kind.AGENT_JOINED, replica).data["agent_pid"])
@@ -206,8 +180,7 @@ class Run:
 
     def printed(self, text: str, replica: int, attempt: int) -> None:
         """Waits until the log of rank 0 has the text. A killed agent loses what is not there yet."""
-        log = self.paths.rank_log(replica, attempt, 0)
-        self.wait_until(lambda: log.exists() and text in log.read_text(), SECONDS, f"{text!r} in {log}")
+        self.until_written(self.paths.rank_log(replica, attempt, 0), text)
 
     def ours(self) -> list[tuple[int, str]]:
         """Returns (pid, description) of the run's processes: those with the run folder on their command line (head,

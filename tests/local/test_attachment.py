@@ -60,10 +60,10 @@ def unattached(run):
     "command",
     [
         "bash train.sh",
-        pytest.param("env A=1 python manager.py ./train.py", marks=pytest.mark.tier("long")),
-        pytest.param("python train.py again", marks=pytest.mark.tier("long")),
-        pytest.param("python manager.py python -m train", marks=pytest.mark.tier("long")),
-        pytest.param("env bare/bin/python train.py", marks=pytest.mark.tier("long")),
+        pytest.param("env A=1 python manager.py ./train.py", marks=pytest.mark.long),
+        pytest.param("python train.py again", marks=pytest.mark.long),
+        pytest.param("python manager.py python -m train", marks=pytest.mark.long),
+        pytest.param("env bare/bin/python train.py", marks=pytest.mark.long),
     ],
 )
 def test_training_process_is_the_rank(run, command):
@@ -84,8 +84,8 @@ def test_training_process_is_the_rank(run, command):
     ("prefix", "cause"),
     [
         ("env python -I", "whose flags make Python skip the hook"),
-        pytest.param(f"env -i {PYTHON}", "lacks slurm-ft's variables", marks=pytest.mark.tier("long")),
-        pytest.param("env -u RANK python", "whose RANK was unset", marks=pytest.mark.tier("long")),
+        pytest.param(f"env -i {PYTHON}", "lacks slurm-ft's variables", marks=pytest.mark.long),
+        pytest.param("env -u RANK python", "whose RANK was unset", marks=pytest.mark.long),
     ],
     ids=["isolated", "empty environment", "no rank"],
 )

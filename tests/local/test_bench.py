@@ -41,7 +41,7 @@ def children(pid: int) -> list[int]:
     return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_recovery_measures_a_kill_and_lists_skipped_methods(tmp_path):
     figures = tmp_path / "out.json"
@@ -85,7 +85,7 @@ def test_interrupted_recovery_prints_partial_results(number, code):
     assert "slurm-ft in place, peer" in out
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_quick_goodput_uses_a_short_run(tmp_path):
     figures = tmp_path / "out.json"
@@ -105,7 +105,7 @@ def test_lighthouse_starts_for_the_baselines(tmp_path):
         process.wait()
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_transport_measures_every_method(tmp_path):
     figures = tmp_path / "out.json"
@@ -115,7 +115,7 @@ def test_transport_measures_every_method(tmp_path):
     assert all(method in out for method in times)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_heal_measures_each_transport_on_its_own_links(tmp_path: Path) -> None:
     try:
@@ -135,7 +135,7 @@ def test_heal_measures_each_transport_on_its_own_links(tmp_path: Path) -> None:
         assert 0 < result["transfer"] < result["restart_to_commit"]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_the_floor_of_this_machine_is_measured(tmp_path):
     figures = tmp_path / "out.json"
@@ -145,7 +145,7 @@ def test_the_floor_of_this_machine_is_measured(tmp_path):
     assert "fork + map + quorum" in out
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_launching_many_steps_is_measured_on_a_real_slurm(tmp_path):
     try:
         find_programs()
@@ -158,7 +158,7 @@ def test_launching_many_steps_is_measured_on_a_real_slurm(tmp_path):
     assert all(item["all"] > 0 and item["again"] > 0 for [item] in results.values())
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_scale_with_a_few_simulated_replicas(tmp_path: Path) -> None:
     run("scale", "--replicas=3", "--window=0.5", "--failures=2", f"--json={tmp_path / 'found.json'}")
     (results,) = json.loads((tmp_path / "found.json").read_text())
@@ -167,7 +167,7 @@ def test_scale_with_a_few_simulated_replicas(tmp_path: Path) -> None:
     assert results["quorum_mb"] > 0 and results["logged"] == 0
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_long_run_simulates_several_hours(tmp_path: Path) -> None:
     program = BENCH.parent / "experiments" / "long_run"
     argv = ["--replicas=6", "--days=0.3", "--faults=200", f"--folder={tmp_path / 'run'}"]
@@ -178,7 +178,7 @@ def test_long_run_simulates_several_hours(tmp_path: Path) -> None:
     assert summary.steps is not None and 25_000 < summary.steps.committed <= 0.3 * 86_400
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @needs_torchft
 def test_figures_use_runs_with_and_without_faults(tmp_path: Path) -> None:
     program = BENCH.parent / "experiments" / "figures"

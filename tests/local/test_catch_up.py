@@ -23,7 +23,7 @@ def rows(run, **wanted):
 
 def start_and_kill(run, mode, replicas, ranks):
     run.start_with(POLICY, replicas, ranks, command=(PYTHON, str(PROGRAM), mode))
-    run.wait_until(lambda: all(len(rows(run, kind="commit", replica=r, rank=0)) > 1 for r in range(replicas)), 180)
+    run.wait_until(lambda: all(len(rows(run, kind="commit", replica=r, rank=0)) > 1 for r in range(replicas)))
     run.inject(1, "kill")
 
 
@@ -35,7 +35,7 @@ def survivor_commits_during(run, phase):
 
 
 def stop_after_the_heal(run):
-    run.wait_until(lambda: len(rows(run, kind="commit", attempt=2, rank=0)) > 1, 120, "the heal")
+    run.wait_until(lambda: len(rows(run, kind="commit", attempt=2, rank=0)) > 1, "the heal")
     trace = rows(run)
     run.call("cancel", str(run.paths.root))
     run.ended()

@@ -84,7 +84,7 @@ def test_independent_replicas_resume_from_their_own_checkpoints(run):
     run.until(Kind.PROGRESSED, 1)
     run.wait_until(lambda: {"0": 10, "1": 20} in listed_steps())
     run.inject(1, "kill")
-    run.until(Kind.PROGRESSED, 1, 2)
+    run.until(Kind.PROGRESSED, 1, count=2)
     for hold in holds:
         hold.unlink()
     assert run.finished() == 0

@@ -13,7 +13,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
-from tests.local.running import PYTHON, SECONDS, Run, a_run
+from tests.local.running import PYTHON, Run, a_run
 from tests.processes import stat
 
 PROGRAM = """
@@ -76,9 +76,9 @@ def test_full_disk_delays_events_but_not_training_or_restarts(tmp_path: Path, sm
         before = len(run.paths.events.read_bytes())
         rank = _rank_of(run, agent)
         os.kill(rank, signal.SIGKILL)
-        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), SECONDS, "the rank restarts on a full disk")
+        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), "the rank restarts on a full disk")
         earlier = step_of(run, 0), step_of(run, 1)
-        run.wait_until(lambda: step_of(run, 0) > earlier[0] and step_of(run, 1) != earlier[1], SECONDS, "both train")
+        run.wait_until(lambda: step_of(run, 0) > earlier[0] and step_of(run, 1) != earlier[1], "both train")
         assert len(run.paths.events.read_bytes()) == before
         fill.unlink()
         run.noted("No space left on device")
@@ -156,7 +156,7 @@ def test_frozen_file_system_delays_restarts_but_not_training(tmp_path: Path, fro
             os.kill(_rank_of(run, agent), signal.SIGKILL)
             earlier = step_of(run, 0)
             # At 0.02 s per training step, this exceeds the agent timeout.
-            run.wait_until(lambda: step_of(run, 0) > earlier + 350, SECONDS, "the other replica keeps training")
+            run.wait_until(lambda: step_of(run, 0) > earlier + 350, "the other replica keeps training")
         finally:
             frozen.thaw()
         run.noted("is not responding")

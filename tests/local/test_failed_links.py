@@ -23,9 +23,9 @@ def assert_all_work_is_saved(run, replicas):
 
 def test_a_replica_with_a_dead_link_moves_to_the_spare_and_heals(run):
     replicated.start(run, "--replicas=3", "--min-replicas=2", "--spares=1")
-    run.wait_until(lambda: all(commits(run, replica) for replica in range(3)), 200)
+    run.wait_until(lambda: all(commits(run, replica) for replica in range(3)))
     run.inject(0, "link")
-    run.wait_until(lambda: commits(run, 0, attempt=2), 200)
+    run.wait_until(lambda: commits(run, 0, attempt=2))
     run.call("stop", str(run.paths.root))
     assert run.ended()[0] == 143
     (failure,) = run.events(Kind.RANK_FAILED)
@@ -36,7 +36,7 @@ def test_a_replica_with_a_dead_link_moves_to_the_spare_and_heals(run):
 
 def test_a_dead_link_of_a_required_replica_ends_the_run_with_a_checkpoint(run):
     replicated.start(run, "--replicas=2", "--min-replicas=2", "--ranks-per-node=2", "--outage-timeout=3s")
-    run.wait_until(lambda: all(commits(run, replica) for replica in range(2)), 200)
+    run.wait_until(lambda: all(commits(run, replica) for replica in range(2)))
     run.inject(1, "link")
     code, log = run.ended()
     assert code == 75 and "Network is down" in log

@@ -43,20 +43,20 @@ def started(run: Run, epoch: int) -> bool:
     return any(event.kind is Kind.ADOPTED and event.epoch == epoch for event in events)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_head_failover_restarts_no_rank(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     ranks = [run.trains(0), run.trains(1)]
     lose_the_head(run)
-    run.wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
+    run.wait_until(lambda: started(run, 2), "a second head has all agents")
     run.inject(1, "kill")  # the new head must handle failures too
     run.trains(1, attempt=2)
     assert run.trains(0) == ranks[0] and os.path.exists(f"/proc/{ranks[0]}")
     lose_the_head(run)
-    run.wait_until(lambda: started(run, 3), SECONDS, "a third head has all agents")
+    run.wait_until(lambda: started(run, 3), "a third head has all agents")
     assert newest_claim(run).epoch == 3
     run.finish()
-    run.wait_until(lambda: run.events(Kind.RUN_ENDED), SECONDS, "the run ends")
+    run.wait_until(lambda: run.events(Kind.RUN_ENDED), "the run ends")
     assert run.events(Kind.RUN_ENDED)[0].data["code"] == 0
     assert run.all_gone(SECONDS)
     assert newest_claim(run).ended == 0

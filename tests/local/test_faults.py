@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import Run
@@ -23,7 +21,7 @@ def test_injected_hangs_are_detected_by_missing_progress(run: Run) -> None:
     for attempt, kind in enumerate(("hang", "gil-deadlock"), 1):
         run.inject(1, kind)
         run.trains(1, attempt + 1)
-        assert "hang: no progress for" in run.until(Kind.RANK_FAILED, 1, attempt).data["what"]
+        assert "hang: no progress for" in run.until(Kind.RANK_FAILED, 1, count=attempt).data["what"]
     assert run.finished() == 0
     assert run.attempts(0) == [(1, "")]
 
@@ -43,7 +41,6 @@ def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run
     assert run.attempts(0) == [(1, "")]
 
 
-@pytest.mark.tier("quick")
 def test_controller_lighthouse_and_agent_faults_do_not_affect_other_ranks(run: Run) -> None:
     run.start_with(replace(QUICK, hang_after=Policy.hang_after), replicas=2)  # a rank may stall on a busy machine
     peer = run.trains(0)

@@ -6,7 +6,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 PROGRAM = """
 import os, socket, sys, time
 from slurm_ft.train import report

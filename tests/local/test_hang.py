@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import Run, a_run
@@ -53,7 +51,6 @@ def test_replica_that_hangs_after_the_last_step_does_not_block_the_run(tmp_path:
         assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "other replicas finished the training"
 
 
-@pytest.mark.tier("quick")
 def test_stopped_rank_is_restarted_and_its_stacks_are_logged(run: Run) -> None:
     program = run.folder / "program.py"
     program.write_text(PROGRAM)

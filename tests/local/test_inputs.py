@@ -59,7 +59,7 @@ def test_program_started_by_a_shell_through_the_bootstrap_reports_its_traceback(
     assert run.until(Kind.RANK_FAILED).data["traceback"].endswith("ZeroDivisionError: division by zero\n")
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_program_that_always_crashes_ends_with_93_and_its_traceback_is_shown(run: Run) -> None:
     run.program.write_text(CRASHES)
     run.start("--restarts-in-place=1", "--restarts-by-step=0")

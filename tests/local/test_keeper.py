@@ -79,7 +79,6 @@ def test_diloco_with_kills_is_bitwise_equal_to_an_undisturbed_run(run: Run, undi
     assert nothing_is_left(run)
 
 
-@pytest.mark.tier("quick")
 @needs_titan
 def test_replica_behind_its_peers_heals_from_them(run: Run) -> None:
     """The kill comes between the vote and the outer step, so the peer has already committed."""

@@ -32,7 +32,7 @@ def test_the_survivor_saves_before_the_run_is_given_up(run, tmp_path):
     script.write_text(PROGRAM)
     options = ("--replicas=2", "--min-replicas=2", "--restarts-in-place=0", "--restarts-by-step=0")
     run.start(*options, command=(sys.executable, str(script), str(tmp_path)))
-    run.wait_until(lambda: run.events(Kind.SAVE_ENDED), 180)
+    run.wait_until(lambda: run.events(Kind.SAVE_ENDED))
     assert run.ended()[0] == 1
     save = last_save(run.paths.root)
     assert save.step == 3 and Path(save.path, ".metadata").exists()

@@ -117,7 +117,6 @@ def test_torchrun_in_a_wrapper_follows_the_replica(run):
     assert sorted((run.folder / "wrappers").read_text().split()) == ["0", "1"]
 
 
-@pytest.mark.tier("quick")
 def test_launched_ranks_restart_and_the_wrapper_continues_only_after_success(run):
     script = 'python quick.py 2 "$0" | cat; echo $SLURM_FT_ATTEMPT >> after'
     run.start("--nodes-per-replica=2", command=["bash", "-c", script, str(run.program)])

@@ -104,10 +104,8 @@ def test_copies_become_one_replica_before_any_update_and_stay_so(run):
     ("origin", "replicas", "before", "expected"),
     [
         pytest.param(Origin.GIVEN, 2, "", [[1, 1]], id="on request"),
-        pytest.param(Origin.VARIABLE, 2, READS, [[1, 1]], id="sweep", marks=pytest.mark.tier("long")),
-        pytest.param(
-            Origin.TORCHFT, 2, f"optimizer.step(); {READS}", [[1, 1]], id="warm-up", marks=pytest.mark.tier("long")
-        ),
+        pytest.param(Origin.VARIABLE, 2, READS, [[1, 1]], id="sweep", marks=pytest.mark.long),
+        pytest.param(Origin.TORCHFT, 2, f"optimizer.step(); {READS}", [[1, 1]], id="warm-up", marks=pytest.mark.long),
         pytest.param(Origin.DEFAULT, 1, f"{IMPORTS_TORCHFT}; {READS}", [[2], [1, 1]], id="hidden torchft"),
         pytest.param(
             Origin.MIN_REPLICAS,
@@ -115,9 +113,9 @@ def test_copies_become_one_replica_before_any_update_and_stay_so(run):
             LATE_TORCHFT,
             [[1, 1], [2], [1, 1]],
             id="torchft after a warm-up",
-            marks=pytest.mark.tier("long"),
+            marks=pytest.mark.long,
         ),
-        pytest.param(Origin.DEFAULT, 1, READS, [[2]], id="hidden variable", marks=pytest.mark.tier("long")),
+        pytest.param(Origin.DEFAULT, 1, READS, [[2]], id="hidden variable", marks=pytest.mark.long),
         pytest.param(Origin.TORCHFT, 2, 'optimizer.step(); torch.save(None, "x")', [[1, 1], [2]], id="unused torchft"),
     ],
 )
@@ -136,9 +134,9 @@ def test_layout_follows_the_program(run, origin, replicas, before, expected):
 @pytest.mark.parametrize(
     "ending",
     [
-        pytest.param("sys.exit()", marks=pytest.mark.tier("long")),
+        pytest.param("sys.exit()", marks=pytest.mark.long),
         "pass",
-        pytest.param('save_file("model" + copy["WORLD_SIZE"])', marks=pytest.mark.tier("long")),
+        pytest.param('save_file("model" + copy["WORLD_SIZE"])', marks=pytest.mark.long),
     ],
 )
 def test_training_as_short_as_a_warm_up_does_not_succeed_as_copies(run, ending):

@@ -12,7 +12,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.processes import lives
-from tests.waiting import STARTUP
 
 pytestmark = [
     pytest.mark.cold,
@@ -64,7 +63,7 @@ def listening(pid):
     ("line", "options", "zygotes"),
     [
         ("torchrun --nproc-per-node 2 train.py 'a b'", (), 2),
-        pytest.param("python train.py 'a b'", STANDBY, 1, marks=pytest.mark.tier("long")),
+        pytest.param("python train.py 'a b'", STANDBY, 1, marks=pytest.mark.long),
     ],
 )
 def test_restart_is_forked_and_does_what_the_first_attempt_did(run, line, options, zygotes):
@@ -78,16 +77,16 @@ def test_restart_is_forked_and_does_what_the_first_attempt_did(run, line, option
 
     def records(attempt):
         files = [project / f"{attempt}-{rank}.json" for rank in range(2)]
-        run.wait_until(lambda: all(file.exists() and file.read_text() for file in files), STARTUP)
+        run.wait_until(lambda: all(file.exists() and file.read_text() for file in files))
         return [json.loads(file.read_text()) for file in files]
 
     first = records(1)
-    run.wait_until(lambda: listening(first[0]["pid"]) == zygotes, STARTUP, "the zygotes are ready")
+    run.wait_until(lambda: listening(first[0]["pid"]) == zygotes, "the zygotes are ready")
     os.kill(first[1]["pid"], signal.SIGKILL)
     second = records(2)
     if options == STANDBY:  # another agent takes over, as on a spare node
         logs = partial(run.paths.root.rglob, "*.log")
-        run.wait_until(lambda: sum(log.read_text().count("ready for restarts") for log in logs()) == 2, STARTUP)
+        run.wait_until(lambda: sum(log.read_text().count("ready for restarts") for log in logs()) == 2)
         os.kill(run.agent(0), signal.SIGKILL)
     else:
         os.kill(second[1]["pid"], signal.SIGKILL)

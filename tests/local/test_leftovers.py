@@ -56,7 +56,7 @@ def test_detached_grandchild_and_shared_memory_are_removed_before_the_next_attem
     dead, living = (Path(run.wait_until(lambda n=n: _text(run.folder / f"shm-1-{n}"))) for n in (0, 1))
     assert all(os.getsid(pid) != os.getsid(run.agent(0)) for pid in detached) and living.exists()
     run.inject(0, "kill")
-    run.until(Kind.RANKS_STARTED, 0, 2)
+    run.until(Kind.RANKS_STARTED, 0, count=2)
     assert not any(map(lives, detached))
     assert not living.exists()  # the surviving rank's mappings could still be scanned
     cleared = run.events(Kind.AGENT_CLEARED)[0]

@@ -187,7 +187,7 @@ except JobEnded as error:
     assert json.loads((tmp_path / "rows").read_text())
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_only_a_failed_worker_loop_or_the_program_restarts_a_slot(tmp_path):
     script = """
 with new_job() as job:
@@ -218,7 +218,7 @@ with new_job() as job:
     assert "the job has ended" in out.stdout
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_the_run_of_a_killed_program_does_not_wait_for_its_checkpoint(tmp_path):
     script = """
 job = new_job(save_within=600)
@@ -232,7 +232,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert json.loads((tmp_path / "rows").read_text())
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_slot_that_dies_during_a_stop_does_not_cost_the_checkpoint(tmp_path):
     script = """
 def save_without_first(step):
@@ -252,7 +252,7 @@ with new_job(2) as job:
     assert [(save["complete"], save["step"]) for save in events(tmp_path, Kind.SAVE_ENDED)] == [(True, 3)]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_slow_crash_loop_exhausts_the_budget(tmp_path):
     script = """
 with new_job(in_place=Budget(2, 0.1), step=Budget(0, 1)) as job:
@@ -268,7 +268,7 @@ with new_job(in_place=Budget(2, 0.1), step=Budget(0, 1)) as job:
     assert (tmp_path / "rows").read_text() == "", "an orderly stop of one slot would fail the actors of others"
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_the_example_of_the_guide(tmp_path):
     page = Path(__file__).parents[2] / "docs" / "monarch.md"
     (example,) = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
@@ -277,7 +277,7 @@ def test_the_example_of_the_guide(tmp_path):
     assert sorted(file.name for file in tmp_path.glob("job/step-*")) == ["step-100", "step-90"]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_actors_that_an_actor_has_spawned_finish_their_files_at_the_exit(tmp_path):
     script = """
 class Child(monarch.actor.Actor):

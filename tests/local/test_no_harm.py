@@ -95,7 +95,7 @@ def test_programs_behave_as_under_torchrun_and_a_restart_leaves_foreign_files_al
         run.until(Kind.RANKS_STARTED)
         staged.write_bytes(b"abc")
         pid = killed.outside / "pid"
-        run.wait_until(lambda: pid.exists() and pid.read_text(), STARTUP)
+        run.wait_until(lambda: pid.exists() and pid.read_text())
         (killed.outside / "today").write_text("2031-03-02")
         (killed.folder / "results.json").write_text('{"earlier job": 1, "other job": 2}')
         for name, text in foreign.items():
@@ -137,7 +137,7 @@ while not Path("finish").exists():
 
 @pytest.mark.parametrize(
     "wrapper",
-    [pytest.param((), marks=pytest.mark.tier("long")), ("bash", "-c", '"$@"; exit $?', "-")],
+    [pytest.param((), marks=pytest.mark.long), ("bash", "-c", '"$@"; exit $?', "-")],
     ids=["direct", "wrapped"],
 )
 def test_without_hooks_the_program_is_unmodified_and_its_own_calls_work(run, wrapper):

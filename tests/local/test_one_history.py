@@ -35,7 +35,7 @@ def test_neither_restarted_nor_late_replicas_repeat_a_step(run):
     # A replica that a stall drops from the quorum could not heal from those that wait for it at step 10.
     options = ("--replicas=3", "--save-every=6", "--timeout=heartbeat=4s")
     replicated.start(run, *options, steps=30, hooks=TWO_RESTART_AND_ONE_IS_LATE)
-    assert run.wait_until(lambda: run.events(Kind.HELD_BACK, 2), 200)[0].data["replicas"] == [0, 1]
+    assert run.wait_until(lambda: run.events(Kind.HELD_BACK, 2))[0].data["replicas"] == [0, 1]
     (run.folder / "evaluated").touch()
     assert run.ended()[0] == 0
     results = {
@@ -54,7 +54,7 @@ def test_the_next_replica_writes_the_model_when_a_rank_of_the_writer_is_killed(r
     replicated.assert_trained(run.folder / "final", 5)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_failed_write_releases_all_replicas(run):
     (run.folder / "may-fail").touch()
     hooks = FIRST_WRITER_FAILS.replace("FAULT", "raise OSError(122, 'Disk quota exceeded')")

@@ -47,7 +47,7 @@ def votes(run, replica):
 def test_no_step_is_committed_again_while_the_peer_exports(run, fault):
     run.program.write_text(PROGRAM)
     run.start("--replicas=2")
-    run.wait_until(lambda: (9, True) in votes(run, 0), 120)
+    run.wait_until(lambda: (9, True) in votes(run, 0))
     before = len(votes(run, 1))
     os.kill(int((run.folder / "frozen").read_text()), fault)
 

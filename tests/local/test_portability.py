@@ -48,7 +48,7 @@ def test_ranks_survive_head_failover_without_torchft(run):
     run.start_with(QUICK).trains(0)
     assert not run.paths.lighthouse.exists()
     lose_the_head(run)
-    run.wait_until(lambda: started(run, 2), 90, "the second head has adopted the agent")
+    run.wait_until(lambda: started(run, 2), "the second head has adopted the agent")
     run.inject(0, "kill")
     run.trains(0, attempt=2)
     run.finish()

@@ -12,10 +12,9 @@ from slurm_ft.core.events import Kind
 from slurm_ft.observe.ledger import ledger_of
 from tests.local.running import PYTHON, Run
 from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
-from tests.waiting import STARTUP
 
 pytest.importorskip("torch")
-LONG = pytest.mark.tier("long")
+LONG = pytest.mark.long
 RESTARTS = ("--restarts-in-place=9", "--timeout=backoff=0")
 TWO_RANKS = ("--replicas=1", "--ranks-per-node=2", *RESTARTS)
 LOAD = "--resume-args=--load {checkpoint}"
@@ -82,7 +81,7 @@ def test_signal_saves_once_and_is_confirmed_behind_torchrun(run: Run) -> None:
     training = program(run, "tracker", "--train-iters=20", "--exit-signal-handler", "--wait-at=7")
     command = (str(Path(PYTHON).with_name("torchrun")), "--nproc-per-node=2", *training[1:])
     run.start("--preset=megatron", command=command)
-    run.wait_until(lambda: both_ranks_wait(run.folder), STARTUP)
+    run.wait_until(lambda: both_ranks_wait(run.folder))
     run.head.send_signal(signal.SIGUSR2)
     assert run.ended()[0] == 75
     [save] = run.events(Kind.SAVE_ENDED)

@@ -29,7 +29,7 @@ Path(folder, "steps-" + os.environ["RANK"]).write_text(str(step))
 STALL = 16
 
 
-@pytest.mark.parametrize("has_launcher", [False, pytest.param(True, marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("has_launcher", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_ranks_finish_during_a_stall_and_the_run_waits_for_their_output(run, has_launcher):
     run.program.write_text(PROGRAM)
     (run.folder / "quick.py").write_text(QUICK_LAUNCHER)

@@ -31,7 +31,7 @@ TORCHRUN = (), f"for seed in 1 2; do {PYTHON} -m torch.distributed.run --nproc-p
 
 
 @pytest.mark.parametrize(
-    ("options", "script"), [LOOP, pytest.param(*TORCHRUN, marks=pytest.mark.tier("long"))], ids=["loop", "torchrun"]
+    ("options", "script"), [LOOP, pytest.param(*TORCHRUN, marks=pytest.mark.long)], ids=["loop", "torchrun"]
 )
 def test_refusal_ends_the_run_before_anything_else_runs(run, options, script):
     (run.folder / "train.py").write_text(REFUSES)

@@ -96,7 +96,7 @@ torch.distributed.destroy_process_group()
 def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
     run.program.write_text(KEEPS)
     run.start("--replicas=1", "--ranks-per-node=2", "--spares=1", "--standby=off", "--keeper=snapshot", "--copies=2")
-    run.wait_until(lambda: any(run.paths.copies.glob("*.json")), 180)
+    run.wait_until(lambda: any(run.paths.copies.glob("*.json")))
     assert slurm_ft.Run(run.paths.root).replace("local0") == {"local0": "local1"}
     assert run.finished() == 0 and run.until(Kind.MOVE_ENDED).data["method"] == "snapshot"
     assert run.until(Kind.PROGRESSED, count=2).data.get("source") != "none"
@@ -114,7 +114,7 @@ def test_a_replica_that_the_quorum_needs_leaves_right_after_a_commit(run):
     run.until(Kind.COMMIT, 0), run.until(Kind.COMMIT, 1)
     handle = slurm_ft.Run(run.paths.root)
     assert handle.replace("local0") == {"local0": "local2"}
-    run.until(Kind.COMMIT, 1, len(run.events(Kind.COMMIT, 1)) + 2)
+    run.until(Kind.COMMIT, 1, count=len(run.events(Kind.COMMIT, 1)) + 2)
     trace = [json.loads(line) for line in (run.folder / "trace").read_text().split("\n")[:-1]]
     handle.stop()
     assert run.ended()[0] == 143 and not handle.report().incidents

@@ -21,7 +21,6 @@ QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout
 needs_torchft = pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 
 
-@pytest.mark.tier("quick")
 def test_killed_rank_restarts_in_place_without_affecting_its_peer(run: Run) -> None:
     run.start("--replicas=2")
     peer = run.trains(0)
@@ -32,7 +31,7 @@ def test_killed_rank_restarts_in_place_without_affecting_its_peer(run: Run) -> N
     assert (failed["what"], failed["rank"]) == ("rank 0 was killed by SIGKILL", 0)
     run.inject(1, "exit:7")
     run.trains(1, attempt=3)
-    assert run.until(Kind.RANK_FAILED, 1, 2).data["what"] == "rank 0 exited with code 7"
+    assert run.until(Kind.RANK_FAILED, 1, count=2).data["what"] == "rank 0 exited with code 7"
     assert run.trains(0) == peer
     assert run.finished() == 0
     assert run.attempts(0) == [(1, "")]
@@ -69,7 +68,6 @@ def test_killed_agent_ends_its_ranks_and_gets_a_new_job_step(run: Run) -> None:
     assert run.attempts(0) == [(1, "")]
 
 
-@pytest.mark.tier("quick")
 def test_controller_restart_does_not_affect_ranks(run: Run) -> None:
     run.start("--replicas=2")
     before = [run.trains(0), run.trains(1)]
@@ -180,8 +178,8 @@ def test_killed_head_stops_the_run_gracefully(run: Run) -> None:
     ("number", "code"),
     [
         (signal.SIGTERM, 143),
-        pytest.param(signal.SIGINT, 130, marks=pytest.mark.tier("long")),
-        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.tier("long")),
+        pytest.param(signal.SIGINT, 130, marks=pytest.mark.long),
+        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.long),
         (signal.SIGUSR2, 75),
     ],
 )

@@ -6,8 +6,6 @@ import os
 import signal
 from pathlib import Path
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, Run
@@ -63,7 +61,6 @@ def program(run: Run, text: str, *arguments: str) -> tuple[str, ...]:
     return (PYTHON, str(run.program), *arguments)
 
 
-@pytest.mark.tier("quick")
 def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> None:
     run.start_with(Policy(hang_after=0.0), replicas=2, command=program(run, SAVES, "0"))
     for replica in (0, 1):
@@ -77,7 +74,7 @@ def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> 
     run.wait_until(lambda: any(len(item["parts"]) == 2 for item in listed(run)), what="both replicas are listed")
     assert [item["step"] for item in listed(run)] == [ended.data["step"]]
     run.inject(1, "kill")
-    run.until(Kind.PROGRESSED, 1, 2)
+    run.until(Kind.PROGRESSED, 1, count=2)
     run.printed(f"starts at {ended.data['parts']['1'][0]}\n", 1, 2)  # its own checkpoint
     assert run.finished() == 0
 
@@ -165,7 +162,7 @@ def test_ranks_of_one_replica_on_a_real_store_save_the_same_step(run: Run) -> No
         'while not (folder / "finish").exists():', "while True:"
     )
     run.start_with(Policy(hang_after=0.0, stop_grace=0.5), ranks=2, command=program(run, text, "0"))
-    run.wait_until(lambda: run.events(Kind.PROGRESSED, 0), 60)
+    run.wait_until(lambda: run.events(Kind.PROGRESSED, 0))
     out = run.call("save", str(run.paths.root))
     assert out.returncode == 0, out.stderr
     responses = run.events(Kind.SAVED, 0)

@@ -64,11 +64,11 @@ def test_the_screen_shows_the_restart_of_a_rank(run: Run) -> None:
     run.start("--replicas=2")
     run.trains(1)
     with terminal(run, SLURM_FT, "top", str(run.paths.root)) as screen:
-        run.wait_until(lambda: screen.shows("0 restarts"), 60, "the run is on the screen")
+        run.wait_until(lambda: screen.shows("0 restarts"), "the run is on the screen")
         run.inject(1, "kill")
-        run.wait_until(lambda: screen.shows("1 restart "), 60, "the restart is shown")
+        run.wait_until(lambda: screen.shows("1 restart "), "the restart is shown")
         run.wait_until(
-            lambda: screen.shows("1-0 SIGKILL on local1 (injected): recovered in place in"), 60, "the recovery is shown"
+            lambda: screen.shows("1-0 SIGKILL on local1 (injected): recovered in place in"), "the recovery is shown"
         )
         assert COLOR.search(screen.written) is None, "top must respect NO_COLOR"
         screen.press("q")

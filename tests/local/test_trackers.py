@@ -84,9 +84,9 @@ def test_restarted_rank_continues_the_same_wandb_and_tensorboard_run(run: Run) -
     run.program.write_text(TRACKS)
     run.environment |= OFFLINE
     run.start("--no-zygote")  # it would import more of torch than this program does
-    pid = run.wait_until(lambda: (run.folder / "pid").exists() and (run.folder / "pid").read_text(), 120)
+    pid = run.wait_until(lambda: (run.folder / "pid").exists() and (run.folder / "pid").read_text())
     # W&B writes a step only when the next one is logged.
-    run.wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, 60, "W&B has flushed its log")
+    run.wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, "W&B has flushed its log")
     os.kill(int(pid), signal.SIGKILL)
     assert run.ended()[0] == 0
 
@@ -116,7 +116,7 @@ print(json.dumps(ids))
 """
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> None:
     assigned = "r-0123abcd-0-0"
     variables = {"WANDB_RUN_ID": assigned, "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}

@@ -38,16 +38,16 @@ def healed(run: Run, replica: int, attempt: int) -> list[Event]:
 
 
 @pytest.mark.parametrize(
-    ("name", "gpu"), [pytest.param("train_ddp", "cuda", marks=pytest.mark.tier("long")), ("train_fsdp", "rocm")]
+    ("name", "gpu"), [pytest.param("train_ddp", "cuda", marks=pytest.mark.long), ("train_fsdp", "rocm")]
 )
 def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, name: str, gpu: str) -> None:
     assert run.call("templates", "copy", name).returncode == 0
     run.environment |= emulated_gpu(gpu) if available() else {"OMP_NUM_THREADS": "1"}
     train(run, name, 1_000_000)
     for replica in range(2):
-        run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "the replica trains")
+        run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), "the replica trains")
     run.inject(1, "kill", rank=1)
-    run.wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, SECONDS, "both ranks have their peers' state")
+    run.wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, "both ranks have their peers' state")
     run.head.send_signal(signal.SIGUSR2)  # as Slurm does before the time limit
     assert ended(run)[0] == 75
     saved = run.events(Kind.SAVE_ENDED)[-1].data

@@ -192,7 +192,6 @@ def test_a_program_can_open_stores_on_ports_of_its_own(run: Run) -> None:
     assert run.log(0, 1, rank=0) == run.log(0, 1, rank=1) == "2.0\ninit_method rank world_size 2.0\n2.0\n"
 
 
-@pytest.mark.tier("quick")
 @needs_torchft
 def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     start_program(run, TORCHFT, "--replicas=2")
@@ -214,10 +213,10 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     ("method", "kill_points"),
     [
         ("diloco", "reducing healing"),
-        pytest.param("diloco", "committed", marks=pytest.mark.tier("long")),
-        pytest.param("diloco", "voting giving", marks=pytest.mark.tier("long")),
-        pytest.param("local_sgd", "reducing healing", marks=pytest.mark.tier("long")),
-        pytest.param("local_sgd", "voting giving", marks=pytest.mark.tier("long")),
+        pytest.param("diloco", "committed", marks=pytest.mark.long),
+        pytest.param("diloco", "voting giving", marks=pytest.mark.long),
+        pytest.param("local_sgd", "reducing healing", marks=pytest.mark.long),
+        pytest.param("local_sgd", "voting giving", marks=pytest.mark.long),
     ],
 )
 def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: str, kill_points: str) -> None:
@@ -237,8 +236,8 @@ def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: 
     "method",
     [
         "diloco",
-        pytest.param("local_sgd --checkpoint.enable", marks=pytest.mark.tier("long")),
-        pytest.param("None --checkpoint.enable", marks=pytest.mark.tier("long")),
+        pytest.param("local_sgd --checkpoint.enable", marks=pytest.mark.long),
+        pytest.param("None --checkpoint.enable", marks=pytest.mark.long),
     ],
 )
 def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, method: str) -> None:

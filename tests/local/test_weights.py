@@ -11,7 +11,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.util.files import write_json
-from tests.local.running import SECONDS, Run
+from tests.local.running import Run
 
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
 
@@ -23,7 +23,7 @@ def train(run: Run, *arguments: str, options: tuple[str, ...] = ("--replicas=2",
 
 def corrupt_weights(run: Run) -> None:
     """Triggers the corruption after the weights have compared equal once."""
-    run.wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "the weights are compared")
+    run.wait_until(lambda: run.state()["weights_equal_at"], "the weights are compared")
     (run.folder / "sicken").touch()
 
 
@@ -33,7 +33,7 @@ def exit_code(run: Run) -> int:
     return run.ended()[0]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_outlier_among_three_replicas_is_reported_with_its_node(run: Run) -> None:
     """The script uses only torchft's classes."""
     train(run, "--stock", "--sick=2-0", options=("--replicas=3",))
@@ -65,19 +65,19 @@ def healed_at(run: Run, replica: int, attempt: int) -> int:
 def test_healed_replica_is_not_reported(run: Run) -> None:
     train(run)
     # Before the first comparison, the peer may have no state to heal from.
-    run.wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "both train")
+    run.wait_until(lambda: run.state()["weights_equal_at"], "both train")
     run.inject(1, "kill")
-    source_step = run.wait_until(lambda: healed_at(run, 1, 2), SECONDS, "replica 1 has a peer's state")
+    source_step = run.wait_until(lambda: healed_at(run, 1, 2), "replica 1 has a peer's state")
     donors = {event.data.get("donor") for event in run.events(Kind.PHASE, 1) if event.data["phase"] == "healed"}
     assert donors == {run.events(Kind.MEMBER, 0)[-1].data["id"]}
-    run.wait_until(lambda: (run.state()["weights_equal_at"] or 0) > source_step, SECONDS, "a comparison after healing")
+    run.wait_until(lambda: (run.state()["weights_equal_at"] or 0) > source_step, "a comparison after healing")
     run.finish()
     assert exit_code(run) == 0
     assert run.events(Kind.WEIGHTS) == []
     assert len(final_weights(run, [1, 2])) == 1
 
 
-@pytest.mark.parametrize("parallelism", [pytest.param("ddp", marks=pytest.mark.tier("long")), "fsdp"])
+@pytest.mark.parametrize("parallelism", [pytest.param("ddp", marks=pytest.mark.long), "fsdp"])
 def test_legitimate_differences_are_not_reported(run: Run, parallelism: str) -> None:
     """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights.py."""
     # Both replicas take part in step 0, where torchft's init_sync would give each rank another source.

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 MUTATION_BATCHES = 10
 """All mutations together take longer than the timeout of one test."""
 
-pytestmark = [pytest.mark.tier("long"), pytest.mark.cold, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(1800)]
 needs_slurm = pytest.mark.skipif(not shutil.which("slurmctld"), reason="needs Slurm")
 
 

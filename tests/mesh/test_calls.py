@@ -379,7 +379,7 @@ def test_notebook_repr_is_a_table(mesh: ProcessMesh) -> None:
     assert values._repr_html_().count("<tr>") == 5 and "ValueMesh({replica: 1" in repr(values)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_64_processes_on_8_nodes_respond(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(8, 8, replicas=4)
     assert mesh.sizes == {"replica": 4, "host": 2, "gpu": 8}

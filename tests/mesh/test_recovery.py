@@ -215,7 +215,6 @@ def test_shrink_removes_the_replica(make_mesh: MakeMesh, lost: int) -> None:
     assert len(pids(mesh)) == 6
 
 
-@pytest.mark.tier("quick")
 def test_killed_node_restarts_while_others_respond(make_mesh: MakeMesh, tmp_path: Path) -> None:
     mesh = make_mesh(2, 2)
     holder = mesh.spawn("holder", Holder, [5])

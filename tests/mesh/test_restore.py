@@ -62,7 +62,7 @@ class PausedHook:
         copy_survivor(restore)
 
 
-@pytest.fixture(scope="module", params=["process", pytest.param("replica", marks=pytest.mark.tier("long"))])
+@pytest.fixture(scope="module", params=["process", pytest.param("replica", marks=pytest.mark.long)])
 def pair(request, tmp_path_factory):
     with Allocation.local(2).processes(replicas=2, restart=request.param, folder=tmp_path_factory.mktemp("r")) as mesh:
         yield mesh
@@ -142,7 +142,7 @@ def test_actor_serves_nothing_after_its_hook_has_failed(pair, spawn, bad):
     assert states(trainers) == [[1]] * 2
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_hook_that_has_timed_out_can_change_nothing(pair, spawn):
     hook = PausedHook()
     trainers = spawn(hook, timeout=10)
@@ -191,7 +191,7 @@ def test_bad_arguments_are_refused(pair, arguments):
         pair.with_restore(*arguments)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_example_of_several_roles(tmp_path):
     (example,) = re.findall(r"```py\n(.*?)```", PAGE.with_name("meshes.md").read_text(), re.DOTALL)
     assert output_of(example, tmp_path) == ["2 2"]

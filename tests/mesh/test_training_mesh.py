@@ -189,7 +189,7 @@ def test_a_crash_loop_reaches_the_program(start):
     assert raised.value.exit_code == Run.attach(mesh.folder).exit_code == 93
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_kills_between_calls_are_no_crash_loop(start):
     mesh = start(policy=Policy(same_failures=1))
     failures = []

@@ -40,8 +40,8 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
     ("platform", "nccl", "only", "count"),
     [
         ("rocm", "nccl2", "^(memory|all reduce|abort|a peer|split)", 8),
-        pytest.param("rocm", "nccl2", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.tier("long")),
-        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=pytest.mark.tier("long")),
+        pytest.param("rocm", "nccl2", "^(?!titan|stream|.* with kills)", 11, marks=pytest.mark.long),
+        pytest.param("cuda", "legacy", "memory|titan|ddp", 6, marks=pytest.mark.long),
     ],
 )
 def test_every_check_runs_and_is_reported(platform: str, nccl: str, only: str, count: int, tmp_path: Path) -> None:

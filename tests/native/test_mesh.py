@@ -43,7 +43,7 @@ class Member(Actor):
         return os.getpid()
 
 
-@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.tier("long")), "rocm"])
+@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), "rocm"])
 def test_collectives_fail_when_a_member_is_lost_and_work_after_its_restart(platform):
     with start(platform) as mesh:
         members = mesh.spawn("members", Member)
@@ -101,7 +101,7 @@ class Counter(Actor):
         return count, self.memory.imported
 
 
-@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.tier("long")), "rocm"])
+@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), "rocm"])
 def test_memory_outlasts_the_restart_of_its_process(platform):
     with start(platform, hosts=1) as mesh:
         counters = mesh.spawn("counters", Counter)

@@ -42,7 +42,7 @@ def test_report_says_why_the_rocm_library_was_not_built(environ, reason, tmp_pat
     assert line.startswith(f"rocm: not built: {reason}") and "module load rocm" in line
 
 
-@pytest.mark.parametrize("platform", [pytest.param("cuda", marks=pytest.mark.tier("long")), "rocm"])
+@pytest.mark.parametrize("platform", [pytest.param("cuda", marks=pytest.mark.long), "rocm"])
 def test_report_on_fake_devices(platform: str) -> None:
     program = "from slurm_ft.native import report; print('\\n'.join(report().lines()))"
     environ = {

@@ -33,8 +33,8 @@ def can_sanitize() -> bool:
 @pytest.mark.parametrize(
     "platform",
     [
-        pytest.param("host", marks=pytest.mark.tier("long")),
-        pytest.param("cuda", marks=pytest.mark.tier("long")),
+        pytest.param("host", marks=pytest.mark.long),
+        pytest.param("cuda", marks=pytest.mark.long),
         "rocm",
     ],
 )

@@ -9,7 +9,7 @@ from slurm_ft.core.events import Kind
 from tests.local.running import a_run
 from tests.processes import lives
 from tests.same_training import oracle, outcome, project
-from tests.waiting import STARTUP, wait_until
+from tests.waiting import wait_until
 
 
 def send(number, pids):
@@ -80,7 +80,7 @@ class Jobs:
         """Resubmits the run. Returns False if the job ends before that step."""
         self.plan(phase="step", step=0, rank=0)
         self.start(ranks=ranks)
-        self.run.wait_until(lambda: self.held() or self.run.exited(), STARTUP, "the first step after the resume")
+        self.run.wait_until(lambda: self.held() or self.run.exited(), "the first step after the resume")
         return bool(self.held())
 
     def stop(self):
@@ -121,7 +121,7 @@ class Jobs:
             self.run.environment["SLURM_JOB_ID"] = "4242"
         self.plan()
         self.start()
-        ranks = self.run.wait_until(self.held, STARTUP, f"the phase {scenario.phase}")
+        ranks = self.run.wait_until(self.held, f"the phase {scenario.phase}")
         if scenario.edited_config:
             project.write_config(scenario, self.run.folder, project.NEXT_EXPERIMENT)
         self.valuable = outcome.valuable_files(self.run.folder)

@@ -17,8 +17,6 @@ from tests.same_training.scenario import (
     parse,
 )
 
-pytestmark = pytest.mark.tier("quick")
-
 FRONTS = set(VALUES["front"])
 
 

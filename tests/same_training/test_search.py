@@ -59,13 +59,13 @@ def test_scenario(scenario_text, oracle, tmp_path, request):
     check(scenario_text, oracle, tmp_path, request.node)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("text", LONG_SCENARIOS)
 def test_fixed_scenario(text, oracle, tmp_path, request):
     check(text, oracle, tmp_path, request.node)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(30))
 def test_new_seed(number, oracle, tmp_path, request):
     check(str(random.SystemRandom().randrange(FIRST_SEED_OF_EXTENSIONS, 1 << 30)), oracle, tmp_path, request.node)

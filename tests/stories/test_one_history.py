@@ -21,8 +21,6 @@ from tests.virtual.kernel import UNIX_TIME
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script, Sync
 
-pytestmark = pytest.mark.tier("ci")
-
 SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079, 5443, 5672]
 """From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
 healed replicas, a node that is tried again during an outage, a stop that an outdated replica cannot answer, a holder

@@ -23,8 +23,6 @@ from tests.virtual.faults import Strike
 from tests.virtual.keep_loop import HANG_AFTER, Script, keeping
 from tests.virtual.search import Plan, draw, play
 
-pytestmark = pytest.mark.tier("ci")
-
 DDP = Script(steps=8)
 FSDP = Script(is_sharded=True, steps=8)
 FSDP_EVERY_STEP = replace(FSDP, every_step=True)
@@ -37,9 +35,7 @@ def resumes(script, *strikes, seed=1, **hardware):
     return loop.judge.resumes[1:]
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.tier("long")) for seed in range(15, 30))]
-)
+@pytest.mark.parametrize("seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(15, 30))])
 def test_random_faults(seed):
     play(seed, draw(seed + seed_offset()))
     assert torch.is_grad_enabled(), "the story has left autograd off for later tests"

@@ -13,8 +13,6 @@ from slurm_ft.train.kept import keep
 from slurm_ft.train.state import parallelism
 from tests.train.test_kept_faults import keeper, train  # noqa: F401
 
-pytestmark = pytest.mark.tier("quick")
-
 
 @pytest.fixture
 def evaluated():

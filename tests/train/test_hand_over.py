@@ -18,7 +18,6 @@ from slurm_ft.train.recovery.jit.targets import KeeperLost, StorageTarget
 from slurm_ft.util import durable
 from tests.waiting import STARTUP
 
-pytestmark = pytest.mark.tier("quick")
 NODES = 16
 
 

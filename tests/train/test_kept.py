@@ -100,7 +100,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return value
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2])
 def test_repeated_kills_give_the_undisturbed_result(trial: Trial, undisturbed: dict[str, Any], seed: int) -> None:
     """Weights, moments, buffers, schedule and RNG states are restored. A kill during an optimizer step falls back to

@@ -18,8 +18,6 @@ from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train.recovery.memory.snapshot_store import Policy, SnapshotStore
 from slurm_ft.train.state.training_state import TrainingState
 
-pytestmark = pytest.mark.tier("quick")
-
 
 def connected(client, sources):
     store = SnapshotStore(sources, Policy(every=1), None, {}, "", "digest", "owner")

@@ -19,7 +19,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.train.replicas.lighthouse import fetch_status
 from tests.local.running import PYTHON, Run, a_run
-from tests.waiting import STARTUP, wait_until
+from tests.waiting import wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_localsgd.py"
 REPLICAS = 3
@@ -37,7 +37,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 def lighthouse_pid(run: Run) -> int:
     """Returns the Lighthouse's pid once it has published its address."""
-    run.wait_until(lambda: run.paths.lighthouse.read_text(), SECONDS, "the Lighthouse's address")
+    run.wait_until(lambda: run.paths.lighthouse.read_text(), "the Lighthouse's address")
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
@@ -59,14 +59,13 @@ def newest_quorum(run: Run, replica: int) -> int:
 
 def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
     run.start("--replicas", str(REPLICAS), command=(PYTHON, str(PROGRAM), "100000"))
-    run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), STARTUP, "all train")
+    run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), "all train")
     address = run.paths.lighthouse.read_text()
     for number in range(RESTARTS):
         before = max(newest_quorum(run, replica) for replica in range(REPLICAS))
         os.kill(lighthouse_pid(run), signal.SIGKILL)
         run.wait_until(
-            lambda before=before: all(newest_quorum(run, r) > before for r in range(REPLICAS)),
-            SECONDS, f"all commit in a new quorum after restart {number + 1}",
+            lambda before=before: all(newest_quorum(run, r) > before for r in range(REPLICAS)), f"all commit in a new quorum after restart {number + 1}",
         )  # fmt: skip
     assert run.paths.lighthouse.read_text() == address
     assert not run.events(Kind.RANK_FAILED)
@@ -83,7 +82,7 @@ def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
 
     # A restarted replica reuses its ID, so it does not wait out the join timeout for its previous attempt.
     run.inject(2, "kill")
-    run.wait_until(lambda: any(e.data["attempt"] == 2 for e in commits(run, 2)), SECONDS, "replica 2 is back")
+    run.wait_until(lambda: any(e.data["attempt"] == 2 for e in commits(run, 2)), "replica 2 is back")
     first, second = run.events(Kind.MEMBER, 2)
     assert first.data["id"] == second.data["id"]
     assert first.data["id"].split(":")[0] == "user_2"

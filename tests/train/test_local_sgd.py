@@ -193,9 +193,9 @@ def test_no_commit_without_a_peer_that_may_have_committed(start_run: Any, tmp_pa
     "first",
     [
         "import torchft.local_sgd",
-        pytest.param("import torchft", marks=pytest.mark.tier("long")),
+        pytest.param("import torchft", marks=pytest.mark.long),
         "import slurm_ft.train.replicas.healing.transport",
-        pytest.param("import slurm_ft.train.local_sgd", marks=pytest.mark.tier("long")),
+        pytest.param("import slurm_ft.train.local_sgd", marks=pytest.mark.long),
         "from importlib.util import find_spec; find_spec('torchft'); find_spec('torchft.local_sgd')",
     ],
 )

@@ -44,7 +44,6 @@ def test_initial_weights_come_from_one_replica(start_run, kind):
     assert len({event["digest"] for event in reports}) == 1, reports
 
 
-@pytest.mark.tier("quick")
 @KINDS
 def test_killed_replica_heals_in_all_ranks(start_run, kind):
     run = start_run(2)

@@ -95,14 +95,14 @@ def test_ten_kills_and_the_loss_of_a_replica(train):
     "recipe",
     [
         Recipe("global", "dropout muon lora unfreeze ema-warm-up workers seeds", 16),
-        pytest.param(Recipe("global", "dropout buffers scaler", 16, ranks=2), marks=pytest.mark.tier("long")),
+        pytest.param(Recipe("global", "dropout buffers scaler", 16, ranks=2), marks=pytest.mark.long),
         Recipe("global", "dropout fsdp ema-warm-up", 16, ranks=2),
         Recipe("global", "fp16 scaler fused own-checkpoint", 16),
-        pytest.param(Recipe("global", "bf16 compile", 16), marks=pytest.mark.tier("long")),
+        pytest.param(Recipe("global", "bf16 compile", 16), marks=pytest.mark.long),
         Recipe("sampler", "scaler fused workers ema-warm-up unfreeze", 16),
-        pytest.param(Recipe("sampler", "muon lora edit own-checkpoint", 16, ranks=2), marks=pytest.mark.tier("long")),
+        pytest.param(Recipe("sampler", "muon lora edit own-checkpoint", 16, ranks=2), marks=pytest.mark.long),
         Recipe("stream", "workers", 16),
-        pytest.param(Recipe("stream", "fsdp", 16, ranks=2), marks=pytest.mark.tier("long")),
+        pytest.param(Recipe("stream", "fsdp", 16, ranks=2), marks=pytest.mark.long),
     ],
     ids=lambda recipe: "-".join([recipe.loader, *recipe.features.split()]),
 )
@@ -122,7 +122,7 @@ def test_resume_with_other_ranks_and_more_replicas_than_micro_batches(train):
 
 @pytest.mark.parametrize(
     "recipe",
-    [Recipe("global", "dropout", 7, ranks=2), pytest.param(Recipe("sampler", "", 7), marks=pytest.mark.tier("long"))],
+    [Recipe("global", "dropout", 7, ranks=2), pytest.param(Recipe("sampler", "", 7), marks=pytest.mark.long)],
     ids=["ddp", "sampler"],
 )
 def test_nonfinite_gradient_is_rejected_and_attributed(train, recipe):

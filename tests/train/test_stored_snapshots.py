@@ -18,8 +18,6 @@ from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.tensor_layout import plan
 from tests.unit.keeper.test_write_behind import cluster  # noqa: F401
 
-pytestmark = pytest.mark.tier("quick")
-
 
 def test_moved_rank_reads_its_shard_from_the_keeper_of_its_old_node(cluster, monkeypatch):  # noqa: F811
     monkeypatch.setenv(env.RUN, str(cluster.paths.root))

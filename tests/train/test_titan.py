@@ -82,7 +82,7 @@ def curve(run, replica):
     return [item.step for item in EventAccumulator(folder).Reload().Scalars("loss_metrics/global_avg_loss")]
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_diloco_killed_between_sync_steps(start_run, undisturbed):
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
     traced = (*DILOCO, "--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")
@@ -126,7 +126,7 @@ def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
     assert_equal_replicas(run, after=SYNC)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run):
     work = workers.titan
     options = ("--mode", "per-step", "--steps", "16", "--seq-len", "16", "--batch-size", "1")
@@ -176,7 +176,7 @@ def test_local_sgd_below_the_minimum_waits_and_trains_nothing_twice(start_run):
 
 @pytest.mark.parametrize(
     "mode",
-    [("--mode", "local-sgd"), pytest.param(("--fragments", "2"), marks=pytest.mark.tier("long"))],
+    [("--mode", "local-sgd"), pytest.param(("--fragments", "2"), marks=pytest.mark.long)],
     ids=["local-sgd", "fragments"],
 )
 def test_local_sgd_and_fragments_heal(start_run, mode):
@@ -195,7 +195,7 @@ def test_local_sgd_and_fragments_heal(start_run, mode):
         assert_equal_replicas(run)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     # Three replicas of two ranks: the inner optimizers of the two possible donors differ.
     options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")

@@ -12,7 +12,7 @@ from test_titan_stock import INTERLEAVED, SECONDS, TENSOR, batches
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("transformers"), reason="needs transformers")
-long = pytest.mark.tier("long")
+long = pytest.mark.long
 STREAMING = ("--sync-steps", "2", "--fragments", "2", "--lr", "0.01")
 HYBRID = ("--parallelism.data_parallel_replicate_degree", "2")
 WHOLE_STATE = ("--checkpoint.no-initial-load-model-only",)

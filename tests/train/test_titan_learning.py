@@ -34,7 +34,7 @@ def test_each_mode_learns(start_run, language, mode, config):
     assert_learned(run)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize("parallelism", [(), TENSOR], ids=["fsdp", "tp"])
 def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, language, parallelism):
     run = start_run(2, min_replicas=2)
@@ -42,7 +42,7 @@ def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, langu
     assert_learned(run)
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @only_0_3
 def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_fork, language):
     run = start_run(2, min_replicas=2)

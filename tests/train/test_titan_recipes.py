@@ -36,7 +36,7 @@ def case(name, ranks, layers, options):
     return pytest.param(name, ranks, layers, options, id=name, marks=pytest.mark.serial if ranks == 4 else ())
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "ranks", "layers", "options"), [case(*recipe) for recipe in RECIPES])
 def test_a_recipe_learns_and_heals(start_run, in_fork, tmp_path, name, ranks, layers, options):
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=5000)

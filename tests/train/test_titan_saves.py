@@ -118,7 +118,7 @@ def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path)
         assert max(b - a for a, b in itertools.pairwise(steps)) <= 6, steps
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None:
     """Each replica restarts while the last quorum still lists its peer's previous attempt."""
     folder = tmp_path / "run"

@@ -37,7 +37,7 @@ def batches(run, replica, rank=0, attempt=None):
     return [event["labels"] for event in events if attempt in (None, event["attempt"])]
 
 
-@pytest.mark.parametrize("config", ["llama", pytest.param("moe", marks=pytest.mark.tier("long"))])
+@pytest.mark.parametrize("config", ["llama", pytest.param("moe", marks=pytest.mark.long)])
 def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
     accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
     reference = plain(start_run, config, *accumulate)
@@ -54,12 +54,12 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     ("ranks", "arguments"),
     [
         pytest.param(2, ("llama", *DILOCO, *TENSOR), id="tp"),
-        pytest.param(2, ("validated", *PER_STEP, *PIPELINE), id="pp-per-step", marks=pytest.mark.tier("long")),
+        pytest.param(2, ("validated", *PER_STEP, *PIPELINE), id="pp-per-step", marks=pytest.mark.long),
         pytest.param(
             2, ("validated", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"
         ),
-        pytest.param(1, ("moe", *DILOCO), id="moe", marks=pytest.mark.tier("long")),
-        pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step", marks=pytest.mark.tier("long")),
+        pytest.param(1, ("moe", *DILOCO), id="moe", marks=pytest.mark.long),
+        pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step", marks=pytest.mark.long),
     ],
 )
 def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, ranks, arguments):
@@ -144,7 +144,7 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
 
 
 @pytest.mark.parametrize(
-    "mode", [pytest.param(PER_STEP, marks=pytest.mark.tier("long")), ("--sync-steps", "50")], ids=["per-step", "diloco"]
+    "mode", [pytest.param(PER_STEP, marks=pytest.mark.long), ("--sync-steps", "50")], ids=["per-step", "diloco"]
 )
 @only_0_3
 def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
@@ -157,9 +157,7 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     in_fork(workers.assert_final_model, final, run.folder / "weights.1.0")
 
 
-@pytest.mark.parametrize(
-    "mode", [PER_STEP, pytest.param(DILOCO, marks=pytest.mark.tier("long"))], ids=["per-step", "diloco"]
-)
+@pytest.mark.parametrize("mode", [PER_STEP, pytest.param(DILOCO, marks=pytest.mark.long)], ids=["per-step", "diloco"])
 def test_survivors_train_the_data_of_a_lost_replica(start_run, mode):
     run = start_run(3, min_replicas=2, join_timeout_ms=60_000)
     arguments = ("numbered", *mode, "--steps", "1000", "--fault_tolerance.gather_s", "120")
@@ -173,7 +171,7 @@ def test_survivors_train_the_data_of_a_lost_replica(start_run, mode):
     assert totals == {(workers.NUMBERED_BATCHES, 0, 3)}
 
 
-@pytest.mark.parametrize("steps", [pytest.param("4", marks=pytest.mark.tier("long")), "6"], ids=["final", "periodic"])
+@pytest.mark.parametrize("steps", [pytest.param("4", marks=pytest.mark.long), "6"], ids=["final", "periodic"])
 def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     run = start_run(1)
     options = ("llama", *PER_STEP, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")

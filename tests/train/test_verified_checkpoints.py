@@ -55,8 +55,8 @@ def test_resharding_into_another_model_is_no_mismatch(start_run, tmp_path):
     ("ranks", "parallelism"),
     [
         pytest.param(1, (), id="one-rank"),
-        pytest.param(2, ("--parallelism.tensor_parallel_degree", "2"), id="tp", marks=pytest.mark.tier("long")),
-        pytest.param(2, ("--parallelism.pipeline_parallel_degree", "2"), id="pp", marks=pytest.mark.tier("long")),
+        pytest.param(2, ("--parallelism.tensor_parallel_degree", "2"), id="tp", marks=pytest.mark.long),
+        pytest.param(2, ("--parallelism.pipeline_parallel_degree", "2"), id="pp", marks=pytest.mark.long),
     ],
 )
 def test_titan_falls_back_to_a_checkpoint_that_verifies(start_run, in_fork, ranks, parallelism):

@@ -56,7 +56,6 @@ SPEC = RunSpec("llama", ReplicaSpec(("python", "train.py")), replicas=3, cluster
 RELEASES = ("1.31", "1.34", "1.37")
 
 
-@pytest.mark.tier("ci")
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_manifest_is_valid(release: str) -> None:
     validate = pytest.importorskip("kubernetes_validate").validate

@@ -85,12 +85,10 @@ def python(tmp_path_factory):
     return run
 
 
-@pytest.mark.tier("ci")
 def test_copy_has_the_help_of_every_command(python):
     assert "slurm-ft templates list" in python(EVERY_HELP)
 
 
-@pytest.mark.tier("ci")
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
@@ -98,7 +96,7 @@ def test_copy_has_the_help_of_every_command(python):
         ("templates list", "torchtitan_diloco"),
         ("docs kubernetes", "Draining a node"),
         ("submit --cluster=kubernetes --image=i --volume=runs:/runs --dry-run -- true", "-code-0"),
-        pytest.param("check --training --only=ddp", "passed", marks=pytest.mark.tier("long")),
+        pytest.param("check --training --only=ddp", "passed", marks=pytest.mark.long),
     ],
 )
 def test_command_works_in_the_copy(python, command, expected):

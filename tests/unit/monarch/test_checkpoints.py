@@ -18,8 +18,6 @@ from slurm_ft.monarch import run
 from slurm_ft.monarch.checkpoints import Checkpoints
 from slurm_ft.monarch.slots import Slot
 
-pytestmark = pytest.mark.tier("ci")  # the quick tier does not install the monarch extra
-
 
 class Job:
     """Three slots, which record the calls that reach their ranks."""

@@ -235,7 +235,6 @@ def for_run(expression: str, run: str) -> str:
     return expression.replace("$run", run).replace("$__rate_interval", "1m")
 
 
-@pytest.mark.tier("ci")
 def test_promtool_accepts_the_text_and_the_dashboards_expressions(tmp_path: Path) -> None:
     promtool = program("promtool")
     actual = RunMetrics(write_run(tmp_path / "r", healed_run())).read(T0 + 27)
@@ -282,7 +281,6 @@ def query_prometheus(address: str, query: str) -> Sequence[Any]:
         return []
 
 
-@pytest.mark.tier("ci")
 def test_prometheus_evaluates_all_dashboard_queries(tmp_path: Path, endpoint: str) -> None:
     prometheus = program("prometheus")
     scrape = {"job_name": "slurm-ft", "scrape_interval": "1s", "static_configs": [{"targets": [endpoint]}]}
@@ -304,7 +302,6 @@ def test_prometheus_evaluates_all_dashboard_queries(tmp_path: Path, endpoint: st
         server.wait(30)
 
 
-@pytest.mark.tier("ci")
 def test_incident_panel_shows_the_first_failure_of_any_cause(tmp_path: Path) -> None:
     (expression,) = (item for item in EXPRESSIONS if "incidents_total" in item)
     causes = {"SIGKILL": "0x7 1", "exit 42": "_x8 1", "hang": "0x8", "SIGBUS": "3x8"}

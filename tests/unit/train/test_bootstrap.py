@@ -350,7 +350,6 @@ def test_a_report_may_leave_out_the_step(folder: Path) -> None:
     assert [(packet["loss"], packet["tokens"]) for packet in packets[1:]] == [(1.5, None), (None, 8)]
 
 
-@pytest.mark.tier("ci")
 def test_the_first_steps_of_an_optimizer_tell_whether_a_checkpoint_was_loaded(folder: Path) -> None:
     torch.save({"weight": torch.ones(2)}, folder / "state.pt")
     code = """
@@ -376,7 +375,6 @@ def test_a_python_without_slurm_ft_is_observed_and_can_import_ours(folder: Path)
     assert slurm_ft.train.__file__ in out.splitlines()
 
 
-@pytest.mark.tier("ci")
 def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
     code = (
         "import sys; sys.modules.update(dict.fromkeys(['click', 'cloudpickle', 'jinja2', 'submitit', 'zmq']))\n"
@@ -402,7 +400,6 @@ def test_hooks_work_in_an_old_python(folder: Path) -> None:
     assert len(packets) == 5, out
 
 
-@pytest.mark.tier("ci")
 def test_file_rendezvous_is_separate_per_attempt_and_replica(folder: Path) -> None:
     """A shared file would make ranks wait for a dead one."""
     code = """

@@ -317,7 +317,7 @@ print(torch._dynamo.utils.counters["frames"]["total"])
 """
 
 
-@pytest.mark.tier("long")
+@pytest.mark.long
 def test_torch_compile_does_not_trace_the_hook(project):
     start(project, {"train.py": COMPILES, "a.yaml": ""})
     assert project.output("train.py", rank=1) == project.output(command=("env", "-i", sys.executable, "train.py"))

@@ -30,6 +30,7 @@ class Network(World):
         self.dead = set()
         self.errors = {}
         self.step = 0
+        self.resumed_step = 0
         self.tests = 0
         for number in range(replicas):
             self.join(number)
@@ -74,7 +75,7 @@ class Network(World):
             "quorum_id": quorum_id,
             "members": [f"replica_{member}" for member in self.state.running],
             "step": self.step,
-            "own_step": replica.sync_steps,
+            "own_step": replica.sync_steps or self.resumed_step,
             "error": self.errors.get(replica.hosts[rank], TIMEOUT),
             "rank": rank,
             "store": f"store of {number}",
@@ -248,6 +249,29 @@ def test_a_stop_during_an_outage_leaves_one_replica_to_save():
     world.fail_sync(2)
     world.save_and_stop()
     assert list(world.state.running) == [0]
+
+
+def test_a_stop_during_an_outage_leaves_no_replica_to_save_the_checkpoint_that_it_resumed_from():
+    world = Network(3, commits=0)
+    world.step = 100
+    world.resumed_step = 100
+    world.dead = {"node0", "node1", "node2"}
+    world.fail_sync(2)
+    world.save_and_stop()
+    assert not world.state.running
+
+
+def test_a_stop_during_an_outage_leaves_no_replica_to_save_if_all_have_lost_their_state():
+    world = Network(3)
+    for number in range(3):
+        world.crash(number)
+    world.step = 0
+    world.dead = {"node0", "node1", "node2"}
+    world.fail_sync(2)
+    assert list(world.state.running) == [0, 1, 2]
+
+    world.save_and_stop()
+    assert not world.state.running
 
 
 @pytest.mark.parametrize(("error", "savers"), [(TIMEOUT, 1), (PORT_ERROR, 3)])

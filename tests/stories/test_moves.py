@@ -4,6 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import RANKS_RUN, State
@@ -67,6 +69,25 @@ def test_a_move_needs_no_restart_budget_and_survives_controller_restarts():
     result = report.compute(Ledger(world.recorded))
     assert not result.incidents and not result.goodput.lost
     assert "replica 0 moved from node1 to spare0 after training step 7" in "\n".join(report.lines(result))
+
+
+def test_a_move_by_snapshot_waits_until_the_heartbeats_of_all_nodes_report_the_pause():
+    world = training(hosts=2, spares=1)
+    supports(world, "snapshot")
+    request(world, "node1")
+    coordinator = MoveCoordinator(world.policy, world.supervisor, peers=None, catalog=None)
+
+    def heartbeat(index, **status):
+        message = {"attempt": 1, "methods": ["snapshot"], "pause": {"id": current(world).id, **status}}
+        coordinator.on_heartbeat(Peer(0, 1, index, f"node{index}", 0.0), message)
+
+    heartbeat(0, step=7)
+    heartbeat(1)  # it knows of the request, but its ranks still train
+    assert current(world).paused_at is None
+
+    heartbeat(1, step=7)
+    assert current(world).paused_at == world.now
+    assert current(world).step == 7
 
 
 def test_an_earlier_failure_does_not_make_a_move_a_restart():

@@ -62,6 +62,20 @@ def test_nothing_is_restarted_unless_a_spare_can_help(replicas, spares, nodes, s
     assert world.effects == effects
 
 
+@pytest.mark.parametrize(("peers", "blamed"), [([], {"node1"}), ([(0, 0), (2, 0)], set())], ids=["alone", "all"])
+def test_a_node_is_not_blamed_before_its_peers_can_report_the_same_steps(peers, blamed):
+    world = training(3, spares=1)
+    bad_steps(world, nonfinite.REPEATS, (1, 0), seconds=0)
+    world.wait(nonfinite.REPORT_DELAY / 2)
+    check(world)
+    assert not world.supervisor.state.bad_hosts
+
+    bad_steps(world, nonfinite.REPEATS, *peers, seconds=0)
+    world.wait(nonfinite.REPORT_DELAY)
+    check(world)
+    assert world.supervisor.state.bad_hosts == blamed
+
+
 def test_two_faulty_nodes_do_not_hide_each_other():
     world = training(5, spares=2)
     bad_steps(world, 3, (1, 0), (3, 0))

@@ -6,7 +6,8 @@ import pytest
 
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.lighthouse.confirmations import Confirmations
-from slurm_ft.controller.lighthouse.held_back import Ruling
+from slurm_ft.controller.lighthouse.held_back import Ruling, proposal_of
+from slurm_ft.core.progress import RunProgress
 
 
 def confirmed(nodes, replies, renewed_at, lost=0, round=10.0, is_minority=True, outsiders=()):
@@ -42,3 +43,14 @@ def test_replies_from_before_the_request_do_not_count():
 @pytest.mark.parametrize(("outsiders", "replies", "first"), [([], 0, True), ([2], 2, False), ([2], 3, True)])
 def test_a_majority_waits_only_for_the_commits_of_absent_replicas(outsiders, replies, first):
     assert ("first" in confirmed(3, replies, 0, is_minority=False, outsiders=outsiders)) is first
+
+
+@pytest.mark.parametrize(("peers_quorum_id", "quorum"), [(None, {0, 1}), (4, {0, 1}), (5, {0, 1}), (6, {0})])
+def test_a_member_that_has_gone_on_to_a_later_quorum_counts_as_absent(peers_quorum_id, quorum):
+    progress = RunProgress()
+    progress.of(0).member = "sender"
+    progress.of(1).member = "peer"
+    progress.of(1).quorum_id = peers_quorum_id
+    request = {"members": ["sender", "peer"], "quorum_id": 5, "step": 9, "is_minority": False, "hands_over": True}
+
+    assert proposal_of(0, request, progress).quorum == quorum

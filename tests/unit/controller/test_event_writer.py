@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -101,6 +102,20 @@ def test_partial_write_on_a_full_disk_loses_nothing(tmp_path: Path, disk: Disk) 
     disk.full = False
     assert log.close()
     assert numbers(tmp_path / "e") == list(range(20))
+
+
+def test_flush_does_not_wait_for_a_full_disk(tmp_path: Path, disk: Disk) -> None:
+    log = EventWriter(EventLog(tmp_path / "e"), clock=lambda: 0.0)  # so that no write counts as stalled
+    disk.full = True
+    log.append(note(0))
+
+    with ThreadPoolExecutor() as pool:
+        flushed = pool.submit(log.flush, 3600.0)
+        try:
+            assert not flushed.result(timeout=30)
+        finally:
+            disk.full = False
+            log.close()
 
 
 def test_serialization_error_is_raised_in_the_caller(tmp_path: Path) -> None:

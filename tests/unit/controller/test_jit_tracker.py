@@ -11,6 +11,7 @@ from slurm_ft.controller import steps
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.controller.detect.liveness import LivenessMonitor
+from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.head import requeue
@@ -60,6 +61,16 @@ def test_a_write_fails_with_its_last_node():
     world.peers.drop_step(0, 1)
     world.tracker.check_all()
     assert "are lost" in world.recorded[-1].data["error"]
+
+
+def test_the_status_of_a_training_replica_shows_its_write():
+    world = Training()
+    world.report(0)
+
+    actions, reasons = decide(world.now + 30, world.supervisor.state, world.policy)
+
+    assert not actions
+    assert reasons == {0: "its ranks have been writing a just-in-time checkpoint for 30 s"}
 
 
 def test_clearing_times_out_only_after_the_write():
@@ -138,6 +149,19 @@ def test_survivors_write_as_soon_as_a_node_is_unreachable_and_keep_running():
     assert commands == [(b"0", {"type": "early_jit"})] and not world.asked
     node.write_early()
     assert to_ranks == [(0, "early_jit")] and node.state == "armed"
+
+
+def test_an_unreachable_node_is_not_awaited_once_the_ranks_have_failed():
+    world = Training()
+    world.fail(0)
+    spec = SimpleNamespace(policy=world.policy, cluster="slurm")
+    prober = SimpleNamespace(is_unreachable=lambda address: address == "10.0.0.1")
+    world.peers.mark_seen(world.peers.get(b"0"), 100.0)
+
+    LivenessMonitor(spec, world.supervisor, world.peers, prober, can_probe=False).check(100.0)
+
+    assert world.replica(0).state is State.LOST
+    assert world.replica(0).suspects == ("node1",)
 
 
 def test_a_checkpoint_at_a_stop_counts_as_saved():

@@ -1,9 +1,10 @@
-"""Keeper launch arguments, the ranks' keeper variables, and state sources in the report."""
+"""Keeper launch arguments, the ranks' keeper variables, held states, and state sources in the report."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,12 +14,14 @@ from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.checkpoints.held_states import Situation, survey
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.services.keepers import Keepers
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
+from slurm_ft.keeper.remote import Holdings
 from slurm_ft.launch.base import KeeperRequest
 from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.launch.slurm.srun import Allocation
@@ -27,6 +30,7 @@ from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines
 from slurm_ft.observe.story import incident_json
+from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.run_folder.paths import RunPaths
 from tests.histories import History
 
@@ -45,6 +49,22 @@ def test_keeper_job_step_survives_a_node_failure() -> None:
 def test_statement_of_protection_counts_only_copies_that_are_made(cluster: str, copies: int) -> None:
     spec = RunSpec("r", ReplicaSpec(("true",), hosts=2), cluster=cluster)
     assert Keepers(RunPaths("/run"), spec, None, None).copies == copies  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("is_in_storage", [False, True])
+def test_piece_in_storage_completes_a_state_in_memory(tmp_path: Path, is_in_storage: bool) -> None:
+    manifest = Manifest("step-7", step=7, stage=0, ranks=2, training=str(tmp_path), places=(str(tmp_path),))
+    *in_memory, last_piece = manifest.pieces()
+    holdings = Holdings()
+    holdings.add("node0", {"manifests": [manifest._asdict()], "pieces": {manifest.training: in_memory}})
+    keepers = Mock(survey=lambda hosts: holdings)
+    if is_in_storage:
+        (tmp_path / manifest.name).mkdir()
+        (tmp_path / last_piece).touch()
+
+    found = survey(keepers, Situation(["node0", "node1"], running={}, training=(), saved_at_stop={}))
+
+    assert found.unstored == ([manifest] if is_in_storage else [])
 
 
 def test_invalid_keeper_mode_lists_the_choices() -> None:

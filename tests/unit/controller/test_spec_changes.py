@@ -1,10 +1,11 @@
 """Which commands are the same training, and how their differences are described."""
 
 import shlex
+from dataclasses import replace
 
 import pytest
 
-from slurm_ft.controller.earlier_jobs import Resume
+from slurm_ft.controller.earlier_jobs import Resume, install_spec
 from slurm_ft.controller.history import History
 from slurm_ft.controller.spec_changes import changes, program_of
 from slurm_ft.core.events import Event, Kind
@@ -13,7 +14,7 @@ from slurm_ft.head.session import open_run
 from slurm_ft.launch.base import Session
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.numbered_runs import folder_in_job
-from slurm_ft.util.files import write_json
+from slurm_ft.util.files import read_json, write_json
 
 
 def spec(command):
@@ -64,6 +65,16 @@ def test_separate_replicas_are_compared_with_their_own_checkpoints(tmp_path):
     assert resume.notes[-1].endswith("start from step 0: 2")
     assert resume.check_start(0, 6) == ""
     assert "has not loaded the checkpoint of step 9" in resume.check_start(1, 6)
+
+
+@pytest.mark.parametrize(("given", "installed"), [("", "old.sh"), ("new.sh", "new.sh")])
+def test_new_job_keeps_the_event_command_unless_it_has_its_own(tmp_path, given, installed):
+    paths = RunPaths(tmp_path)
+    write_json(paths.spec, replace(spec("train"), on_event="old.sh").to_json())
+
+    install_spec(paths, replace(spec("train --lr 2"), on_event=given))
+
+    assert RunSpec.from_json(read_json(paths.spec)).on_event == installed
 
 
 def test_requeued_job_with_changed_arguments_keeps_its_folder(tmp_path, monkeypatch):

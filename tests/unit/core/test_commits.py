@@ -45,6 +45,12 @@ def test_gap_new_quorum_or_failed_vote_prevents_merging(other: Commits) -> None:
     assert single(5, 5.0).joined(other) is None
 
 
+@pytest.mark.parametrize("loss", [math.nan, math.inf])
+def test_batch_with_a_nonfinite_loss_ends_when_the_loss_recovers(loss: float) -> None:
+    batch = joined(single(4, 4.0, loss=2.0), single(5, 5.0, loss=loss), single(6, 6.0, loss=loss))
+    assert batch.joined(single(7, 7.0, loss=2.0)) is None
+
+
 def test_time_beyond_twice_the_step_time_counts_as_waiting() -> None:
     times = [0.0, 1.0, 2.0, 3.0, 13.0, 14.0]
     merged = joined(*(single(step, t) for step, t in enumerate(times)))

@@ -13,11 +13,12 @@ from slurm_ft.controller.dispatch import is_out_of_sync
 from slurm_ft.core.actions import ClearRanks, EndRun, EndStep, LaunchStep, SaveAndStop, StartRanks, TakeSpare
 from slurm_ft.core.decide import decide, explain, is_steady
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.known_errors import STORAGE
 from slurm_ft.core.replica_transitions import TRANSITIONS
 from slurm_ft.core.restart_decisions import due
 from slurm_ft.core.restart_levels import used
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Replica, RunState, State
+from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Outage, Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 
@@ -205,6 +206,16 @@ def test_a_new_session_begins_with_new_replicas() -> None:
 def test_progress_resets_the_failure_streak() -> None:
     now = after(in_state(S.RUNNING, streak=4), K.PROGRESSED)
     assert (now.streak, now.ever_joined) == (0, True)
+
+
+def test_first_report_of_each_launcher_sets_the_ranks_per_node() -> None:
+    replica = after(in_state(S.RUNNING), K.LAUNCHER, stage=1, ranks_per_host=8)
+    assert replica.ranks_per_host == 8
+    assert after(replica, K.LAUNCHER, stage=1, ranks_per_host=4) == replica
+
+    replica = after(replica, K.LAUNCHER, stage=2, ranks_per_host=2)
+    assert replica.ranks_per_host == 2
+    assert replica.rank_counts == (1, 8, 2)
 
 
 def test_launch_timeout_is_a_failure() -> None:
@@ -516,6 +527,21 @@ def test_the_exit_code_of_the_run(replicas: list[Replica], fewest: int, stop: in
     numbered = tuple(replace(replica, id=number) for number, replica in enumerate(replicas))
     state = RunState(numbered, stop="stop" if stop else "", stop_code=stop)
     actions, _ = decide(1.0, state, Policy(min_replicas=fewest))
+    assert [action.code for action in actions if isinstance(action, EndRun)] == [code]
+
+
+@pytest.mark.parametrize("changes", [{"failure": replace(CRASH, cause=STORAGE)}, {"outage": Outage(1.0, 100.0)}])
+def test_infrastructure_failure_without_progress_is_no_crash_loop(changes: dict[str, Any]) -> None:
+    state = RunState((replace(NO_PROGRESS, **changes),))
+    actions, _ = decide(200.0, state, POLICY)
+    assert [action.code for action in actions if isinstance(action, EndRun)] == [EXIT_FAILED]
+
+
+@pytest.mark.parametrize(("writer", "code"), [(DONE, EXIT_DONE), (STOPPED, EXIT_FAILED)])
+def test_writer_that_fell_behind_fails_the_run_unless_it_has_finished(writer: Replica, code: int) -> None:
+    replicas = replace(writer, committed=8), replace(DONE, id=1, committed=9)
+    state = RunState(replicas, uses_torchft=True, first_done=100.0, late_writers=frozenset({0}))
+    actions, _ = decide(200.0, state, POLICY)
     assert [action.code for action in actions if isinstance(action, EndRun)] == [code]
 
 

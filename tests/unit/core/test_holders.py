@@ -6,7 +6,7 @@ import pytest
 
 from slurm_ft.core.checkpoints import SHARED, Index, Writes
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.holders import Proposal, has_missed_checkpoint, newer_holders
+from slurm_ft.core.holders import Proposal, has_missed_checkpoint, newer_holders, outdated_for_good
 from slurm_ft.core.state import Failure, Replica, RunState, SavedState, State
 
 KILLED = Failure(0.0, "SIGKILL")
@@ -48,6 +48,31 @@ def test_a_script_with_its_own_manager_repeats_the_last_step_once_its_peers_have
 @pytest.mark.parametrize(("failure", "refused"), [(None, False), (KILLED, True)])
 def test_late_starter_may_train_alone_unless_it_has_restarted(failure, refused):
     assert is_refused({"committed": 6, "state": State.DONE}, {"failure": failure}, 0, True) is refused
+
+
+@pytest.mark.parametrize(
+    ("writes", "outdated"), [(Writes(), set()), (replace(FINAL_MODEL, final_writer={SHARED: 1}), {0})]
+)
+def test_a_replica_that_leaves_at_a_stop_has_finished_only_if_the_final_model_is_written(writes, outdated):
+    behind = Replica(0, ("node0",), state=State.TRAINING, committed=4)
+    stopped = Replica(1, ("node1",), state=State.STOPPED, committed=9)
+    state = RunState((behind, stopped), left=frozenset({1}), writes=writes)
+    assert outdated_for_good(state) == outdated
+
+
+@pytest.mark.parametrize(
+    ("changes", "outdated"),
+    [
+        pytest.param({"committed": 4}, {0}, id="far behind"),
+        pytest.param({"committed": 8}, set(), id="has missed the last step"),
+        pytest.param({}, set(), id="late starter"),
+        pytest.param({"failure": KILLED}, {0}, id="restarted"),
+    ],
+)
+def test_without_a_final_model_a_replica_is_outdated_unless_it_may_still_write_one(changes, outdated):
+    behind = Replica(0, ("node0",), state=State.TRAINING, **changes)
+    finished = Replica(1, ("node1",), state=State.DONE, committed=9)
+    assert outdated_for_good(RunState((behind, finished), first_done=100.0)) == outdated
 
 
 @pytest.mark.parametrize(("result", "errors"), [({"complete": True}, []), ({"error": "disk full"}, ["disk full"])])

@@ -10,10 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from slurm_ft.agent.aggregator import ReportAggregator
+from slurm_ft.core import stragglers
 from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.move_decisions import StartMove
@@ -110,6 +112,21 @@ def run(hosts: int = 1, seconds: int = SECONDS, **samples: Callable[[int], dict[
 
 def works(share: float, **more: Any) -> Callable[[int], dict[str, Any]]:
     return lambda _: {"work": share, **more}
+
+
+def test_large_group_shares_one_median_per_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A median for each sample would take quadratic time."""
+    window = SampleWindow[int](SPAN)
+    hosts = range(2 * stragglers.CACHE_ABOVE)
+    for host in hosts:
+        window.add(host, 0.0, 0.4)
+    median = Mock(wraps=stragglers.median)
+    monkeypatch.setattr(stragglers, "median", median)
+
+    for host in hosts:
+        window.add(host, SPAN / stragglers.CHECKS_PER_WINDOW, 0.4)
+
+    assert median.call_count == 1
 
 
 def test_straggler_and_its_recovery_are_reported() -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from slurm_ft.train.titan.cli import main
+from slurm_ft.util import garbage
 
 
 def exit_quickly(code: int) -> NoReturn:
@@ -21,4 +22,7 @@ def exit_quickly(code: int) -> NoReturn:
 
 
 if __name__ == "__main__":
+    if "--check" in sys.argv[1:]:
+        # A check is mostly imports. It runs the user's config, but exit_quickly finalizes no objects in any case.
+        garbage.collect_rarely()
     exit_quickly(main())

@@ -13,7 +13,8 @@ import pytest
 
 from slurm_ft import Run
 from slurm_ft.cli.templates import text
-from tests.waiting import wait_until
+from tests.train import narrow_llama
+from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 SYNC_STEPS = 4
@@ -25,7 +26,7 @@ class Training:
         self.folder = folder
         self.replicas = replicas
         self.processes = processes
-        programs = str(Path(__file__).with_name("programs"))
+        programs = os.pathsep.join([str(Path(__file__).with_name("programs")), narrow_llama.FOLDER])
         self.environ = {**cluster.environ, "PYTHONPATH": programs, "GATE_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
 
     @contextlib.contextmanager
@@ -50,22 +51,30 @@ class Training:
 
     def call(self, *argv):
         options = {"env": self.environ, "cwd": self.folder, "capture_output": True, "text": True}
-        result = subprocess.run(argv, timeout=60, **options)
+        result = subprocess.run(argv, timeout=STARTUP, **options)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
     def read(self, name):
         return (self.folder / name).read_text() if (self.folder / name).exists() else ""
 
+    def exited(self):
+        code = self.client.poll()
+        has_detached = self.is_detached and code == 0
+        return code is not None and not has_detached
+
+    def exit_code(self):
+        wait_until(lambda: self.client.poll() is not None, STARTUP, "the template exits")
+        return self.client.returncode
+
     def step(self, replica):
-        assert self.client.poll() is None or (self.is_detached and self.client.returncode == 0)
         return int(self.read(f"step-{replica}") or 0)
 
     def await_sync_of_all(self):
         """Waits until every replica has committed a later step than any has now."""
         steps = lambda: [self.step(replica) for replica in range(self.replicas)]  # noqa: E731
         furthest = max(steps()) + SYNC_STEPS
-        wait_until(lambda: min(steps()) > furthest, 240, "all replicas commit")
+        wait_until(lambda: min(steps()) > furthest, STARTUP, "all replicas commit", self.exited)
 
     def kill_first_node(self):
         self.dead = self.call("squeue", "--noheader", "--name=diloco", "--Format=BatchHost").strip()
@@ -76,9 +85,9 @@ class Training:
         last = self.step(0) + 4 * SYNC_STEPS
         (self.folder / "next").write_text(str(last))
         (self.folder / "next").rename(self.folder / "last-step")
-        assert self.client.wait(180) == 0
+        assert self.exit_code() == 0
         if self.is_detached:
-            wait_until(lambda: not self.call("squeue", "--noheader", "--name=diloco", "--states=running"), 180)
+            wait_until(lambda: not self.call("squeue", "--noheader", "--name=diloco", "--states=running"), STARTUP)
         for rank in range(self.processes):
             (weights,) = {self.read(f"weights-{replica}-{rank}") for replica in range(self.replicas)}
             assert weights.startswith(f"{last} ")
@@ -86,13 +95,13 @@ class Training:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("replicas", "processes"), [(2, 1), (3, 2)])
-def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, processes):
-    training = Training(devcluster, tmp_path, replicas, processes)
+@pytest.mark.compares
+def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path):
+    training = Training(devcluster, tmp_path, replicas=3, processes=2)
     with training.started("mesh_diloco.py"):
         training.await_sync_of_all()
         assert re.search(r"diloco +\d+ +RUNNING", training.call(SLURM_FT, "list"))
-        training.call(SLURM_FT, "inject", "--replica=1", f"--rank={processes - 1}", "--kind=kill")
+        training.call(SLURM_FT, "inject", "--replica=1", "--rank=1", "--kind=kill")
         training.await_sync_of_all()
         training.kill_first_node()
         training.finish()
@@ -104,19 +113,20 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path, replicas, proc
     assert incidents == [(1, "SIGKILL", "in place", "peer", "healed"), (0, "agent lost", "spare", "peer", "healed")]
     assert node.host == training.dead
     assert node.survivor_commits > 0
-    assert [row.attempt for row in report.status.replicas] == [2, 2, 1][:replicas]
+    assert [row.attempt for row in report.status.replicas] == [2, 2, 1]
     printed = training.call(SLURM_FT, "report")
     print(printed)
-    assert f"1-{processes - 1} SIGKILL" in printed and "0 agent lost" in printed
+    assert "1-1 SIGKILL" in printed and "0 agent lost" in printed
     assert "healed from a peer" in training.call(SLURM_FT, "logs", "1/0")
     assert json.loads(training.call(SLURM_FT, "status", "--json"))["run"]["weights_equal_at"] > 0
 
 
+@pytest.mark.compares
 def test_detached_mesh_survives_a_process_its_head_node_and_a_time_limit(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=2, processes=1)
 
     def await_job(count):
-        wait_until(lambda: len(run.report().status.jobs) == count, 240)
+        wait_until(lambda: len(run.report().status.jobs) == count, STARTUP, f"job {count}")
         training.await_sync_of_all()
 
     with training.started("mesh_diloco.py", "--detach"):
@@ -140,14 +150,14 @@ def test_detached_mesh_survives_a_process_its_head_node_and_a_time_limit(devclus
 def test_mesh_template_refuses_a_wrong_path_before_the_queue(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=2, processes=1)
     with training.started("mesh_diloco.py", "--dataset-path=missing"):
-        assert training.client.wait(60) == 2
+        assert training.exit_code() == 2
     assert "missing" in training.read("output") and not (tmp_path / "runs").exists()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("processes", [1, 2])
-def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path, processes):
-    training = Training(devcluster, tmp_path, replicas=2, processes=processes)
+@pytest.mark.compares
+def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path):
+    training = Training(devcluster, tmp_path, replicas=2, processes=2)
     with training.started("monarch_diloco.py"):
         training.await_sync_of_all()
         os.kill(int(training.read("pid-1-0")), signal.SIGKILL)

@@ -9,29 +9,36 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.paths import RunPaths
 from tests.cluster.test_templates import SLURM_FT, Folder
-from tests.event_logs import logged
 from tests.gpu.environment import VIOLATION, emulated_gpu
-from tests.waiting import wait_until
+from tests.train import narrow_llama
+from tests.watched_run import WatchedRun
+
+pytestmark = pytest.mark.compares
 
 OPTIONS = ("--replicas=2", "--gpus-per-node=2", "--time=30", "--run-dir=run", "--local-run-dir", "--no-wait")
 # The space makes `submit` skip its check of the config, which would import torchtitan once more.
-TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
+TINY = ("--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
 
 
-class Experiment:
+class Experiment(WatchedRun):
     def __init__(self, devcluster, tmp_path):
         self.folder = Folder(devcluster, tmp_path)
         self.paths = RunPaths(tmp_path / "run")
         self.script = tmp_path / "llama3_8b_faults.sbatch"
         self.folder.environ |= emulated_gpu("rocm", driver=True) | {"FAULT_EVERY": "10s"}
+        self.folder.environ["PYTHONPATH"] += f":{narrow_llama.FOLDER}"
         del self.folder.environ["HSA_NO_SCRATCH_RECLAIM"]  # the template's profile must set it
         self.folder.call(SLURM_FT, "templates", "copy", "llama3_8b_faults")
 
-    def submit(self, *options):
-        self.folder.call(SLURM_FT, "submit", *OPTIONS, *options, "--", self.script.name, *TINY)
+    def submit(self, config, *options):
+        self.folder.call(SLURM_FT, "submit", *OPTIONS, *options, "--", self.script.name, f"--config={config}", *TINY)
 
-    def events(self, kind, replica=None):
-        return logged(self.paths.events, kind, replica)
+    @property
+    def event_log(self):
+        return self.paths.events
+
+    def exited(self):
+        return bool(self.events(Kind.RUN_ENDED))
 
     def commits(self, replica):
         return [vote for vote in self.events(Kind.COMMIT, replica) if vote.data["committed"]]
@@ -40,15 +47,12 @@ class Experiment:
         file = self.paths.rank_log(replica, attempt, rank)
         return file.read_text() if file.exists() else ""
 
-    def wait_until(self, condition, what):
-        return wait_until(condition, 400, what, lambda: self.events(Kind.RUN_ENDED))
-
     def wait_for(self, pattern, *rank):
         self.wait_until(lambda: re.search(pattern, self.log(*rank), re.DOTALL), pattern)
 
     def stop(self):
         self.folder.call(SLURM_FT, "stop", "run")
-        wait_until(lambda: self.events(Kind.RUN_ENDED), 200)
+        self.until(Kind.RUN_ENDED)
 
     def output(self, rank):
         """Returns what this rank has printed in all replicas and attempts."""
@@ -83,7 +87,7 @@ class Experiment:
 def experiment(devcluster, tmp_path):
     experiment = Experiment(devcluster, tmp_path)
     yield experiment
-    if not experiment.events(Kind.RUN_ENDED):
+    if not experiment.exited():
         experiment.folder.call("scancel", "--name=llama3_8b_faults")
 
 
@@ -97,7 +101,7 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
         peers = {vote.data["step"] for vote in experiment.commits(1 - replica)}
         return "peer" in sources and {returned_at - 1, returned_at} <= peers and returned_at - 1 not in own
 
-    experiment.submit("--min-replicas=1")
+    experiment.submit("narrow_llama:paced_llama3_8b_tiny", "--min-replicas=1")
     experiment.wait_until(
         lambda: any(map(has_returned_to_a_peer_that_went_on, experiment.events(Kind.RANK_FAILED))), "a replica returns"
     )
@@ -115,7 +119,7 @@ def test_a_replica_leaves_heals_and_returns_while_its_peer_commits(experiment):
 @pytest.mark.long
 def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(experiment):
     experiment.folder.environ["FAULT"] = "comm-abort"
-    experiment.submit("--min-replicas=2", "--keeper=both")
+    experiment.submit("llama3_8b_tiny", "--min-replicas=2", "--keeper=both")
     experiment.wait_for("the sync step failed; retrying.*sum of weights", 0, 1, 0)
     experiment.folder.call(SLURM_FT, "inject", "run", "--replica=1", "--rank=1", "--kind=kill")
     experiment.wait_for("sum of weights", 1, 2, 1)

@@ -9,24 +9,38 @@ from pathlib import Path
 
 import pytest
 
+import slurm_ft.train
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
 from tests.cluster.test_training import submit  # noqa: F401
+from tests.train import narrow_llama
 
 PAGE = (Path(__file__).parents[2] / "docs" / "titan.md").read_text()
+ASSETS = Path(slurm_ft.train.__file__).with_name("assets")
+FASTER_IMPORTS = "from slurm_ft.util.garbage import collect_rarely; collect_rarely()\n"
 
 
-def documented_command():
+def documented_command(tokenizer):
+    """Returns the page's arguments of `submit`, with a narrow model in float32: most CPUs emulate bfloat16."""
     line = re.search(r"slurm-ft submit (--replicas 2 .*)", PAGE.replace("\\\n", ""))[1]
-    return shlex.split(line.replace("--run-dir runs/llama", ""))
+    arguments = shlex.split(line.replace("--run-dir runs/llama", ""))
+    config = arguments.index("llama3_8b_tiny")
+    arguments[config] = "narrow_llama:paced_llama3_8b_tiny"
+    arguments.insert(config + 1, f"--tokenizer-path={tokenizer}")
+    return [f"--env=PYTHONPATH={narrow_llama.FOLDER}", *arguments, "--training.mixed_precision_param", "float32"]
 
 
-def committed(job, attempt):
-    return job.until(Kind.COMMIT, 1, lambda e: e.data["committed"] and e.data["attempt"] >= attempt)
+def committed(job, attempt, replica=1):
+    return job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.data["attempt"] >= attempt)
 
 
+@pytest.mark.compares
 def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp_path):  # noqa: F811
-    job = submit(*documented_command(), "--training.steps", "100000")
+    tokenizer = tmp_path / "tokenizer"
+    tokenizer.symlink_to(ASSETS)
+    command = documented_command(tokenizer)
+    job = submit(*command, "--training.steps", "100000")
+    committed(job, 1, replica=0)
     committed(job, 1)
     job.kill_rank(1)
     committed(job, 2)
@@ -38,25 +52,28 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
         job.wait_until(lambda: (last := last_save(job.run)) and last.step >= moved, "a checkpoint")
         job_id = job.events(Kind.RUN_STARTED)[0].data["job_id"]
         subprocess.run(["scancel", "--signal=KILL", job_id], env=job.environ, check=True, timeout=60)
-        job.output()
+        assert "unchecked, because it fails" not in job.output()
     finally:
         devcluster.revive_host(node)
     saved = last_save(job.run).step
 
+    # With a tokenizer that only the job provides, `submit` does not import torchtitan to check the config again.
+    tokenizer.unlink()
+    setup = "--setup=" + shlex.join(["ln", "-sfn", str(ASSETS), str(tokenizer)])
     steps = str(saved + 12)
     # With a minimum of one, a replica can finish these few steps before the other has started.
-    resumed = submit("--min-replicas=2", *documented_command(), "--training.steps", steps, "--validator.freq", steps)
+    resumed = submit("--min-replicas=2", setup, *command, "--training.steps", steps, "--validator.freq", steps)
     output = resumed.finish(0)
     model = str(job.run / "titan" / "final" / f"step-{steps}")
     assert model in output and model in job.slurm_ft("report", str(job.run))
     logs = "".join(path.read_text() for path in job.run.glob("replicas/*/attempt_*/0.log"))
     assert int(re.search(r"resumed from the checkpoint of step (\d+)", logs)[1]) >= saved
     first, second = re.findall(rf"validate step: +{steps} +loss: +([\d.]+)", logs)
-    script = re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
+    script = FASTER_IMPORTS + re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
     environ = {**os.environ, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "1"}
     result = subprocess.run([sys.executable, "-c", script, model], env=environ, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    assert float(first) == float(second) == pytest.approx(float(result.stdout), abs=0.005)
+    assert float(first) == float(second) == pytest.approx(float(result.stdout), abs=0.0005)
 
 
 def test_a_config_that_does_not_fit_is_refused_before_it_is_queued(submit):  # noqa: F811

@@ -9,7 +9,8 @@ import os
 import time
 from pathlib import Path
 
-from slurm_ft.train.config_registry import llama3_debugmodel
+import narrow_llama
+
 from slurm_ft.train.titan.trainer import Trainer
 from slurm_ft.util.files import write_atomic
 
@@ -24,7 +25,7 @@ def train_step(trainer, batches):
     if (FOLDER / "last-step").exists():
         trainer.config.training.steps = int((FOLDER / "last-step").read_text())
     else:
-        time.sleep(0.3)
+        time.sleep(narrow_llama.PAUSE)
     real_step(trainer, batches)
 
 
@@ -40,4 +41,4 @@ def finish(trainer):
 def config():
     Trainer.train_step = train_step
     Trainer._finish = finish
-    return llama3_debugmodel()
+    return narrow_llama.debugmodel()

@@ -105,8 +105,9 @@ make_venv() {
   pip=("$venv/bin/python" -m pip install --quiet --disable-pip-version-check --constraint "$constraints" "${found[@]}")
   "${pip[@]}" pip # the pip bundled with older Pythons takes 50% longer
   say "installing into $venv: $(which_torch "${pip[@]}")"
-  # pip would compile bytecode on a single core.
-  "${pip[@]}" --no-compile --editable "${root}[$1]"
+  # pip would compile bytecode on a single core, and build with the newest setuptools. A pip that predates build
+  # constraints ignores the variable.
+  PIP_BUILD_CONSTRAINT="file://${constraints// /%20}" "${pip[@]}" --no-compile --editable "${root}[$1]"
   # The packages' own tests are a ninth of the source, and nothing imports them.
   "$venv/bin/python" -m compileall -q -j 0 -x '/site-packages/.*/tests/' "$venv"/lib/python*/site-packages >/dev/null || true
   echo "$want" >"$stamp"

@@ -8,11 +8,11 @@ import pytest
 
 pytest_plugins = [
     "tests.plugins.tiers",
-    "tests.plugins.cpu_time",
-    "tests.plugins.costs",
     "tests.plugins.diagnostics",
     "tests.plugins.long_tier",
-    "tests.plugins.scheduling",
+    "tests.plugins.reruns",
+    "tests.plugins.runner",
+    "tests.plugins.seeds",
     "tests.plugins.skips",
     "tests.plugins.warm",
     "tests.same_training.plugin",
@@ -23,6 +23,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 # As in a rank: torch does a DNS lookup for each connection, and a lost query must not cost 5 s.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
+
+# Set before torch and torchft are imported, and for all folders, so that no test depends on what else is collected.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("RUST_LOG", "error")
 
 # No deadline, because a loaded machine is slow. No randomness, so that failures are reproducible.
 hypothesis.settings.register_profile("slurm-ft", deadline=None, max_examples=50, derandomize=True)

@@ -1,4 +1,4 @@
-# The README's test command: lint and the quick tier. `.ci/run` has the whole of CI (tests/README.md).
+# The README's test command: lint and the quick tier. `.ci/run` runs the gate (tests/README.md).
 name: Tests
 
 on:

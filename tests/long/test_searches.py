@@ -1,7 +1,6 @@
 """Checks that are random, follow moving versions or take long, and so cannot gate a change."""
 
 import os
-import random
 import shutil
 import subprocess
 import sys
@@ -24,16 +23,15 @@ def python(*arguments, **variables):
 
 
 @pytest.mark.parametrize("batch", range(5))
-def test_simulations_with_new_seeds(batch, tmp_path):
-    offset = str(random.SystemRandom().randrange(1 << 30))
+def test_simulations_with_new_seeds(batch, search_seed, tmp_path):
+    offset = str(search_seed)
     code = python("-m", "pytest", "-q", f"--basetemp={tmp_path}", "tests/stories", SLURM_FT_TEST_SEEDS=offset)
     assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"
 
 
-def test_one_history_with_new_seeds():
+def test_one_history_with_new_seeds(search_seed):
     pytest.importorskip("torchft")
-    first = str(random.SystemRandom().randrange(1 << 30))
-    assert python("-m", "tests.virtual.replicas.search", first, "500") == 0
+    assert python("-m", "tests.virtual.replicas.search", str(search_seed), "500") == 0
 
 
 @needs_slurm
@@ -42,8 +40,9 @@ def test_one_history_with_new_seeds():
     ("program", "minutes"),
     [("torchft", 6), ("keep-ddp", 3), ("keep-fsdp", 3), ("trainer-ddp", 3), ("trainer-fsdp", 3)],
 )
-def test_soak_with_a_new_seed(program, minutes):
-    assert python("scripts/dev/soak_seeds", "--search=1", f"--program={program}", f"--minutes={minutes}") == 0
+def test_soak_with_a_new_seed(program, minutes, search_seed):
+    options = [f"--seed={search_seed}", f"--program={program}", f"--minutes={minutes}"]
+    assert python("scripts/dev/soak_seeds", "--search=1", *options) == 0
 
 
 @needs_slurm

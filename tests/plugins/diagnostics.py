@@ -27,6 +27,16 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
+def show_failure(terminal: pytest.TerminalReporter, title: str, report: pytest.TestReport) -> None:
+    terminal.write_line("")
+    terminal.write_sep("_", title, red=True)
+    terminal.write_line(report.longreprtext)
+    for section, text in report.sections:
+        terminal.write_sep("-", section)
+        terminal.write_line(text)
+    terminal.flush()
+
+
 def keep_cluster_files(cluster: FolderCluster, target: Path) -> None:
     """Copy daemon logs and the runs of Kubernetes, which are deleted with their cluster."""
     for name in ("log", "runs"):

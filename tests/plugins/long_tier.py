@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.plugins.tiers import TESTS, name_of
+from tests.plugins.tiers import TESTS
 
 RECORD = TESTS / "long_runs.tsv"
 HEADER = "test\tresult\ttime (UTC)"
@@ -42,30 +42,18 @@ def turn(last_run):
 class Recorder:
     """Runs in the main process, and writes the record after each test, so that an interrupted run counts too."""
 
-    def __init__(self, config):
-        self.config = config
+    def __init__(self):
         self.runs = read_record(RECORD)
         self.results = {}
 
     def pytest_runtest_logreport(self, report):
-        name = getattr(report, "test_name", report.nodeid)  # the report of a crashed worker has no name
+        name = report.nodeid
         if not report.passed:
             self.results[name] = OUT_OF_TIME if OUT_OF_TIME in report.longreprtext else report.outcome
-        if report.failed:
-            self.show_failure(name, report)
         result = self.results.get(name, "passed")
         if report.when == "teardown" and result != OUT_OF_TIME:
             self.runs[name] = LastRun(result, time.strftime("%Y-%m-%d %H:%M", time.gmtime()))
             write_record(self.runs, RECORD)
-
-    def show_failure(self, name, report):
-        """pytest shows failures only at the end, which may be hours away."""
-        terminal = self.config.pluginmanager.get_plugin("terminalreporter")
-        terminal.write_sep("_", name)
-        terminal.write_line(report.longreprtext)
-        for title, text in report.sections:
-            terminal.write_sep("-", title)
-            terminal.write_line(text)
 
 
 def pytest_addoption(parser):
@@ -79,14 +67,13 @@ def pytest_configure(config):
     if config.getoption("--tier") != "long" or not minutes > 0:
         raise pytest.UsageError("--minutes needs a positive number, and --tier=long")
     config.stash[DEADLINE] = time.monotonic() + 60 * minutes
-    if not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Recorder(config))
+    config.pluginmanager.register(Recorder())
 
 
 def pytest_collection_modifyitems(config, items):
     if DEADLINE in config.stash:
         runs = read_record(RECORD)
-        items.sort(key=lambda item: turn(runs.get(name_of(item))))
+        items.sort(key=lambda item: turn(runs.get(item.nodeid)))
 
 
 @pytest.hookimpl(tryfirst=True)  # before the fixtures

@@ -1,13 +1,12 @@
-"""Distributes the tests over the workers of pytest-xdist, and runs those marked `serial` alone."""
+"""Divides the tests into stages, and a stage into batches. runner.py gives each batch a process of its own."""
 
-import fcntl
-from collections import Counter
-from pathlib import Path
+import enum
+from collections import defaultdict
+from typing import NamedTuple
 
 import pytest
 
-from tests.plugins import costs
-from tests.plugins.tiers import file_of
+from tests.plugins.tiers import GATE_PROCESS_TESTS, covers, file_of, is_in_gate, is_long, is_unit_test, name_of
 
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.
@@ -18,46 +17,76 @@ GROUPS = {
         "cluster/test_rehearsal.py",
         "cluster/test_front_ends.py",
     ),
+    # These share a build or an installation.
     "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
     "centre": ("centre/",),
+    # These share a forkserver, which takes 15 s to import torchtitan. Each of their ranks is a new process.
+    "titan": ("train/test_titan",),
+    "replicas": (
+        "train/test_cards.py",
+        "train/test_exchange.py",
+        "train/test_ft.py",
+        "train/test_jit_trigger.py",
+        "train/test_kept.py",
+        "train/test_local_sgd.py",
+        "train/test_loop_order.py",
+        "train/test_nonfinite.py",
+        "train/test_replicated.py",
+        "train/test_same_model.py",
+        "train/test_transport.py",
+        "train/test_verified_checkpoints.py",
+        "train/test_watchdog.py",
+    ),
 }
-"""Tests that share one worker, because they conflict or share a build. Other tests are grouped by file."""
+"""Files that form one batch. Any other file is a batch by itself."""
 
 
-def group_of(path):
-    return next((name for name, prefixes in GROUPS.items() if path.startswith(prefixes)), path)
+class Stage(enum.Enum):
+    UNIT = "unit tests and stories"
+    GATE = "process tests of tiers.toml"
+    REST = "other process tests"
+    LONG = "long tests"
 
 
-@pytest.hookimpl(tryfirst=True)  # before xdist reads the markers
-def pytest_collection_modifyitems(config, items):
-    tier = config.getoption("--tier")
-    seconds = Counter()
-    for row in costs.read_table():
-        if tier != "quick" or row.tier == "quick":
-            seconds[group_of(row.file)] += row.seconds
+class Batch(NamedTuple):
+    items: list[pytest.Item]
+    alone: bool
+    """Whether nothing else may run at the same time."""
 
-    def group(item):
-        return "serial" if item.get_closest_marker("serial") else group_of(file_of(item))
 
-    if tier != "long":
-        # Expensive groups start first, so that all workers finish together. Serial tests then find them nearly idle.
-        items.sort(key=lambda item: (group(item) == "serial", -seconds[group(item)]))
+def stage_of(item):
+    if is_long(item):
+        return Stage.LONG
+    if is_unit_test(name_of(item)):
+        return Stage.UNIT
+    return Stage.GATE if is_in_gate(name_of(item)) else Stage.REST
+
+
+def group_of(item):
+    return next((group for group, prefixes in GROUPS.items() if name_of(item).startswith(prefixes)), None)
+
+
+def position_in_gate(item):
+    positions = (number for number, entry in enumerate(GATE_PROCESS_TESTS) if covers(entry, name_of(item)))
+    return next(positions, len(GATE_PROCESS_TESTS))
+
+
+def priority(batch):
+    """Long batches start first, so that all workers finish together. Serial tests then have nothing to wait for."""
+    is_one_file = group_of(batch.items[0]) is None
+    return batch.alone, min(map(position_in_gate, batch.items)), is_one_file
+
+
+def batches_of(stage, items):
+    """Returns the batches of one stage, in the order in which they start."""
+    members = defaultdict(list)
     for item in items:
-        if tier != "long" or group(item) in GROUPS:  # a long test has its own turn, whatever its file
-            item.add_marker(pytest.mark.xdist_group(group(item)))
+        if stage_of(item) is not stage:
+            continue
+        alone = item.get_closest_marker("serial") is not None
+        # A long test has its own turn, whatever its file: see long_tier.py.
+        own_batch = name_of(item) if stage is Stage.LONG else file_of(name_of(item))
+        members[group_of(item) or own_batch, alone].append(item)
 
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # outside the test's timeout
-def pytest_runtest_protocol(item):
-    if not hasattr(item.config, "workerinput"):
-        return (yield)
-    shared = Path(item.config.option.basetemp).parent
-    with open(shared / "machine.lock", "w") as machine:
-        # A serial test holds the queue while it waits for the machine, so that no other test starts meanwhile.
-        with open(shared / "queue.lock", "w") as queue:
-            fcntl.flock(queue, fcntl.LOCK_EX)
-            fcntl.flock(machine, fcntl.LOCK_EX if item.get_closest_marker("serial") else fcntl.LOCK_SH)
-        try:
-            return (yield)
-        finally:
-            fcntl.flock(machine, fcntl.LOCK_UN)  # closing is not enough if the test has forked
+    batches = [Batch(tests, alone) for (_, alone), tests in members.items()]
+    return batches if stage is Stage.LONG else sorted(batches, key=priority)

@@ -59,5 +59,5 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    if config.getoption("--strict-skips") and not hasattr(config, "workerinput"):
+    if config.getoption("--strict-skips"):
         config.pluginmanager.register(UnexpectedSkips())

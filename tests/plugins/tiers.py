@@ -1,56 +1,107 @@
-"""Selects the tests of a tier with `--tier`.
+"""Selects the tests of a tier with `--tier`, by the lists in tests/tiers.toml and the marker `long`."""
 
-Unit tests and stories are in the tier `quick` and all others in `ci`, unless they are marked with `pytest.mark.tier`.
-"""
-
+import tomllib
 from pathlib import Path
 
 import pytest
 
 TESTS = Path(__file__).parents[1]
-SELECTS = {"quick": ("quick",), "ci": ("quick", "ci"), "long": ("long",)}
-QUICK_DIRECTORIES = ("unit/", "stories/")
+TIERS = ("quick", "gate", "all", "long")
+UNIT_FOLDERS = ("unit/", "stories/")
 COLLECTED = pytest.StashKey[list]()
 """All collected tests, including those that are deselected."""
 
-
-def file_of(item):
-    """Returns the path of a test's file, relative to tests/."""
-    return item.path.relative_to(TESTS).as_posix()
+_LISTS = tomllib.loads((TESTS / "tiers.toml").read_text())
+SLOW_UNIT_TESTS = _LISTS["quick"]["omitted_unit_tests"]
+QUICK_PROCESS_TESTS = _LISTS["quick"]["process_tests"]
+GATE_PROCESS_TESTS = _LISTS["gate"]["process_tests"] + QUICK_PROCESS_TESTS
 
 
 def name_of(item):
-    """Returns a test's ID, without the group that pytest-xdist appends."""
-    names = [node.name for node in item.listchain() if isinstance(node, pytest.Class | pytest.Item)]
-    return "::".join([f"tests/{file_of(item)}", *names])
+    """Returns a test's ID relative to tests/, as the lists have it."""
+    return item.nodeid.removeprefix("tests/")
 
 
-def tier_of(item):
-    # pytest lists the marks of a parameter set after those of its function, but they are more specific.
-    parameter_marks = item.callspec.marks if hasattr(item, "callspec") else []
-    marker = next((mark for mark in [*parameter_marks, *item.iter_markers()] if mark.name == "tier"), None)
-    if marker is None:
-        return "quick" if file_of(item).startswith(QUICK_DIRECTORIES) else "ci"
-    if len(marker.args) != 1 or marker.args[0] not in SELECTS:
-        raise pytest.UsageError(f"{item.nodeid}: the tier must be one of {', '.join(SELECTS)}")
-    return marker.args[0]
+def file_of(name):
+    return name.partition("::")[0]
+
+
+def covers(entry, name):
+    """Returns whether an entry of a list is this test, its function or its file."""
+    return name == entry or name.startswith((f"{entry}::", f"{entry}["))
+
+
+def is_listed(name, entries):
+    return any(covers(entry, name) for entry in entries)
+
+
+def is_unit_test(name):
+    return name.startswith(UNIT_FOLDERS)
+
+
+def is_in_gate(name):
+    return is_unit_test(name) or is_listed(name, GATE_PROCESS_TESTS)
+
+
+def is_quick(name):
+    if is_unit_test(name):
+        return not is_listed(name, SLOW_UNIT_TESTS)
+    return is_listed(name, QUICK_PROCESS_TESTS)
+
+
+def is_long(item):
+    return item.get_closest_marker("long") is not None
+
+
+def is_in_tier(item, tier):
+    if is_long(item):
+        return tier == "long"
+    if tier == "quick":
+        return is_quick(name_of(item))
+    if tier == "gate":
+        return is_in_gate(name_of(item))
+    return tier == "all"
+
+
+def has_tests_in_tier(file, tier):
+    """Decides without importing the file, because imports take most of the time of a collection."""
+    if tier == "quick":
+        return is_quick(file) or file in map(file_of, QUICK_PROCESS_TESTS)
+    if tier == "gate":
+        return is_unit_test(file) or file in map(file_of, GATE_PROCESS_TESTS)
+    return True
+
+
+def check_lists(items):
+    """Refuses an entry that selects nothing. A test would otherwise leave the gate when it is renamed."""
+    collected_files = {file_of(name_of(item)) for item in items}
+    names = [name_of(item) for item in items if not is_long(item)]
+    for entry in GATE_PROCESS_TESTS + SLOW_UNIT_TESTS:
+        file = file_of(entry)
+        matches_a_test = any(covers(entry, name) for name in names)
+        was_not_imported = file not in collected_files and (TESTS / file).is_file()
+        if not matches_a_test and not was_not_imported:
+            raise pytest.UsageError(f"tests/tiers.toml lists {entry}, which does not exist or is marked `long`")
 
 
 def pytest_addoption(parser):
-    parser.addoption("--tier", choices=list(SELECTS), help="run only the tests of this tier; ci includes quick")
+    parser.addoption("--tier", choices=TIERS, help="run only this tier; gate includes quick, and all includes gate")
+
+
+def pytest_ignore_collect(collection_path, config):
+    if not collection_path.match("test_*.py") or not collection_path.is_relative_to(TESTS):
+        return None
+    file = collection_path.relative_to(TESTS).as_posix()
+    return None if has_tests_in_tier(file, config.getoption("--tier")) else True
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before anything else deselects tests
 def pytest_collection_modifyitems(config, items):
     config.stash[COLLECTED] = list(items)
     if tier := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in SELECTS[tier]])
-        items[:] = [item for item in items if tier_of(item) in SELECTS[tier]]
+        has_whole_files = not config.getoption("file_or_dir") and not config.getoption("--lf", False)
+        if has_whole_files:
+            check_lists(items)
+        config.hook.pytest_deselected(items=[item for item in items if not is_in_tier(item, tier)])
+        items[:] = [item for item in items if is_in_tier(item, tier)]
     return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item):
-    report = yield
-    report.test_name = name_of(item)  # for the main process, which sees only reports
-    return report

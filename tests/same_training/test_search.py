@@ -1,7 +1,6 @@
 """A run with a fault ends like the same script without the fault and without slurm-ft, or stops and says why."""
 
 import importlib.util
-import random
 
 import pytest
 
@@ -67,5 +66,5 @@ def test_fixed_scenario(text, oracle, tmp_path, request):
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(30))
-def test_new_seed(number, oracle, tmp_path, request):
-    check(str(random.SystemRandom().randrange(FIRST_SEED_OF_EXTENSIONS, 1 << 30)), oracle, tmp_path, request.node)
+def test_new_seed(number, search_seed, oracle, tmp_path, request):
+    check(str(FIRST_SEED_OF_EXTENSIONS + search_seed), oracle, tmp_path, request.node)

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 import multiprocessing
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-os.environ.setdefault("OMP_NUM_THREADS", "1")
-os.environ.setdefault("RUST_LOG", "error")
 
 NEEDED = ("torch", "torchft", "torchtitan", "tokenizers")
 MISSING = [name for name in NEEDED if importlib.util.find_spec(name) is None]

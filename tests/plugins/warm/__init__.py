@@ -1,11 +1,13 @@
 """Saves the imports of torch in real runs, by forking zygotes from processes that have already done them.
 
-Each pytest process starts a server (server.py). `scripts/test` installs warm_start.pth, with which an interpreter that
-starts as a zygote hands itself over to that server (client.py). Without that file, zygotes import torch themselves.
+pytest starts one server (server.py) for each of its `--jobs`, so that no test waits for the imports of another.
+`scripts/test` installs warm_start.pth, with which an interpreter that starts as a zygote hands itself over to that
+server (client.py). Without that file, zygotes import torch themselves.
 
 A warm zygote runs the product's code, with the environment, files and signals that the agent gave it. But it is not a
-descendant of the agent, so `slurm-ft inject` cannot freeze it with its node. Mark such tests, and tests of the zygote
-itself, with `pytest.mark.cold`. Only those tests have zygotes behind wrappers and launchers.
+descendant of the agent, so `slurm-ft inject` cannot freeze it with its node, and its ranks do not finalize their
+globals at exit. Mark tests that need either, and tests of the zygote itself, with `pytest.mark.cold`. Only those tests
+have zygotes behind wrappers and launchers.
 """
 
 import os
@@ -19,21 +21,23 @@ import pytest
 
 from slurm_ft.util.processes import die_with_parent
 from tests.plugins.warm import client
+from tests.plugins.worker import SLOT
 
 ENVIRON_ROOM = 100_000
 """Bytes of /proc/PID/environ that a zygote can overwrite with its own variables."""
 ADDRESS = f"slurm-ft-warm-{uuid.uuid4().hex}"
-SERVER = pytest.StashKey[subprocess.Popen]()
 
 
-def start_server():
+def start_server(slot, log):
     with client.new_socket() as listener:
-        listener.bind(f"\0{ADDRESS}")
+        listener.bind(f"\0{ADDRESS}-{slot}")
         listener.listen(64)
         return subprocess.Popen(
             [sys.executable, str(Path(__file__).with_name("server.py")), str(listener.fileno())],
             env={**os.environ, "ROOM": "." * ENVIRON_ROOM},
             stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
             pass_fds=[listener.fileno()],
             start_new_session=True,
             preexec_fn=die_with_parent(os.getpid(), signal.SIGKILL),
@@ -45,12 +49,20 @@ def pytest_runtest_setup(item):
     if item.get_closest_marker("cold"):
         os.environ.pop(client.VARIABLE, None)
         return
-    if SERVER not in item.config.stash:
-        item.config.stash[SERVER] = start_server()
-    os.environ[client.VARIABLE] = f"{client.__file__}@{ADDRESS}"
+    slot = item.config.stash.get(SLOT, 0)
+    os.environ[client.VARIABLE] = f"{client.__file__}@{ADDRESS}-{slot}"
 
 
-def pytest_unconfigure(config):
-    if server := config.stash.get(SERVER, None):
-        server.kill()
-        server.wait()
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session):
+    """The servers belong to the main process, so that their templates outlast the workers."""
+    slots = session.config.getoption("--jobs") or 1
+    folder = session.config._tmp_path_factory.getbasetemp()
+    with open(folder / "warm-servers.log", "a") as log:
+        servers = [start_server(slot, log) for slot in range(slots)]
+    try:
+        return (yield)
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()

@@ -8,6 +8,7 @@ read the same values. To refuse a request, it closes the client's lifeline.
 import contextlib
 import ctypes
 import fcntl
+import gc
 import importlib.util
 import json
 import os
@@ -254,6 +255,7 @@ def become_zygote(request):
     zygote = load("_slurm_ft_zygote", sys.argv[0])
     load("_slurm_ft_bootstrap", sys.argv[2]).OWN_FILES.add(__file__)  # hides this file from tracebacks
     zygote._load = load  # keeps this preloader, which knows the random generators to reseed
+    gc.unfreeze = lambda: None  # a rank would spend one or two seconds of its exit on finalizing the imports
     zygote.main()
 
 

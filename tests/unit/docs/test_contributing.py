@@ -50,6 +50,16 @@ def test_each_step_of_the_tour_names_what_is_in_its_file():
         assert set(re.findall(r"`(\w+)`", text)) - words == set(), path
 
 
+def test_every_package_has_tests_to_run_after_a_change():
+    table = (ROOT / "tests/README.md").read_text().partition("### After a change")[2].partition("\n#")[0]
+    rows = re.findall(r"^\|(.*)\|(.*)\|$", table, re.MULTILINE)[2:]
+    packages = {name for first, _ in rows for name in re.findall(r"`(\S+)`", first)}
+    tests = {name for _, second in rows for name in second.strip(" `").split()}
+
+    assert {file.parent.name for file in PACKAGE.glob("*/__init__.py")} <= packages
+    assert [name for name in tests if not (ROOT / name).exists()] == []
+
+
 def test_the_workflow_runs_the_test_command_of_the_readme():
     workflow = yaml.safe_load((ROOT / ".github/workflows/test.yml").read_text())
     assert workflow["jobs"]["quick"]["steps"][-1]["run"] == "scripts/test"

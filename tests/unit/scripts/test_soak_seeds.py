@@ -19,7 +19,7 @@ def test_the_recorded_seeds_schedule_every_kind_of_fault():
     assert scheduled == set(soak.KINDS)
 
 
-def test_a_search_records_only_failing_seeds_and_the_gate_replays_them(tmp_path, monkeypatch):
+def test_a_search_records_only_failing_seeds_and_a_later_run_replays_them(tmp_path, monkeypatch):
     calls = []
 
     def passes(soak):
@@ -36,7 +36,21 @@ def test_a_search_records_only_failing_seeds_and_the_gate_replays_them(tmp_path,
     assert "--program=keep-fsdp" in calls[1].options
 
 
+def test_a_search_from_the_same_seed_repeats_its_soak_and_records_it_once(tmp_path, monkeypatch):
+    failed = []
+    monkeypatch.setattr(soak_seeds, "passes", failed.append)
+    monkeypatch.setattr(soak_seeds, "SEEDS", tmp_path / "seeds.txt")
+    soak_seeds.SEEDS.touch()
+
+    for _ in range(2):
+        assert soak_seeds.main(["--search=1", "--seed=7", "--program=keep-fsdp"]) == 1
+
+    expected = (7, 6.0, ("--program=keep-fsdp", "--snapshots=every-step"))
+    assert failed == [expected, expected]
+    assert soak_seeds.recorded() == [expected]
+
+
 def test_nine_seeds_try_every_setup():
-    parsed = [soak.parse_options(list(each.options)) for each in soak_seeds.new_soaks(9, None)]
+    parsed = [soak.parse_options(list(each.options)) for each in soak_seeds.new_soaks(5, 9, None)]
     expected = {(program, snapshots) for program in PROGRAMS for snapshots in SNAPSHOTS}
     assert {(options.program, options.snapshots) for options in parsed} == expected | {("torchft", "paced")}

@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.native.toolchain import ROOT, load_file
-from tests.plugins.tiers import COLLECTED, name_of, tier_of
+from tests.plugins.tiers import COLLECTED, covers, is_in_gate, is_long, name_of
 
 script = load_file(ROOT / "scripts" / "experiments" / "without_repairs", "without_repairs")
 ROWS = script.load_rows()
@@ -21,10 +21,13 @@ def test_the_mutation_applies_and_its_test_exists(row):
     assert re.search(rf"^def {function}\(", (ROOT / file).read_text(), re.MULTILINE), f"{row.test} does not exist"
 
 
-def test_ci_runs_the_test_of_every_row(pytestconfig):
-    left_out = {name_of(item) for item in pytestconfig.stash[COLLECTED] if tier_of(item) == "long"}
-    left_out |= {name.partition("[")[0] for name in left_out}  # a row that names no parameters needs all of them
-    assert [row.name for row in ROWS if row.test in left_out] == []
+def test_the_gate_runs_the_test_of_every_row(pytestconfig):
+    tests = sorted({row.test.removeprefix("tests/") for row in ROWS})
+    assert [test for test in tests if not is_in_gate(test)] == []
+
+    # A row that names no parameters needs all of them.
+    long_tests = [name_of(item) for item in pytestconfig.stash[COLLECTED] if is_long(item)]
+    assert [name for name in long_tests if any(covers(test, name) for test in tests)] == []
 
 
 def test_names_are_unique():

@@ -12,6 +12,7 @@ import signal
 import sys
 import tempfile
 import traceback
+import warnings
 import weakref
 from collections import deque
 
@@ -126,5 +127,6 @@ def run_tests(session, items, sender):
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         faulthandler.dump_traceback_later(CLEANUP_SECONDS, exit=True, file=sys.__stderr__)
         session._setupstate.teardown_exact(None)  # fixtures remain only after an interrupt
+        warnings.simplefilter("ignore", ResourceWarning)  # as at a normal exit, where pytest's filters are gone
         atexit._run_exitfuncs()
         sys.stdout.flush()

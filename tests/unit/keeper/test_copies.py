@@ -96,6 +96,12 @@ class Host:
         self.store.stopped.set()
         self.copies.listener.close()
 
+    def close(self) -> None:
+        """Frees the memory, as the exit of a keeper does. Reference cycles would keep it until a garbage collection."""
+        if not self.store.stopped.is_set():
+            self.die()
+        self.store._entries.clear()
+
 
 class Gate:
     """Holds up one operation of a keeper, until it is opened."""
@@ -135,8 +141,7 @@ def hosts(run: RunPaths, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, 
     result = {name: Host(run, name) for name in ("h0", "h1", "h2", "h3", "spare")}
     yield result
     for host in result.values():
-        if not host.store.stopped.is_set():
-            host.die()
+        host.close()
 
 
 def test_each_slot_has_its_own_copy(hosts: dict[str, Host]) -> None:
@@ -404,7 +409,7 @@ def test_keeper_with_the_wrong_key_cannot_store_or_drop(
     stranger.copies._drop_remote(NAME, {"h2"})
     assert stranger.take(9, 2, "1-0.snapshot.0")
     assert [host.contents() for host in hosts.values() if host.store.names()] == [{}, {8: 1}]
-    stranger.die()
+    stranger.close()
 
 
 @pytest.mark.parametrize(
@@ -464,7 +469,7 @@ def test_empty_neighbor_list_is_cached(run: RunPaths, monkeypatch: pytest.Monkey
     alone = Host(run, "h0")
     for step in range(5):
         assert alone.take(step, 1) == "no other node has a keeper"
-    alone.die()
+    alone.close()
     assert searches == ["h0"]
 
 

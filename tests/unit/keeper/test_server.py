@@ -98,8 +98,10 @@ def test_memory_survives_its_killed_writer(keeper: Keeper, client: KeeperClient)
     assert writer.stdout is not None and writer.stdout.readline() == "put\n"
     with pytest.raises(KeeperRefused, match=f"process {writer.pid} owns live and is still running after 0 s"):
         client.get("live", claim=True)
+    refused = client.allocate(1)
     with pytest.raises(KeeperRefused, match="owns live and is still running"):
-        client.put("live", {}, [client.allocate(1)])
+        client.put("live", {}, [refused])
+    os.close(refused)
     with pytest.raises(KeeperRefused, match="owns live and is still running"):
         client.drop("live")
     os.kill(writer.pid, signal.SIGKILL)

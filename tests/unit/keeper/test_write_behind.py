@@ -83,15 +83,19 @@ class Cluster:
         holdings = holdings or self.remote.survey(NAMES)
         return write_behind.store(self.remote, holdings, manifest, is_last_chance, lambda: None)
 
+    def close(self):
+        for host in self.hosts.values():
+            host.close()
+        for store in self.stores.values():
+            store._pieces.clear()
+
 
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(network, "SHUTDOWN_POLL_INTERVAL", 0.01)
     result = Cluster(tmp_path)
     yield result
-    for host in result.hosts.values():
-        if not host.store.stopped.is_set():
-            host.die()
+    result.close()
 
 
 @pytest.fixture

@@ -8,6 +8,8 @@ NINE_FAULTS = (
     "1:2:forward 0:3:update 2:4:after 0:5:save 0:7:update 0:9:backward 2:10:forward:raise 0:11:backward:term 1:12:eval"
 )
 OPTIONS = ("--replicas=1", "--restarts-in-place=12")
+ALL_RECIPES_SECONDS = 550
+"""One run trains several recipes, each with and without faults, and can take longer than the common deadline."""
 
 
 def command(program, **recipes):

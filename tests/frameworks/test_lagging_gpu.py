@@ -4,7 +4,7 @@ import importlib.util
 
 import pytest
 
-from tests.frameworks.recipes import OPTIONS, assert_identical, command, repeated_updates
+from tests.frameworks.recipes import ALL_RECIPES_SECONDS, OPTIONS, assert_identical, command, repeated_updates
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import a_run
 
@@ -46,9 +46,9 @@ def train(tmp_path, program, recipes, *options, **variables):
     with a_run(tmp_path) as run:
         run.environment |= emulated_gpu("rocm") | LAGGING | variables
         run.start(*OPTIONS, *options, command=command(program, **with_faults))
-        _, output = run.head.communicate(timeout=550)
+        code, output = run.ended(ALL_RECIPES_SECONDS)
         output += "".join(log.read_text() for log in run.paths.root.rglob("*.log"))
-        assert run.head.returncode == 0, output
+        assert code == 0, output
     for name in recipes:
         assert_identical(run.folder / name, FAULT)
     assert VIOLATION not in output and "the patch of" not in output, output

@@ -7,6 +7,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.frameworks.recipes import (
+    ALL_RECIPES_SECONDS,
     OPTIONS,
     added_waits,
     assert_no_loss,
@@ -36,8 +37,8 @@ def start(run, program, recipes, *options, ranks=3):
 
 def finish(run):
     """Returns the run's output and the ranks' logs."""
-    _, output = run.head.communicate(timeout=550)
-    assert run.head.returncode == 0, output
+    code, output = run.ended(ALL_RECIPES_SECONDS)
+    assert code == 0, output
     return output + "".join(log.read_text() for log in run.paths.root.rglob("*.log"))
 
 
@@ -129,7 +130,7 @@ def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
     recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}
     start(run, program, recipes, ranks=2)
     folder = run.folder / "stop" / "protected"
-    run.wait_until((folder / "fault-0").exists, seconds=400)
+    run.wait_until((folder / "fault-0").exists, seconds=ALL_RECIPES_SECONDS)
     assert repeated_updates(run.folder / "again") == [6, 7, 8]
     assert list(run.paths.root.rglob("set-aside/step-8*"))
     plain, resumed = (

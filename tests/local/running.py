@@ -12,8 +12,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.head.session import open_run
@@ -21,13 +19,11 @@ from slurm_ft.launch.local import launcher as local
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent
 from tests.processes import lives
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, WaitTimeout, wait_until
 from tests.watched_run import WatchedRun
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
-SECONDS = 60.0
-"""The timeout for any single wait or command."""
 
 TRAINS = """
 import os, signal, sys, time
@@ -57,6 +53,23 @@ load("corpus")
 def environment() -> dict[str, str]:
     """Returns os.environ without the variables of an enclosing run or job."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
+
+
+@contextmanager
+def as_wait_timeout() -> Iterator[None]:
+    """Reports the timeout of a subprocess like that of any other wait."""
+    try:
+        yield
+    except subprocess.TimeoutExpired as error:
+        raise WaitTimeout(str(error)) from None
+
+
+def run_command(argv: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
+    """Runs a command with the common deadline, and captures its output."""
+    with as_wait_timeout():
+        return subprocess.run(
+            argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=STARTUP, **options
+        )
 
 
 class Run(WatchedRun):
@@ -112,26 +125,24 @@ class Run(WatchedRun):
         """Makes the program exit with code 0."""
         (self.folder / "finish").touch()
 
-    def ended(self) -> tuple[int, str]:
+    def completed(self, seconds: float = STARTUP) -> subprocess.CompletedProcess[str]:
+        """Waits for the head to exit, and returns its exit code and both of its outputs."""
+        with as_wait_timeout():
+            stdout, stderr = self.head.communicate(timeout=seconds)
+        return subprocess.CompletedProcess(self.head.args, self.head.returncode, stdout, stderr)
+
+    def ended(self, seconds: float = STARTUP) -> tuple[int, str]:
         """Waits for the head to exit, and returns its exit code and stderr."""
-        _, stderr = self.head.communicate(timeout=3 * SECONDS)  # may be a whole run, beside other tests
-        return self.head.returncode, stderr
+        head = self.completed(seconds)
+        return head.returncode, head.stderr
 
     def finished(self) -> int:
         self.finish()
         return self.ended()[0]
 
-    def call(self, *arguments: str, seconds: float = SECONDS) -> subprocess.CompletedProcess[str]:
+    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a slurm-ft command and captures its output."""
-        return subprocess.run(
-            [SLURM_FT, *arguments],
-            env=self.environment,
-            cwd=self.folder,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=seconds,
-        )
+        return run_command([SLURM_FT, *arguments], env=self.environment, cwd=self.folder)
 
     def inject(self, replica: int, kind: str, rank: int = 0) -> None:
         out = self.call("inject", str(self.paths.root), f"--replica={replica}", f"--rank={rank}", f"--kind={kind}")
@@ -154,7 +165,11 @@ class Run(WatchedRun):
 
     def trains(self, replica: int, attempt: int = 1, rank: int = 0) -> int:
         """Waits until the attempt makes progress, and returns the pid of the rank."""
-        self.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt)
+
+        def has_progressed() -> bool:
+            return any(event.data["attempt"] == attempt for event in self.events(Kind.PROGRESSED, replica))
+
+        self.wait_until(has_progressed, f"attempt {attempt} of replica {replica} trains")
         file = self.folder / f"pid-{replica}-{attempt}-{rank}"
         return int(self.wait_until(lambda: file.exists() and file.read_text()))
 
@@ -197,13 +212,13 @@ class Run(WatchedRun):
                 processes.append((int(name), " ".join(argv)))
         return processes
 
-    def all_gone(self, seconds: float = SECONDS) -> bool:
+    def all_gone(self) -> bool:
         """Waits until all processes of the run have exited, and returns True."""
         try:
-            wait_until(lambda: not self.ours(), seconds, "no process of the run is left")
-        except pytest.fail.Exception as failure:
+            wait_until(lambda: not self.ours(), STARTUP, "no process of the run is left")
+        except WaitTimeout as failure:
             commands = subprocess.getoutput(f"ps -ww -o pid,args -p {','.join(str(pid) for pid, _ in self.ours())}")
-            pytest.fail(f"{failure}\n{commands}")
+            raise WaitTimeout(f"{failure}\n{commands}") from None
         return True
 
     def close(self) -> list[tuple[int, str]]:
@@ -219,7 +234,7 @@ class Run(WatchedRun):
                 continue
         self.all_gone()
         for head in self._heads:
-            _, stderr = head.communicate(timeout=SECONDS)
+            _, stderr = head.communicate(timeout=STARTUP)
             print(f"slurm-ft exited with {head.returncode}; stderr:\n{stderr}")  # pytest shows this on failure
         return remaining
 
@@ -231,7 +246,8 @@ def a_run(folder: Path) -> Iterator[Run]:
     try:
         yield run
         for head in run._heads:
-            head.communicate(timeout=5.0)
-        assert run.all_gone(5.0)
+            with as_wait_timeout():
+                head.communicate(timeout=STARTUP)
+        run.all_gone()
     finally:
         run.close()

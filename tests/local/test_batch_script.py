@@ -14,9 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core.events import Event, Kind
-from slurm_ft.run_folder import event_log
-from tests.waiting import wait_until
+from slurm_ft.core.events import Kind
+from tests.watched_run import WatchedRun
 
 COMMANDS = {
     "srun": 'while [[ $1 == --* ]]; do shift; done; SLURMD_NODENAME=here SLURM_STEP_ID=0 SLURM_PROCID=0 exec "$@"',
@@ -26,12 +25,17 @@ COMMANDS = {
 }
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "here", "SLURM_JOB_NUM_NODES": "1", "SLURM_JOB_CPUS_PER_NODE": "2",
        "SLURMD_NODENAME": "here", "SLURM_JOB_NAME": "job"}  # fmt: skip
-PROGRAM = (
-    "import time\nfrom slurm_ft.train import progress\nfor n in range(1, 600):\n progress.report(n)\n time.sleep(0.1)\n"
-)
+PROGRAM = """
+import time
+from slurm_ft.train import progress
+
+for step in range(1, 6000):  # longer than a test may take
+    progress.report(step)
+    time.sleep(0.1)
+"""
 
 
-class Script:
+class Script(WatchedRun):
     """A running batch script. `left` is the remaining time that squeue reports."""
 
     def __init__(self, folder: Path, header: str, lines: str, left: str = "9:00", **variables: str) -> None:
@@ -53,21 +57,26 @@ class Script:
                 stdout=out, stderr=out, start_new_session=True,
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # tests may run in the background
             )  # fmt: skip
-        wait_until(lambda: self.events(Kind.PROGRESSED), 60, exited=lambda: self.process.poll() is not None)
+        self.until(Kind.PROGRESSED)
 
     def set_time_left(self, text: str) -> None:
         (self.folder / "new").write_text(text)
         os.replace(self.folder / "new", self.folder / "left")  # squeue may read it at any time
 
-    def events(self, kind: Kind) -> list[Event]:
-        return [event for event in event_log.read(self.folder / "runs/job-7/events.jsonl") if event.kind is kind]
+    @property
+    def event_log(self) -> Path:
+        return self.folder / "runs/job-7/events.jsonl"
+
+    def exited(self) -> bool:
+        return self.process.poll() is not None
 
     def end(self) -> tuple[int, str]:
         """Waits for the script, and returns its exit code and output."""
         try:
-            return self.process.wait(60), (self.folder / "out").read_text()
+            self.wait_until(self.exited, "the script ends")
+            return self.process.returncode, (self.folder / "out").read_text()
         finally:
-            if self.process.poll() is None:
+            if not self.exited():
                 os.killpg(self.process.pid, signal.SIGKILL)
 
 
@@ -103,7 +112,7 @@ def test_without_exec_a_timer_warns_and_follows_an_extended_limit(
     lines = "trap 'echo heard' USR2\nslurm-ft run -- python p.py\nexit $?"
     script = Script(tmp_path, "--signal=B:USR2@60", lines, left="2:03")
     script.set_time_left("2:05")  # the limit is extended before the timer fires
-    wait_until(lambda: (tmp_path / "calls").read_text().count("squeue --noheader --states=all") >= 2, 30)
+    script.wait_until(lambda: (tmp_path / "calls").read_text().count("squeue --noheader --states=all") >= 2)
     assert not script.events(Kind.STOP_REQUESTED)
     script.set_time_left("2:00")
     code, out = script.end()

@@ -15,10 +15,11 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.observe.render import page
 from tests.histories import long_run, write_run
-from tests.local.running import SECONDS, SLURM_FT, Run
+from tests.local.running import SLURM_FT, Run
+from tests.waiting import STARTUP
 
 CHROMIUM = shutil.which("chromium")
-MILLISECONDS = 1000 * SECONDS
+MILLISECONDS = 1000 * STARTUP
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def dashboard(run: Run) -> Iterator[str]:
         finally:
             process.send_signal(signal.SIGINT)
             try:
-                assert process.wait(SECONDS) == 128 + signal.SIGINT
+                assert process.wait(STARTUP) == 128 + signal.SIGINT
             finally:
                 process.kill()
 

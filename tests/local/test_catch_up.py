@@ -9,6 +9,7 @@ from slurm_ft.core.spec import Lighthouse, Policy
 from tests.local.running import PYTHON
 
 pytest.importorskip("torchft")
+pytestmark = pytest.mark.compares
 
 PROGRAM = Path(__file__).with_name("programs") / "catch_up.py"
 # A quorum that waited for the restarted replica would outlast the test.

@@ -28,6 +28,7 @@ def on_disk(run):
     return {path.name for path in (run.folder / "checkpoints").iterdir()}
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     ("mode", "options", "steps"),
     [
@@ -47,6 +48,7 @@ def test_interval_and_retention(run, mode, options, steps):
     assert f"final model (training step 37): {run.folder}/checkpoints/0-final" in stderr
 
 
+@pytest.mark.compares
 def test_copied_or_moved_run_folder_resumes_and_deletes_only_its_own_checkpoints(run):
     def train(folder, steps):
         run.paths = RunPaths(folder)
@@ -72,6 +74,7 @@ def test_copied_or_moved_run_folder_resumes_and_deletes_only_its_own_checkpoints
     assert {Path(entry["path"]).parent for entry in listed(run)} == {moved / "checkpoints"}
 
 
+@pytest.mark.compares
 def test_independent_replicas_resume_from_their_own_checkpoints(run):
     def listed_steps():
         return [{replica: step for replica, (step, _) in entry["parts"].items()} for entry in listed(run)]
@@ -143,6 +146,7 @@ def test_stop_sets_the_deadline_of_an_open_manual_save(run):
     assert run.ended()[0] == 143
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize("mode", ["callback", "own"])
 def test_diverged_run_keeps_its_good_checkpoint_and_fails(run, mode):
     run.start("--save-every=10", "--keep-saves=1", command=(*PROGRAM, mode))
@@ -192,12 +196,13 @@ def test_warning_when_the_program_cannot_save(run):
     assert run.finished() == 0
 
 
+@pytest.mark.compares
 @pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 def test_optimizer_save_never_damages_the_previous_checkpoint(run):
     program = Path(PROGRAM[1]).with_name("optimizer_saves.py")
     run.start("--ranks-per-node=2", "--restarts-in-place=0", "--restarts-by-step=0", command=(PYTHON, str(program)))
-    stderr = run.head.communicate(timeout=200)[1]
-    assert run.head.returncode == 0, stderr
+    code, stderr = run.ended()
+    assert code == 0, stderr
     errors = {e.data["step"]: e.data["error"] for e in run.events(Kind.CHECKPOINT_ENDED) if "error" in e.data}
     assert errors.keys() == {3, 4, 5, 6}
     assert "no space left" in errors[3] and "not finite" in errors[5] and "not finite" in errors[6]

@@ -15,9 +15,9 @@ from slurm_ft import env
 from slurm_ft.core.events import Kind
 from slurm_ft.testing import images
 from slurm_ft.testing.images import Image
-from tests.local.running import SECONDS, Run
+from tests.local.running import Run
 from tests.processes import lives
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 
 @pytest.fixture(scope="module", params=["podman", "apptainer"])
@@ -32,14 +32,14 @@ def inside(run: Run, image: Image) -> Iterator[Run]:
     """A run with ranks in containers. Checks afterwards that no container remains."""
     run.environment |= image.environ
     yield run
-    wait_until(lambda: not _processes_with(run), SECONDS, "no process in a container is left")
+    wait_until(lambda: not _processes_with(run), STARTUP, "no process in a container is left")
     if image.runtime == "podman":
-        wait_until(lambda: not _podman(run, "ps", "--all", "--quiet"), SECONDS, "no container is left")
+        wait_until(lambda: not _podman(run, "ps", "--all", "--quiet"), STARTUP, "no container is left")
 
 
 def _podman(run: Run, *arguments: str) -> str:
     result = subprocess.run(
-        ["podman", *arguments], env=run.environment, capture_output=True, text=True, timeout=SECONDS
+        ["podman", *arguments], env=run.environment, capture_output=True, text=True, timeout=STARTUP
     )
     assert result.returncode == 0, result.stderr
     return result.stdout

@@ -6,6 +6,7 @@ from slurm_ft.core.events import Kind
 from tests.local import replicated
 
 pytest.importorskip("torchft")
+pytestmark = pytest.mark.compares
 
 
 def commits(run, replica, attempt=1):

@@ -13,8 +13,7 @@ from slurm_ft.run_folder import lease
 from slurm_ft.run_folder.event_log import read
 from tests.local.running import Run
 
-QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
-SECONDS = 90.0
+QUICK = Policy(kill_grace=0.3, stop_grace=0.5, head_timeout=8.0, backoff=0.1)
 
 
 def head_processes(run: Run) -> list[int]:
@@ -58,7 +57,7 @@ def test_head_failover_restarts_no_rank(run: Run) -> None:
     run.finish()
     run.wait_until(lambda: run.events(Kind.RUN_ENDED), "the run ends")
     assert run.events(Kind.RUN_ENDED)[0].data["code"] == 0
-    assert run.all_gone(SECONDS)
+    assert run.all_gone()
     assert newest_claim(run).ended == 0
     assert len(run.events(Kind.RUN_STARTED)) == 1
     assert run.attempts(0) == [(1, "")]

@@ -11,11 +11,11 @@ from tests.local.running import Run
 from tests.processes import lives
 from tests.waiting import wait_until
 
-QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout=30.0, backoff=0.1, hang_after=1.0)
+QUICK = Policy(kill_grace=0.3, stop_grace=0.5, backoff=0.1)
 
 
 def test_injected_hangs_are_detected_by_missing_progress(run: Run) -> None:
-    run.start_with(QUICK, replicas=2)
+    run.start_with(replace(QUICK, hang_after=3.0), replicas=2)
     run.trains(0)
     run.trains(1)
     for attempt, kind in enumerate(("hang", "gil-deadlock"), 1):
@@ -28,7 +28,7 @@ def test_injected_hangs_are_detected_by_missing_progress(run: Run) -> None:
 
 def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run) -> None:
     """The fault freezes the node's processes. As in a network partition, no connection is reset."""
-    run.start_with(QUICK, replicas=2)
+    run.start_with(replace(QUICK, agent_timeout=5.0), replicas=2)
     run.trains(0)
     frozen = run.trains(1)
     agent = run.agent(1)
@@ -42,7 +42,7 @@ def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run
 
 
 def test_controller_lighthouse_and_agent_faults_do_not_affect_other_ranks(run: Run) -> None:
-    run.start_with(replace(QUICK, hang_after=Policy.hang_after), replicas=2)  # a rank may stall on a busy machine
+    run.start_with(QUICK, replicas=2)
     peer = run.trains(0)
     run.trains(1)
     controller = run.controller()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import Run, a_run
@@ -54,7 +56,7 @@ def test_replica_that_hangs_after_the_last_step_does_not_block_the_run(tmp_path:
 def test_stopped_rank_is_restarted_and_its_stacks_are_logged(run: Run) -> None:
     program = run.folder / "program.py"
     program.write_text(PROGRAM)
-    run.start("--replicas=2", "--hang-after=1", command=(sys.executable, str(program), str(run.folder / "finish")))
+    run.start("--replicas=2", "--hang-after=3", command=(sys.executable, str(program), str(run.folder / "finish")))
     run.until(Kind.PROGRESSED, 1)
     run.inject(1, "stop")
     run.until(Kind.RANKS_STARTED, 1, count=2)
@@ -100,6 +102,7 @@ if os.environ["SLURM_FT_ATTEMPT"] == "1":
 """
 
 
+@pytest.mark.compares
 def test_hung_rank_cannot_commit_alone_when_the_stack_dump_wakes_it(run):
     run.program.write_text(COMMITS_AFTER_WAKING)
     run.start_with(Policy(hang_after=0.5, kill_grace=60))

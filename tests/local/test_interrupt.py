@@ -6,50 +6,21 @@ import os
 import pty
 import signal
 import subprocess
-import sys
-import time
 from collections.abc import Iterator
 from multiprocessing.connection import wait
-from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.run_folder import event_log
-from tests.waiting import wait_until
-
-SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
-PROGRAM = (
-    "import time\nfrom slurm_ft.train.progress import report\nfor i in range(1, 2000):\n report(i); time.sleep(0.05)\n"
-)
+from tests.local.running import PYTHON, SLURM_FT, Run, as_wait_timeout
+from tests.waiting import STARTUP, wait_until
 
 
 @pytest.fixture
-def argv(tmp_path: Path) -> Iterator[list[str]]:
-    (tmp_path / "program.py").write_text(PROGRAM)
-    run = tmp_path / "run"
-    yield [
-        SLURM_FT,
-        "submit",
-        "--cluster",
-        "local",
-        "--run-dir",
-        str(run),
-        "--",
-        sys.executable,
-        f"{tmp_path}/program.py",
-    ]
-    (run / "stop").touch()
-    wait_until(lambda: ended(tmp_path) is not None, 20, "the run has ended")
-
-
-def ended(folder: Path) -> int | None:
-    codes = [e.data["code"] for e in event_log.read(folder / "run" / "events.jsonl") if e.kind is Kind.RUN_ENDED]
-    return codes[-1] if codes else None
-
-
-def trains(folder: Path) -> bool:
-    return any(event.kind is Kind.PROGRESSED for event in event_log.read(folder / "run" / "events.jsonl"))
+def argv(run: Run) -> Iterator[list[str]]:
+    yield [SLURM_FT, "submit", "--cluster=local", f"--run-dir={run.paths.root}", "--", PYTHON, str(run.program)]
+    run.paths.stop.touch()
+    run.until(Kind.RUN_ENDED)
 
 
 def restore_sigint() -> None:
@@ -57,22 +28,23 @@ def restore_sigint() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def test_interrupt_without_a_terminal_detaches(argv: list[str], tmp_path: Path) -> None:
+def test_interrupt_without_a_terminal_detaches(argv: list[str], run: Run) -> None:
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
-    submit = subprocess.Popen(argv, preexec_fn=restore_sigint, **pipes)
-    wait_until(lambda: trains(tmp_path), 60, exited=lambda: submit.poll() is not None)
+    submit = subprocess.Popen(argv, env=run.environment, preexec_fn=restore_sigint, **pipes)
+    wait_until(lambda: run.events(Kind.PROGRESSED), STARTUP, exited=lambda: submit.poll() is not None)
     submit.send_signal(signal.SIGINT)
-    _, text = submit.communicate(timeout=20)
+    with as_wait_timeout():
+        _, text = submit.communicate(timeout=STARTUP)
     assert submit.returncode == 130
     assert b"detached from the run; reattach with `slurm-ft status" in text
-    assert ended(tmp_path) is None
+    assert not run.events(Kind.RUN_ENDED)
 
 
-def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], tmp_path: Path) -> None:
+def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], run: Run) -> None:
     child, terminal = pty.fork()
     if child == 0:
         restore_sigint()
-        os.execv(argv[0], argv)
+        os.execve(argv[0], argv, run.environment)
     shown = read_until(terminal, b"TRAINING")
     os.write(terminal, b"\x03")
     shown = read_until(terminal, b"keep watching?")
@@ -84,13 +56,17 @@ def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], t
     assert os.waitstatus_to_exitcode(status) == 143
 
 
-def read_until(terminal: int, text: bytes, seconds: float = 60.0) -> bytes:
+def read_until(terminal: int, text: bytes) -> bytes:
     """Returns the terminal's output once it contains `text`."""
-    shown = b""
-    deadline = time.monotonic() + seconds
-    while text not in shown:
-        if time.monotonic() > deadline:
-            pytest.fail(f"{text!r} not within {seconds:g} s; shown: {shown[-2000:]!r}")
-        if wait([terminal], 0.1):
-            shown += os.read(terminal, 4096)
-    return shown
+    shown = bytearray()
+
+    def is_shown() -> bool:
+        if wait([terminal], 0):
+            shown.extend(os.read(terminal, 4096))
+        return text in shown
+
+    try:
+        wait_until(is_shown, STARTUP, f"{text!r} on the terminal")
+    finally:
+        print(f"the terminal shows: {bytes(shown[-2000:])!r}")  # pytest shows this on failure
+    return bytes(shown)

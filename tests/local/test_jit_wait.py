@@ -4,6 +4,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON
 
@@ -27,6 +29,7 @@ def results(run):
     return [(event.data["attempt"], event.data.get("step")) for event in run.events(Kind.JIT_ENDED)]
 
 
+@pytest.mark.compares
 def test_survivors_finish_writing_after_each_kind_of_failure(run):
     start(run, "--nodes-per-replica=2", "--jit-dir=fast")
 
@@ -61,6 +64,7 @@ def test_survivors_finish_writing_after_each_kind_of_failure(run):
     assert not list((run.folder / "fast").rglob("step-*"))
 
 
+@pytest.mark.compares
 def test_a_bad_checkpoint_is_given_up_when_the_budget_is_spent(run):
     start(run, "--ranks-per-node=2", "--restarts-in-place=2", "--restarts-by-step=0", "--timeout=backoff=0")
     for name in ("poisoned", "release-1"):

@@ -6,7 +6,6 @@ import signal
 import sys
 
 from tests.local.test_failover import head_processes
-from tests.waiting import wait_until
 
 PROGRAM = """
 import os
@@ -23,8 +22,9 @@ if first_attempt:
 
 def test_output_survives_a_restart_and_a_huge_exception_is_bounded(run):
     run.program.write_text(PROGRAM)
-    output, events = run.start(command=(sys.executable, str(run.program))).head.communicate(timeout=120)
-    assert run.head.returncode == 0, events
+    head = run.start(command=(sys.executable, str(run.program))).completed()
+    output, events = head.stdout, head.stderr
+    assert head.returncode == 0, events
     steps = [int(line.split()[1]) for line in output.splitlines() if line.startswith("step ")]
     assert steps == [1, 2, 3, 4, 5, 6, 7, 6, 7, 8, 9, 10]
     assert "ValueError: cannot parse" in output and "ValueError: cannot parse" in events
@@ -55,9 +55,10 @@ def test_next_head_continues_the_job_log(run):
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in pids:
             os.kill(pid, number)
-    wait_until(lambda: "takes over" in log.read_text(), 90)
+    run.until_written(log, "takes over")
     run.finish()
-    wait_until(lambda: "the end" in log.read_text() and "run ended with exit code 0" in log.read_text(), 90)
+    run.until_written(log, "the end")
+    run.until_written(log, "run ended with exit code 0")
     steps = [int(line.split()[1]) for line in log.read_text().splitlines() if line.startswith("step ")]
     # A head that is killed between a write and its record leaves the next one to repeat those lines.
     assert list(dict.fromkeys(steps)) == list(range(1, steps[-1] + 1))

@@ -17,7 +17,7 @@ from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.launch.local import launcher as local
 from tests.local.running import PYTHON, Run
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 MISSING = [name for name in ("torch", "torchft", "torchtitan") if importlib.util.find_spec(name) is None]
 needs_titan = pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}: pip install 'slurm-ft[train]'")
@@ -29,15 +29,14 @@ FORWARD = "forward"
 QUORUM = "quorum"
 COMMIT = "commit"
 OPTIMIZER = "optimizer"
-SECONDS = 300.0
 
 
 def train(run: Run, *options: str, kills: Sequence[tuple[int, int, int, str]] = (), steps: int = 24) -> list[str]:
     """Runs titan to completion, and returns the state digests of both replicas."""
     run.environment |= {"PYTHONPATH": str(PROGRAMS), "KILLS": json.dumps(list(kills)), "OMP_NUM_THREADS": "1"}
     run.start(*ALL_OR_WAIT, *options, command=(*TITAN, str(steps)))
-    _, text = run.head.communicate(timeout=SECONDS)
-    assert run.head.returncode == 0, text
+    code, text = run.ended()
+    assert code == 0, text
     return [(run.paths.root / f"digest.{replica}.0").read_text() for replica in (0, 1)]
 
 
@@ -57,6 +56,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
         run.close()
 
 
+@pytest.mark.compares
 @needs_titan
 def test_diloco_with_kills_is_bitwise_equal_to_an_undisturbed_run(run: Run, undisturbed: list[str]) -> None:
     """A batch depends only on (seed, step, replica), and an inner step only on weights, moments and batch. The outer
@@ -79,6 +79,7 @@ def test_diloco_with_kills_is_bitwise_equal_to_an_undisturbed_run(run: Run, undi
     assert nothing_is_left(run)
 
 
+@pytest.mark.compares
 @needs_titan
 def test_replica_behind_its_peers_heals_from_them(run: Run) -> None:
     """The kill comes between the vote and the outer step, so the peer has already committed."""
@@ -121,7 +122,7 @@ def test_killed_keeper_restarts_without_affecting_ranks(run: Run) -> None:
     ended = run.events(Kind.KEEPER)[1].data
     assert (ended["what"], ended["why"]) == ("ended", "the keeper was killed by SIGKILL")
     (host,) = local.hosts(1)
-    KeeperClient.connect(socket_path(run.paths.root, host), SECONDS).close()
+    KeeperClient.connect(socket_path(run.paths.root, host), STARTUP).close()
     assert keepers(run) not in ([], [keeper])
     assert run.trains(0) == rank
     assert run.finished() == 0
@@ -135,7 +136,7 @@ def test_orphaned_keeper_exits(run: Run) -> None:
     os.kill(run.head.pid, signal.SIGSTOP)
     os.kill(run.controller(), signal.SIGKILL)
     os.kill(run.head.pid, signal.SIGKILL)
-    wait_until(lambda: not keepers(run), 15)
+    wait_until(lambda: not keepers(run), STARTUP, "the keeper exits")
     assert nothing_is_left(run)
 
 

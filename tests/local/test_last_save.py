@@ -26,6 +26,7 @@ while True:
 """
 
 
+@pytest.mark.compares
 @pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 def test_the_survivor_saves_before_the_run_is_given_up(run, tmp_path):
     script = tmp_path / "train.py"

@@ -138,11 +138,11 @@ def test_successive_launchers_and_their_logs(run):
     program = """-c 'import os; print("rank", os.environ["RANK"], "of", os.environ["WORLD_SIZE"])'"""
     script = f"echo node $RANK; python quick.py 2 {program}; python quick.py 2 {program}"
     run.start(command=["srun", "-N2", "bash", "-c", script])
-    output, errors = run.head.communicate()
-    assert run.head.returncode == 0, errors
+    head = run.completed()
+    assert head.returncode == 0, head.stderr
     for rank, wrapper in enumerate(["node 0\n", "", "node 1\n", ""]):
         assert run.log(0, 1, rank) == wrapper + f"rank {rank} of 4\n" * 2
-        assert f"rank {rank} of 4" in output.splitlines()
+        assert f"rank {rank} of 4" in head.stdout.splitlines()
 
 
 def test_each_of_several_tasks_starts_its_own_rank(run):

@@ -59,6 +59,7 @@ def listening(pid):
     return Path("/proc/net/unix").read_text().count(variables["SLURM_FT_ZYGOTES"])
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     ("line", "options", "zygotes"),
     [

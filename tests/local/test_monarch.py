@@ -14,7 +14,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.event_log import read
-from tests.waiting import wait_until
+from tests.local.running import run_command
+from tests.waiting import STARTUP, wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "monarch_program.py"
 
@@ -28,7 +29,7 @@ def run(folder: Path, *arguments: str) -> str:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SLURM_")}
     environment["TMPDIR"] = str(folder)
     argv = [sys.executable, str(PROGRAM), *arguments]
-    out = subprocess.run(argv, cwd=folder, env=environment, capture_output=True, text=True, timeout=120)
+    out = run_command(argv, cwd=folder, env=environment)
     assert out.returncode == 0, out.stderr[-3000:]
     return out.stdout
 
@@ -39,7 +40,7 @@ def test_a_monarch_program_runs_unchanged_and_a_lost_worker_loop_is_replaced(tmp
     assert "lost slot 1 on local1 is lost: rank 0 was killed by SIGKILL" in out
     assert "replaced on local1" in out
     assert out.count("all placed [") == 2
-    wait_until(lambda: not _remaining_workers(str(tmp_path)), 20, "no worker loop is left")
+    wait_until(lambda: not _remaining_workers(str(tmp_path)), STARTUP, "no worker loop is left")
 
 
 def _remaining_workers(marker: str) -> list[str]:
@@ -56,7 +57,7 @@ def _remaining_workers(marker: str) -> list[str]:
 
 def test_monarch_that_was_imported_first_is_refused_with_a_hint(tmp_path: Path) -> None:
     script = "import monarch.actor\nfrom slurm_ft.monarch import SlurmFTJob"
-    out = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
+    out = run_command([sys.executable, "-c", script])
     assert "monarch was imported before slurm_ft.monarch" in out.stderr
 
 
@@ -89,7 +90,7 @@ assert warned.wait(60), "the busy actor is named"
 
 
 def test_actors_outlast_a_pause_of_the_client_and_finish_their_files(tmp_path: Path) -> None:
-    out = subprocess.run([sys.executable, "-c", WRITERS], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    out = run_command([sys.executable, "-c", WRITERS], cwd=tmp_path)
     assert out.returncode == 0, out.stderr[-3000:]
     assert (tmp_path / "rows").read_text() == "a row"
 
@@ -131,7 +132,7 @@ def await_event(text):
 
 def run_script(folder, script, code=0):
     argv = [sys.executable, "-c", PRELUDE + script]
-    out = subprocess.run(argv, cwd=folder, capture_output=True, text=True, timeout=240)
+    out = run_command(argv, cwd=folder)
     assert out.returncode == code, out.stderr[-3000:]
     return out
 
@@ -140,6 +141,7 @@ def events(folder, kind):
     return [event.data for event in read(folder / "job" / "events.jsonl") if event.kind is kind]
 
 
+@pytest.mark.compares
 def test_sigterm_waits_for_a_checkpoint_and_for_the_actors_files(tmp_path):
     script = """
 os.environ["MASTER_PORT"] = "1234"
@@ -228,10 +230,11 @@ job.save(1)
 os.kill(os.getpid(), signal.SIGKILL)
 """
     run_script(tmp_path, script, -signal.SIGKILL)
-    assert wait_until(lambda: events(tmp_path, Kind.RUN_ENDED), 120)[0]["code"] == 75
+    assert wait_until(lambda: events(tmp_path, Kind.RUN_ENDED), STARTUP)[0]["code"] == 75
     assert json.loads((tmp_path / "rows").read_text())
 
 
+@pytest.mark.compares
 @pytest.mark.long
 def test_a_slot_that_dies_during_a_stop_does_not_cost_the_checkpoint(tmp_path):
     script = """
@@ -268,12 +271,13 @@ with new_job(in_place=Budget(2, 0.1), step=Budget(0, 1)) as job:
     assert (tmp_path / "rows").read_text() == "", "an orderly stop of one slot would fail the actors of others"
 
 
+@pytest.mark.compares
 @pytest.mark.long
 def test_the_example_of_the_guide(tmp_path):
     page = Path(__file__).parents[2] / "docs" / "monarch.md"
     (example,) = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     example = example.replace('{"counters": 1}', '{"counters": 1}, cluster="local", folder="job"')
-    assert subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, text=True, timeout=240) == "100\n"
+    assert subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, text=True, timeout=STARTUP) == "100\n"
     assert sorted(file.name for file in tmp_path.glob("job/step-*")) == ["step-100", "step-90"]
 
 

@@ -66,6 +66,7 @@ class Project:
         }
 
 
+@pytest.mark.compares
 @pytest.mark.cold
 def test_programs_behave_as_under_torchrun_and_a_restart_leaves_foreign_files_alone(tmp_path, staged):
     pytest.importorskip("transformers")
@@ -135,6 +136,7 @@ while not Path("finish").exists():
 """
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     "wrapper",
     [pytest.param((), marks=pytest.mark.long), ("bash", "-c", '"$@"; exit $?', "-")],

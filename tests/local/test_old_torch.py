@@ -49,6 +49,7 @@ dist.barrier()
 """
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize("version", ["2.1.2", pytest.param("installed", marks=pytest.mark.long)])
 def test_run_is_restarted_and_resumes_after_its_time_limit(tmp_path, version):
     if find_version("torch") is None:

@@ -6,6 +6,7 @@ from slurm_ft.core.events import Kind
 from tests.local import replicated
 
 pytest.importorskip("torchft")
+pytestmark = pytest.mark.compares
 
 TWO_RESTART_AND_ONE_IS_LATE = """
 def after_step(step):

@@ -8,6 +8,7 @@ import pytest
 from slurm_ft.core.events import Kind
 
 pytest.importorskip("torchft")
+pytestmark = pytest.mark.compares
 
 # Replica 1 freezes after three sync steps. Replica 0 trains ten, leaves the quorum, and exports until the test ends.
 PROGRAM = """

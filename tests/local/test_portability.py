@@ -33,6 +33,7 @@ def kill_and_recover(run, python, prefix=()):
     assert 0 == first < second < third
 
 
+@pytest.mark.compares
 @pytest.mark.skipif(not CONDA_PYTHON.exists(), reason="scripts/test creates .conda-python where micromamba exists")
 def test_kill_and_recover_on_conda_python(run):
     requirements = re.search(r"install_requires =\n((?: .*\n)+)", (ROOT / "setup.cfg").read_text())[1].split()
@@ -52,10 +53,11 @@ def test_ranks_survive_head_failover_without_torchft(run):
     run.inject(0, "kill")
     run.trains(0, attempt=2)
     run.finish()
-    assert run.all_gone(90)
+    assert run.all_gone()
     assert run.attempts(0) == [(1, ""), (2, "in place")]
 
 
+@pytest.mark.compares
 def test_kill_and_recover_without_pidfd(run):
     kill_and_recover(run, sys.executable, without_pidfd.PREFIX)
 

@@ -14,6 +14,7 @@ from tests.local.running import PYTHON, Run
 from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, order_kills, starts
 
 pytest.importorskip("torch")
+pytestmark = pytest.mark.compares
 LONG = pytest.mark.long
 RESTARTS = ("--restarts-in-place=9", "--timeout=backoff=0")
 TWO_RANKS = ("--replicas=1", "--ranks-per-node=2", *RESTARTS)

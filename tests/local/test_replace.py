@@ -35,6 +35,7 @@ while not Path("finish").exists():
 """
 
 
+@pytest.mark.compares
 def test_a_move_after_a_failed_checkpoint_and_across_a_controller_restart(run):
     run.program.write_text(SAVES)
     (run.folder / "full").touch()
@@ -93,6 +94,7 @@ torch.distributed.destroy_process_group()
 """
 
 
+@pytest.mark.compares
 def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
     run.program.write_text(KEEPS)
     run.start("--replicas=1", "--ranks-per-node=2", "--spares=1", "--standby=off", "--keeper=snapshot", "--copies=2")
@@ -106,6 +108,7 @@ def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
         assert weights == [(rank + 1) * step for step in range(1, len(weights) + 1)]
 
 
+@pytest.mark.compares
 def test_a_replica_that_the_quorum_needs_leaves_right_after_a_commit(run):
     command = (PYTHON, str(Path(__file__).with_name("programs") / "catch_up.py"), "diloco")
     for name in ("compile", "transfer"):

@@ -14,9 +14,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.launch.local import launcher as local
 from tests.local.running import Run
-from tests.waiting import wait_until
 
-QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout=30.0, backoff=0.1)
+QUICK = Policy(kill_grace=0.3, stop_grace=0.5, backoff=0.1)
 
 needs_torchft = pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 
@@ -60,7 +59,7 @@ def test_killed_agent_ends_its_ranks_and_gets_a_new_job_step(run: Run) -> None:
     dead = run.trains(1)
     os.kill(run.agent(1), signal.SIGKILL)
     assert run.trains(1, attempt=2) != dead
-    wait_until(lambda: not os.path.exists(f"/proc/{dead}"))
+    run.wait_until(lambda: not os.path.exists(f"/proc/{dead}"))
     assert run.trains(0) == peer
     assert run.finished() == 0
     assert [event.data["step"] for event in run.events(Kind.STEP_LAUNCHED, 1)] == [1, 2]
@@ -88,7 +87,7 @@ def test_controller_restart_does_not_affect_ranks(run: Run) -> None:
 
 
 def test_agents_find_a_controller_that_restarted_on_another_port(run: Run) -> None:
-    run.start_with(Policy(kill_grace=0.5, orphan_timeout=60.0))
+    run.start_with(Policy(kill_grace=0.5))
     before = run.trains(0)
     endpoint = run.paths.endpoint.read_text()
     os.kill(run.head.pid, signal.SIGSTOP)  # delay the restart until the port is taken
@@ -96,7 +95,7 @@ def test_agents_find_a_controller_that_restarted_on_another_port(run: Run) -> No
     with socket.socket() as other_socket:
         address, port = endpoint.removeprefix("tcp://").split(":")
         other_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        wait_until(lambda: _binds(other_socket, address, int(port)))
+        run.wait_until(lambda: _binds(other_socket, address, int(port)))
         other_socket.listen()
         os.kill(run.head.pid, signal.SIGCONT)
         assert run.until(Kind.CONTROLLER_STARTED, count=2).data["endpoint"] != endpoint
@@ -115,13 +114,13 @@ def _binds(other_socket: socket.socket, address: str, port: int) -> bool:
 
 
 def test_failure_without_a_controller_is_reported_to_the_next_one(run: Run) -> None:
-    run.start_with(Policy(kill_grace=0.5, orphan_timeout=60.0), replicas=2)
+    run.start_with(Policy(kill_grace=0.5), replicas=2)
     run.trains(0)
     victim = run.trains(1)
     os.kill(run.head.pid, signal.SIGSTOP)
     os.kill(run.controller(), signal.SIGKILL)
     os.kill(victim, signal.SIGKILL)
-    wait_until(lambda: not os.path.exists(f"/proc/{victim}"))
+    run.wait_until(lambda: not os.path.exists(f"/proc/{victim}"))
     os.kill(run.head.pid, signal.SIGCONT)
     run.trains(1, attempt=2)
     assert run.finished() == 0

@@ -6,6 +6,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, Run
@@ -61,6 +63,7 @@ def program(run: Run, text: str, *arguments: str) -> tuple[str, ...]:
     return (PYTHON, str(run.program), *arguments)
 
 
+@pytest.mark.compares
 def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> None:
     run.start_with(Policy(hang_after=0.0), replicas=2, command=program(run, SAVES, "0"))
     for replica in (0, 1):
@@ -75,8 +78,8 @@ def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> 
     assert [item["step"] for item in listed(run)] == [ended.data["step"]]
     run.inject(1, "kill")
     run.until(Kind.PROGRESSED, 1, count=2)
-    run.printed(f"starts at {ended.data['parts']['1'][0]}\n", 1, 2)  # its own checkpoint
     assert run.finished() == 0
+    assert f"starts at {ended.data['parts']['1'][0]}\n" in run.log(1, 2)  # its own checkpoint
 
 
 def test_stop_waits_for_a_checkpoint_beyond_the_grace_period(run: Run) -> None:
@@ -149,6 +152,7 @@ def test_save_request_fails_harmlessly_if_the_program_cannot_save(run: Run) -> N
     assert run.finished() == 0
 
 
+@pytest.mark.compares
 def test_ranks_of_one_replica_on_a_real_store_save_the_same_step(run: Run) -> None:
     """The ranks agree on the step through the TCPStore that the bootstrap serves."""
     text = (

@@ -39,6 +39,7 @@ if attempt < 6:
 """
 
 
+@pytest.mark.compares
 def test_only_the_attempt_that_loads_nothing_has_its_checkpoints_preserved(run: Run) -> None:
     torch = pytest.importorskip("torch")
     safetensors = pytest.importorskip("safetensors.torch")

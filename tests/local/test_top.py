@@ -14,7 +14,6 @@ from collections.abc import Iterator
 
 from slurm_ft.observe.render.top import ESCAPES
 from tests.local.running import SLURM_FT, Run
-from tests.waiting import wait_until
 
 COLOR = re.compile(r"\x1b\[(\d+;)*([34][0-7]|[34]8;[25];[\d;]+|9[0-7]|10[0-7])(;\d+)*m")
 
@@ -72,6 +71,6 @@ def test_the_screen_shows_the_restart_of_a_rank(run: Run) -> None:
         )
         assert COLOR.search(screen.written) is None, "top must respect NO_COLOR"
         screen.press("q")
-        wait_until(screen.exited, 30, "top exits")
+        run.wait_until(screen.exited, "top exits")
         assert screen.process.returncode == 0
     assert run.finished() == 0

@@ -80,6 +80,7 @@ def tensorboard_steps(folder: Path, tag: str) -> dict[int, float]:
     return {item.step: item.value for item in shown}
 
 
+@pytest.mark.compares
 def test_restarted_rank_continues_the_same_wandb_and_tensorboard_run(run: Run) -> None:
     run.program.write_text(TRACKS)
     run.environment |= OFFLINE

@@ -16,8 +16,6 @@ from tests.local.running import PYTHON, Run
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 PROGRAM = Path(__file__).with_name("programs") / "weights_of.py"
-SECONDS = 200.0
-"""Four ranks that import torch at once take long on a small machine."""
 
 
 def train(run: Run, name: str, steps: int) -> None:
@@ -27,16 +25,12 @@ def train(run: Run, name: str, steps: int) -> None:
     run.start(*options, command=(PYTHON, str(PROGRAM), f"{name}.py"))
 
 
-def ended(run: Run) -> tuple[int, str]:
-    stderr = run.head.communicate(timeout=SECONDS)[1]
-    return run.head.returncode, stderr
-
-
 def healed(run: Run, replica: int, attempt: int) -> list[Event]:
     phases = run.events(Kind.PHASE, replica)
     return [event for event in phases if event.data.get("source") == "peer" and event.data["attempt"] == attempt]
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     ("name", "gpu"), [pytest.param("train_ddp", "cuda", marks=pytest.mark.long), ("train_fsdp", "rocm")]
 )
@@ -49,13 +43,13 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     run.inject(1, "kill", rank=1)
     run.wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, "both ranks have their peers' state")
     run.head.send_signal(signal.SIGUSR2)  # as Slurm does before the time limit
-    assert ended(run)[0] == 75
+    assert run.ended()[0] == 75
     saved = run.events(Kind.SAVE_ENDED)[-1].data
     assert saved["complete"], saved
     assert (run.folder / saved["path"] / ".metadata").exists()
 
     train(run, name, saved["step"] + 20)
-    code, stderr = ended(run)
+    code, stderr = run.ended()
     assert code == 0, stderr
     second = run.events(Kind.RUN_STARTED)[-1].t
     assert min(event.data["step"] for event in run.events(Kind.PROGRESS) if event.t > second) > saved["step"]

@@ -8,7 +8,6 @@ import pytest
 
 from slurm_ft.train.patches.registry import PATCHES
 from tests.local.running import PYTHON
-from tests.waiting import STARTUP
 
 UNTESTED = "torch version 9.0.0 is untested"
 LOST = PATCHES["loads"].without
@@ -72,5 +71,5 @@ def test_submit_warns_about_a_path_that_titan_may_not_find(run):
 
 def test_check_passes_with_the_installed_versions(run):
     run.environment["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), run.environment.get("PATH", os.defpath)])
-    result = run.call("check", "--versions", seconds=STARTUP)  # it imports torchtitan
+    result = run.call("check", "--versions")
     assert result.returncode == 0 and "work with slurm-ft" in result.stdout, result

@@ -13,6 +13,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.util.files import write_json
 from tests.local.running import Run
 
+pytestmark = pytest.mark.compares
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
 
 
@@ -21,16 +22,21 @@ def train(run: Run, *arguments: str, options: tuple[str, ...] = ("--replicas=2",
     run.until(Kind.PROGRESSED)
 
 
+def assert_equal_weights_after(run: Run, step: int) -> None:
+    """A divergence also ends the wait, so that it fails the test as a mismatch and not as a timeout."""
+
+    def is_compared() -> bool:
+        equal_at = run.state()["weights_equal_at"] or 0
+        return equal_at > step or bool(run.events(Kind.WEIGHTS))
+
+    run.wait_until(is_compared, f"a comparison after step {step}")
+    assert run.events(Kind.WEIGHTS) == []
+
+
 def corrupt_weights(run: Run) -> None:
     """Triggers the corruption after the weights have compared equal once."""
-    run.wait_until(lambda: run.state()["weights_equal_at"], "the weights are compared")
+    assert_equal_weights_after(run, step=0)
     (run.folder / "sicken").touch()
-
-
-def exit_code(run: Run) -> int:
-    """Waits for the run to end, in two stages to allow for a busy machine, and returns its exit code."""
-    run.until(Kind.RUN_ENDED)
-    return run.ended()[0]
 
 
 @pytest.mark.long
@@ -40,7 +46,7 @@ def test_outlier_among_three_replicas_is_reported_with_its_node(run: Run) -> Non
     corrupt_weights(run)
     event = run.until(Kind.WEIGHTS)
     run.finish()
-    assert exit_code(run) == 0
+    assert run.ended()[0] == 0
     assert (event.data["odd"], event.data["clear"]) == ([[2, 0]], True)
     assert 0 < event.data["equal_at"] < event.data["step"]
     for command in ("status", "explain", "report"):
@@ -65,14 +71,14 @@ def healed_at(run: Run, replica: int, attempt: int) -> int:
 def test_healed_replica_is_not_reported(run: Run) -> None:
     train(run)
     # Before the first comparison, the peer may have no state to heal from.
-    run.wait_until(lambda: run.state()["weights_equal_at"], "both train")
+    assert_equal_weights_after(run, step=0)
     run.inject(1, "kill")
     source_step = run.wait_until(lambda: healed_at(run, 1, 2), "replica 1 has a peer's state")
     donors = {event.data.get("donor") for event in run.events(Kind.PHASE, 1) if event.data["phase"] == "healed"}
     assert donors == {run.events(Kind.MEMBER, 0)[-1].data["id"]}
-    run.wait_until(lambda: (run.state()["weights_equal_at"] or 0) > source_step, "a comparison after healing")
+    assert_equal_weights_after(run, source_step)
     run.finish()
-    assert exit_code(run) == 0
+    assert run.ended()[0] == 0
     assert run.events(Kind.WEIGHTS) == []
     assert len(final_weights(run, [1, 2])) == 1
 
@@ -82,7 +88,7 @@ def test_legitimate_differences_are_not_reported(run: Run, parallelism: str) -> 
     """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights.py."""
     # Both replicas take part in step 0, where torchft's init_sync would give each rank another source.
     train(run, "--steps=30", f"--way={parallelism}", options=("--replicas=2", "--min-replicas=2", "--ranks-per-node=2"))
-    assert exit_code(run) == 0
+    assert run.ended()[0] == 0
     assert run.events(Kind.WEIGHTS) == []
     assert run.state()["weights_equal_at"] > 0
 
@@ -94,7 +100,7 @@ def test_diverged_shard_is_detected(run: Run) -> None:
     event = run.until(Kind.WEIGHTS)
     assert (event.data["odd"], event.data["clear"], event.data["within"]) == ([[0, 1], [1, 1]], False, False)
     run.call("stop", str(run.paths.root))
-    assert exit_code(run) == 143
+    assert run.ended()[0] == 143
 
 
 def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
@@ -103,7 +109,7 @@ def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
     corrupt_weights(run)
     run.until(Kind.WEIGHTS, count=2)
     run.finish()
-    assert exit_code(run) == 0
+    assert run.ended()[0] == 0
     diverged, equal = run.events(Kind.WEIGHTS)
     assert (diverged.data["odd"], diverged.data["then"], equal.data["odd"]) == ([[2, 0]], "heal", [])
     assert [run.attempts(replica) for replica in range(3)] == [[(1, "")], [(1, "")], [(1, ""), (2, "in place")]]
@@ -113,7 +119,7 @@ def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
 def test_on_divergence_stop_ends_the_run(run: Run) -> None:
     train(run, "--sick=0-0", options=("--replicas=2", "--on-divergence=stop"))
     corrupt_weights(run)
-    assert exit_code(run) == 93
+    assert run.ended()[0] == 93
     assert "have different weights" in run.call("report", str(run.paths.root)).stdout
 
 

@@ -28,9 +28,9 @@ from slurm_ft.mesh import (
     endpoint,
 )
 from tests.mesh.conftest import MakeMesh
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-TIMEOUT = 20.0
+TIMEOUT = STARTUP
 
 
 class Counted:
@@ -69,7 +69,7 @@ class Counter(Actor):
         marker = Path(folder, str(context().rank.index))
         try:
             marker.write_text("began")
-            time.sleep(60)
+            time.sleep(600)
         finally:
             marker.write_text("interrupted")
 
@@ -78,7 +78,7 @@ class Counter(Actor):
         marker = Path(folder, str(context().rank.index))
         try:
             marker.write_text("began")
-            await asyncio.sleep(60)
+            await asyncio.sleep(600)
         finally:
             marker.write_text("interrupted")
 
@@ -226,7 +226,7 @@ def test_call_timeout_keeps_results_and_interrupts_late_ranks(mesh: ProcessMesh,
     def late(folder: str) -> int:
         if context().rank.index == 3:
             try:
-                time.sleep(60)
+                time.sleep(600)
             finally:
                 Path(folder, "freed").touch()
         return context().rank.index

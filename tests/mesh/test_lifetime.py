@@ -78,6 +78,7 @@ class Writer(Actor):
         await asyncio.sleep(600)
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("name", ["idle", "refer_to_itself", "start_task"])
 def test_stop_lets_actors_finish_their_files(make_mesh, tmp_path, caplog, name):
     mesh = make_mesh(1, 1)

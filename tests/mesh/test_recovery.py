@@ -17,9 +17,10 @@ from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import Action, Actor, MeshFailure, ProcessMesh, SupervisionError, ValueMesh, context, endpoint
 from tests.mesh.conftest import MakeMesh
 from tests.processes import parent
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-TIMEOUT = 30.0
+pytestmark = pytest.mark.usefixtures("pickled_by_value")
+TIMEOUT = STARTUP
 NO_RESTARTS = Policy(in_place=Budget(0, 600.0), step=Budget(0, 600.0))
 
 
@@ -75,6 +76,7 @@ def test_killed_process_fails_only_its_rank(make_mesh: MakeMesh, tmp_path: Path)
     assert "killed by SIGKILL" in str(error)
 
 
+@pytest.mark.compares
 def test_restarted_process_has_its_actors_and_coordinates(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 3)
     holder = mesh.spawn("holder", Holder, [7])
@@ -215,6 +217,7 @@ def test_shrink_removes_the_replica(make_mesh: MakeMesh, lost: int) -> None:
     assert len(pids(mesh)) == 6
 
 
+@pytest.mark.compares
 def test_killed_node_restarts_while_others_respond(make_mesh: MakeMesh, tmp_path: Path) -> None:
     mesh = make_mesh(2, 2)
     holder = mesh.spawn("holder", Holder, [5])
@@ -355,7 +358,7 @@ print(values.size, flush=True)
         folder = client.stdout.readline().strip()
         client.send_signal(signal.SIGSTOP)
         try:
-            wait_until(lambda: not members(f"{folder}#"), 2 * TIMEOUT)
+            wait_until(lambda: not members(f"{folder}#"), TIMEOUT)
             assert Path(folder).exists()
         finally:
             client.send_signal(signal.SIGCONT)

@@ -17,9 +17,9 @@ from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Actor, ProcessMesh, context, endpoint
 from slurm_ft.mesh.errors import MeshError
 from tests.mesh.conftest import MakeMesh
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-TIMEOUT = 30.0
+TIMEOUT = STARTUP
 
 
 def wait_for(path: str) -> int:

@@ -14,10 +14,10 @@ from slurm_ft import Actor, Allocation, endpoint
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, CallTimeout, RestoreError, SupervisionError, context
 from tests.mesh.test_docs import PAGE, output_of
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-pytestmark = pytest.mark.usefixtures("pickled_by_value")
-TIMEOUT = 120
+pytestmark = [pytest.mark.compares, pytest.mark.usefixtures("pickled_by_value")]
+TIMEOUT = STARTUP
 
 
 class Trainer(Actor):

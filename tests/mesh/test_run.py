@@ -16,7 +16,7 @@ from slurm_ft.mesh import ActorError, MeshFailure, SupervisionError, TrainingFin
 from slurm_ft.train import last_save, report
 from slurm_ft.train.replicas import fencing
 from slurm_ft.train.runtime import progress
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 
 @pytest.fixture
@@ -143,6 +143,7 @@ def errors_of(call):
     return [type(error) for _, error in call.get(60).failed()]
 
 
+@pytest.mark.compares
 def test_a_replica_whose_peers_have_finished_does_not_train_alone(tmp_path):
     with Cluster("local", runs=tmp_path).allocate(4) as allocation:
         mesh = allocation.processes({"gpu": 2}, replicas=4)
@@ -170,7 +171,7 @@ def export_slowly(folder):
     with as_rank("http://lighthouse:1"):
         progress.send("member", id="first")
         progress.send("commit", step=30, committed=True, quorum_id=1)
-        wait_until((folder / "exported").exists)
+        wait_until((folder / "exported").exists, STARTUP)
 
 
 def ask_to_commit(members, lighthouse="http://lighthouse:1"):
@@ -180,6 +181,7 @@ def ask_to_commit(members, lighthouse="http://lighthouse:1"):
         return fencing.refusal(quorum, step=0, timeout=30.0) if needs_confirmation else ""
 
 
+@pytest.mark.compares
 def test_a_restarted_replica_cannot_commit_while_its_peer_exports_a_newer_state(tmp_path):
     with Cluster("local", runs=tmp_path).allocate(2) as allocation:
         mesh = allocation.processes({"gpu": 1}, replicas=2)

@@ -8,9 +8,10 @@ import pytest
 from slurm_ft import Allocation
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Action, context
+from tests.waiting import STARTUP
 
 pytestmark = pytest.mark.usefixtures("pickled_by_value")
-TIMEOUT = 120
+TIMEOUT = STARTUP
 
 
 def host_of(mesh):

@@ -49,6 +49,7 @@ def lose_one(pid_of: Any) -> None:
     current_mesh().torch_device_mesh(timeout=TIMEOUT)
 
 
+@pytest.mark.compares
 def test_device_mesh_matches_the_mesh_and_survives_a_restart(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(2, 2, preload=("torch.distributed.device_mesh",)).slice(replica=0)
     first = mesh.call(sums, mesh).get(TIMEOUT).check()

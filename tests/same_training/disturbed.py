@@ -9,7 +9,7 @@ from slurm_ft.core.events import Kind
 from tests.local.running import a_run
 from tests.processes import lives
 from tests.same_training import oracle, outcome, project
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 
 def send(number, pids):
@@ -21,7 +21,7 @@ def send(number, pids):
 def kill(pids):
     send(signal.SIGSTOP, pids)  # so that none reacts to the death of another
     send(signal.SIGKILL, pids)
-    wait_until(lambda: not any(map(lives, pids)), what="the killed processes are gone")
+    wait_until(lambda: not any(map(lives, pids)), STARTUP, "the killed processes are gone")
 
 
 def held_ranks(records, count):

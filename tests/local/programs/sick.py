@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -79,6 +80,7 @@ finish = torch.zeros(1)
 
 while manager.current_step() < options.steps and not finish:
     step = manager.current_step()
+    time.sleep(0.02)  # leaves the CPU to a peer that is starting
     ft_optimizer.zero_grad()
     data = torch.randn(8, 16, generator=generator)
     (net(data) - data[:, :2]).square().mean().backward()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,8 +15,10 @@ from slurm_ft.api.cluster import _sbatch_options
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import Permanent, RunFolderError, SpecError, UsageError
-from tests.waiting import wait_until
+from tests.local.running import run_command
+from tests.waiting import STARTUP, wait_until
 
+ENDLESS = 10**6
 TRAINS = """
 import sys, time
 from slurm_ft.train.progress import report
@@ -37,7 +38,7 @@ def cluster(tmp_path: Path) -> Iterator[slurm_ft.Cluster]:
         run = Run(folder)
         if run.exit_code is None:
             run.stop()
-            run.wait(30)
+            run.wait(STARTUP)
 
 
 def training_spec(steps: int, replicas: int = 1) -> RunSpec:
@@ -46,8 +47,9 @@ def training_spec(steps: int, replicas: int = 1) -> RunSpec:
 
 def test_submit_wait_and_inspect(cluster: slurm_ft.Cluster) -> None:
     run = cluster.submit(training_spec(5, replicas=2))
-    report = run.result(60)
+    report = run.result(STARTUP)
     assert run.exit_code == 0 and report.incidents == ()
+    assert run.wait(0) == 0
     assert run.logs(1).endswith("trained\n")
     assert run.status().replicas[1].step == 5
     assert repr(run).startswith(f"<Run api-{run.job_id}: DONE")
@@ -56,16 +58,11 @@ def test_submit_wait_and_inspect(cluster: slurm_ft.Cluster) -> None:
         run.logs(7)
 
 
-def test_wait_returns_at_once_for_an_ended_run(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(training_spec(1))
-    assert run.wait(60) == run.wait(0) == 0
-
-
 def test_failed_run_raises_by_exit_code_with_the_first_traceback(cluster: slurm_ft.Cluster) -> None:
     spec = RunSpec("bad", ReplicaSpec((sys.executable, "-c", "open('/no/such/corpus')")),
                    policy=Policy(in_place=Budget(0, 60), step=Budget(0, 60)))  # fmt: skip
     with pytest.raises(Permanent, match=r"FileNotFoundError(.|\n)*/no/such/corpus"):
-        cluster.submit(spec).result(60)
+        cluster.submit(spec).result(STARTUP)
 
 
 def test_another_process_attaches_to_a_run_and_sees_all_its_events(cluster: slurm_ft.Cluster, tmp_path: Path) -> None:
@@ -78,12 +75,12 @@ def test_another_process_attaches_to_a_run_and_sees_all_its_events(cluster: slur
         "print(found[0], found[-1], run.wait(), run.spec.name)\n"
     )
     argv = [sys.executable, "-c", script, run.job_id, str(tmp_path / "runs")]
-    out = subprocess.run(argv, capture_output=True, text=True, timeout=60)
+    out = run_command(argv)
     assert out.stdout.split() == ["head_started", "run_ended", "0", "api"], out.stderr
 
 
 def test_events_stream_while_the_run_is_active(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(training_spec(2000))
+    run = cluster.submit(training_spec(ENDLESS))
 
     async def first_progress() -> None:
         async for event in run.events():
@@ -92,16 +89,16 @@ def test_events_stream_while_the_run_is_active(cluster: slurm_ft.Cluster) -> Non
             if event.kind is Kind.STOP_REQUESTED:
                 return
 
-    asyncio.run(asyncio.wait_for(first_progress(), 60))
-    assert run.wait(60) == 143
+    asyncio.run(asyncio.wait_for(first_progress(), STARTUP))
+    assert run.wait(STARTUP) == 143
 
 
 def test_with_block_stops_runs_on_exception_and_otherwise_waits(
     cluster: slurm_ft.Cluster,
 ) -> None:
     with pytest.raises(ZeroDivisionError), cluster:
-        run = cluster.submit(training_spec(10_000))
-        wait_until(lambda: run.status().step, 60)
+        run = cluster.submit(training_spec(ENDLESS))
+        wait_until(lambda: run.status().step, STARTUP)
         raise ZeroDivisionError
     assert run.exit_code == 143
     with cluster:
@@ -110,12 +107,12 @@ def test_with_block_stops_runs_on_exception_and_otherwise_waits(
 
 
 def test_wait_timeout_leaves_the_run_active(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(training_spec(10_000))
+    run = cluster.submit(training_spec(ENDLESS))
     with pytest.raises(TimeoutError):
         run.wait(0.3)
     assert run.exit_code is None
     assert "TERM" in run.cancel()
-    assert run.wait(60) == 143
+    assert run.wait(STARTUP) == 143
     assert "already ended" in run.cancel()
 
 
@@ -138,5 +135,5 @@ def test_importing_the_package_imports_nothing_heavy() -> None:
         "import sys, slurm_ft; slurm_ft.__version__; "
         "print([n for n in ('torch', 'zmq', 'submitit', 'click') if n in sys.modules])"
     )
-    out = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30).stdout
+    out = run_command([sys.executable, "-c", script]).stdout
     assert out.strip() == "[]"

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import socket
-import subprocess
-from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner, Result
 
+from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
 from slurm_ft.util.files import write_json
-from tests.local.running import CRASHES, PYTHON, SECONDS, Run
+from tests.local.running import CRASHES, PYTHON, Run
 
 SHOW = "import os, sys; print(sys.argv[1:]); print(os.environ['NOTE'])"
 
@@ -22,6 +24,23 @@ def output_of(run: Run, *arguments: str) -> str:
     """Returns the stdout and stderr of a command."""
     out = run.call(*arguments)
     return out.stdout + out.stderr
+
+
+def invoke(run: Run, *arguments: str) -> Result:
+    """Runs a command that starts no run in this process, which saves its imports."""
+    with mock.patch.dict(os.environ, run.environment, clear=True), contextlib.chdir(run.folder):
+        return CliRunner().invoke(cli, arguments, prog_name="slurm-ft", catch_exceptions=False)
+
+
+def refusal(run: Run, *arguments: str) -> str:
+    """Returns the message with which `slurm-ft run` refuses these arguments."""
+    result = invoke(run, "run", *arguments)
+    assert result.exit_code == 2, result.output
+    return result.stderr
+
+
+def local_refusal(run: Run, *arguments: str) -> str:
+    return refusal(run, "--cluster=local", f"--run-dir={run.paths.root}", *arguments)
 
 
 # --- commands ----------------------------------------------------------------------------------------------------
@@ -73,11 +92,10 @@ def test_a_program_that_always_crashes_ends_with_93_and_its_traceback_is_shown(r
         assert "train it's.py" in output, command
 
 
-@pytest.mark.parametrize(("script", "code"), [("exit 0", 0), ("exit 3", 93), ("kill -SEGV $$", 93)])
-def test_the_exit_code_of_the_run(run: Run, script: str, code: int) -> None:
-    run.start("--restarts-in-place=0", "--restarts-by-step=0", command=("sh", "-c", script))
-    assert run.ended()[0] == code
-    assert run.until(Kind.RUN_ENDED).data["code"] == code
+def test_fatal_signal_before_any_progress_exits_with_93(run: Run) -> None:
+    run.start("--restarts-in-place=0", "--restarts-by-step=0", command=("sh", "-c", "kill -SEGV $$"))
+    assert run.ended()[0] == 93
+    assert run.until(Kind.RUN_ENDED).data["code"] == 93
 
 
 def test_fatal_failure_after_progress_exits_with_1(run: Run) -> None:
@@ -92,9 +110,8 @@ def test_missing_program_is_rejected(run: Run) -> None:
     code, output = run.ended()
     assert code == 2
     assert output.startswith("error: there is no program `no-such-trainer` here\nhint: ")
-    run.start(command=(PYTHON, "no such script.py"))
-    code, output = run.ended()
-    assert (code, output.splitlines()[0]) == (2, "error: there is no script `no such script.py`")
+    output = local_refusal(run, "--", PYTHON, "no such script.py")
+    assert output.splitlines()[0] == "error: there is no script `no such script.py`"
     assert not run.paths.root.exists()
 
 
@@ -106,32 +123,27 @@ def test_program_missing_from_the_ranks_path(run: Run) -> None:
 
 
 def test_all_invalid_options_are_reported_together(run: Run) -> None:
-    run.start("--replicas=0", "--ranks-per-node=0", "--spares=-1", "--min-replicas=3", "--name=a b")
-    code, output = run.ended()
-    assert code == 2
+    options = ("--replicas=0", "--ranks-per-node=0", "--spares=-1", "--min-replicas=3", "--name=a b")
+    output = local_refusal(run, *options, "--", PYTHON, str(run.program))
     for phrase in ("--replicas is 0", "--ranks-per-node is 0", "--spares is -1", "--min-replicas is 3", "`a b`"):
         assert phrase in output
     assert not run.paths.root.exists()
 
 
 def test_no_command_and_an_unknown_option(run: Run) -> None:
-    out = run.call("run", "--cluster=local")
-    assert (out.returncode, "there is no command to run" in out.stderr) == (2, True)
-    out = run.call("run", "--cluster=local", "--replica=2", "--", "true")
-    assert out.returncode == 2
-    assert "--replicas" in out.stderr
+    assert "there is no command to run" in local_refusal(run)
+    assert "--replicas" in local_refusal(run, "--replica=2", "--", "true")
 
 
 def test_without_slurm_and_without_cluster_local(run: Run) -> None:
-    out = run.call("run", "--", "true")
-    assert out.returncode == 2
-    assert "no Slurm allocation" in out.stderr
-    assert "--cluster local" in out.stderr
+    output = refusal(run, "--", "true")
+    assert "no Slurm allocation" in output
+    assert "--cluster local" in output
 
 
 def test_a_dry_run_shows_the_argv_and_touches_nothing(run: Run) -> None:
-    out = run.call(*run.argv("--dry-run", "--replicas=2")[1:])
-    assert out.returncode == 0
+    out = invoke(run, *run.argv("--dry-run", "--replicas=2")[1:])
+    assert out.exit_code == 0
     assert out.stdout.count("slurm_ft.agent.main") == 2
     assert not run.paths.root.exists()
 
@@ -142,9 +154,8 @@ def test_a_dry_run_shows_the_argv_and_touches_nothing(run: Run) -> None:
 @pytest.mark.parametrize("path", ["file/run", "/proc/self/run", "/dev/null/run"])
 def test_run_folder_that_cannot_be_created(run: Run, path: str) -> None:
     (run.folder / "file").write_text("mine")
-    out = run.call("run", "--cluster=local", f"--run-dir={path}", "--", "true")
-    assert out.returncode == 2
-    assert re.match(r"error: the run folder `.*run` cannot be written: .+\nhint: .*--run-dir", out.stderr)
+    output = refusal(run, "--cluster=local", f"--run-dir={path}", "--", "true")
+    assert re.match(r"error: the run folder `.*run` cannot be written: .+\nhint: .*--run-dir", output)
     assert (run.folder / "file").read_text() == "mine"
 
 
@@ -176,9 +187,18 @@ def test_folder_stays_locked_while_the_controller_outlives_its_head(run: Run) ->
     run.all_gone()
 
 
-def test_a_folder_that_holds_another_run_is_refused_and_left_alone(run: Run) -> None:
-    run.start(command=("true",))
-    assert run.ended()[0] == 0
+def test_run_names_its_folder_writes_nowhere_else_and_keeps_other_runs_out(run: Run) -> None:
+    home = run.folder / "home"
+    home.mkdir()
+    run.environment |= {"HOME": str(home), "TMPDIR": str(home)}
+    head = run.start(command=("true",)).completed()
+    assert (head.returncode, head.stdout) == (0, "")
+    assert run.until(Kind.RUN_ENDED).data["code"] == 0
+    assert f"run folder: {run.paths.root}" in head.stderr
+
+    assert list(home.iterdir()) == []
+    assert {path.name for path in run.folder.iterdir()} == {"home", run.paths.root.name, run.program.name}
+
     before = {path: path.read_bytes() for path in run.paths.root.rglob("*") if path.is_file()}
     code, output = run.start(command=("false",)).ended()
     assert code == 2
@@ -190,8 +210,7 @@ def test_a_folder_that_holds_another_run_is_refused_and_left_alone(run: Run) -> 
 def test_damaged_run_json_gives_an_error_without_a_traceback(run: Run, damage: str) -> None:
     run.paths.create()
     run.paths.spec.write_text(damage)
-    code, output = run.start(command=("true",)).ended()
-    assert code == 2
+    output = local_refusal(run, "--", "true")
     assert output.startswith("error: ")
     assert "Traceback" not in output
     assert run.paths.spec.read_text() == damage
@@ -220,10 +239,7 @@ def test_run_resumes_in_a_damaged_folder_without_overwriting(run: Run) -> None:
     assert len({event.data["session"] for event in run.events(Kind.RUN_STARTED)}) == 2
 
 
-@pytest.mark.parametrize("damage", [b'{"half": ', b"\xff\xfe\0"])
-def test_damaged_state_json_is_ignored_and_replaced(run: Run, damage: bytes) -> None:
-    run.start()
-    run.trains(0)
+def check_damaged_state_json_is_ignored_and_replaced(run: Run, damage: bytes) -> None:
     run.wait_until(run.paths.state.exists)
     run.paths.state.write_bytes(damage)
     out = run.call("status", str(run.paths.root), "--json")
@@ -231,12 +247,9 @@ def test_damaged_state_json_is_ignored_and_replaced(run: Run, damage: bytes) -> 
     assert json.loads(out.stdout)
     run.wait_until(lambda: run.paths.state.read_bytes() != damage)
     run.wait_until(lambda: run.state()["replicas"][0]["state"] == "TRAINING")
-    assert run.finished() == 0
 
 
-def test_malformed_requests_are_logged_and_removed(run: Run) -> None:
-    run.start()
-    run.trains(0)
+def check_malformed_requests_are_logged_and_removed(run: Run) -> None:
     requests = ("{", "[]", '{"id": "x"}', '{"id":"x","replica":"y","kind":"kill"}')
     for number, text in enumerate(requests):
         (run.paths.control / f"{number}.json").write_text(text)
@@ -249,28 +262,12 @@ def test_malformed_requests_are_logged_and_removed(run: Run) -> None:
     run.wait_until(lambda: not list(run.paths.control.iterdir()), what="the requests are removed")
     write_json(run.paths.control / "e.json", {"id": "x", "replica": 9, "kind": "kill"})  # never visible while empty
     assert run.until(Kind.INJECTED).data["error"] == "there is no replica 9"
+
+
+def test_live_run_survives_malformed_requests_and_a_damaged_state_json(run: Run) -> None:
+    run.start()
+    run.trains(0)
+    check_malformed_requests_are_logged_and_removed(run)
+    for damage in (b'{"half": ', b"\xff\xfe\0"):
+        check_damaged_state_json_is_ignored_and_replaced(run, damage)
     assert run.finished() == 0
-
-
-def test_only_the_run_folder_is_written(run: Run, tmp_path: Path) -> None:
-    home = tmp_path / "home"
-    home.mkdir()
-    run.environment |= {"HOME": str(home), "TMPDIR": str(home)}
-    run.start(command=("true",))
-    assert run.ended()[0] == 0
-    assert list(home.iterdir()) == []
-    assert {path.name for path in tmp_path.iterdir()} == {"home", run.paths.root.name, run.program.name}
-
-
-def test_head_needs_no_terminal_and_prints_the_run_folder(run: Run) -> None:
-    out = subprocess.run(
-        run.argv(command=("true",)),
-        env=run.environment,
-        cwd=run.folder,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=SECONDS,
-    )
-    assert (out.returncode, out.stdout) == (0, "")
-    assert f"run folder: {run.paths.root}" in out.stderr

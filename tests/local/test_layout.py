@@ -85,6 +85,7 @@ def world_sizes(run):
     return set((run.folder / "updates").read_text().split())
 
 
+@pytest.mark.compares
 def test_copies_become_one_replica_before_any_update_and_stay_so(run):
     start(run, Origin.MIN_REPLICAS, 2, spares=1)
     run.until(Kind.PROGRESSED)
@@ -100,11 +101,10 @@ def test_copies_become_one_replica_before_any_update_and_stay_so(run):
     assert json.loads(run.call("report", "--json", str(run.paths.root)).stdout)["incidents"] == []
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     ("origin", "replicas", "before", "expected"),
     [
-        pytest.param(Origin.GIVEN, 2, "", [[1, 1]], id="on request"),
-        pytest.param(Origin.VARIABLE, 2, READS, [[1, 1]], id="sweep", marks=pytest.mark.long),
         pytest.param(Origin.TORCHFT, 2, f"optimizer.step(); {READS}", [[1, 1]], id="warm-up", marks=pytest.mark.long),
         pytest.param(Origin.DEFAULT, 1, f"{IMPORTS_TORCHFT}; {READS}", [[2], [1, 1]], id="hidden torchft"),
         pytest.param(
@@ -131,6 +131,7 @@ def test_layout_follows_the_program(run, origin, replicas, before, expected):
     assert not unverified(run)
 
 
+@pytest.mark.compares
 @pytest.mark.parametrize(
     "ending",
     [
@@ -154,6 +155,7 @@ def test_guess_that_no_rank_could_check_is_reported_once(run):
     assert len(unverified(run)) == 1
 
 
+@pytest.mark.compares
 def test_waiting_rank_continues_once_another_has_confirmed_the_layout(run):
     confirmed = f'b\'"event":"layout"\' in open({str(run.paths.events)!r}, "rb").read()'
     before = f'if copy["SLURM_FT_REPLICA"] == "0": {READS}\nwhile not {confirmed}: time.sleep(0.02)'
@@ -161,3 +163,7 @@ def test_waiting_rank_continues_once_another_has_confirmed_the_layout(run):
     start(run, Origin.VARIABLE, 2, before)
     assert run.ended()[0] == 0
     assert layouts(run) == [[1, 1]]
+    assert run.until(Kind.RUN_STARTED).data["min_replicas"] == 2
+    assert world_sizes(run) == {"1"}
+    assert run.events(Kind.SEPARATE)
+    assert not unverified(run)

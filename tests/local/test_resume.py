@@ -1,14 +1,13 @@
 """Resuming in a run folder with a changed command, environment or replica count."""
 
-import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
-from tests.local.running import PYTHON
-from tests.waiting import wait_until
+from tests.local.running import PYTHON, a_run
 
 PROGRAM = (PYTHON, str(Path(__file__).parents[1] / "cluster/programs/resumes.py"))
 
@@ -19,18 +18,41 @@ def submit(run, *options, arguments=("--steps", "1"), program=PROGRAM, code=0):
     return result
 
 
-@pytest.fixture
-def checkpoint(run):
+def start_training(run):
     run.start(command=(*PROGRAM, "--steps", "0")).until(Kind.PROGRESSED)
-    wait_until(
-        lambda: run.paths.state.exists() and (json.loads(run.paths.state.read_text())["replicas"][0]["step"] or 0) > 2
-    )
+    run.wait_until(lambda: (run.state()["replicas"][0]["step"] or 0) > 2, "the third step")
+
+
+def stop(run):
+    """Returns the checkpoint that the stop has written."""
     run.paths.stop.touch()
     assert run.ended()[0] == 143
     return last_save(run.paths.root)
 
 
-def test_resume_with_more_and_fewer_replicas(run, checkpoint):
+@pytest.fixture(scope="module")
+def stopped_run(tmp_path_factory):
+    with a_run(tmp_path_factory.mktemp("stopped")) as run:
+        start_training(run)
+        stop(run)
+    return run
+
+
+@pytest.fixture
+def checkpoint(run, stopped_run):
+    """Makes the test's run folder a copy of the stopped run's."""
+    shutil.copytree(stopped_run.paths.root, run.paths.root)
+    return last_save(run.paths.root)
+
+
+@pytest.mark.compares
+def test_run_resumes_with_more_and_fewer_replicas_but_only_after_it_has_stopped(run):
+    start_training(run)
+    spec = run.paths.spec.read_text()
+    assert "already supervised" in submit(run, "--replicas=2", code=97).stderr
+    assert run.paths.spec.read_text() == spec
+    checkpoint = stop(run)
+
     result = submit(run, "--replicas=2", "--env=HF_TOKEN=hunter2", "--hang-after=7")
     submit(run, "--replicas=1")
     for command in ("status", "explain", "logs", "metrics"):
@@ -48,6 +70,7 @@ def test_resume_with_more_and_fewer_replicas(run, checkpoint):
     assert "hunter2" not in run.paths.events.read_text()
 
 
+@pytest.mark.compares
 def test_ignored_and_deleted_checkpoints_cause_warnings(run, checkpoint):
     ignored = submit(run, arguments=("--steps", "2", "--ignore"))
     assert f"has not loaded the checkpoint of step {checkpoint.step}" in ignored.stdout
@@ -58,6 +81,7 @@ def test_ignored_and_deleted_checkpoints_cause_warnings(run, checkpoint):
     assert "this job is back at step 1, and the run had reached step 2" in deleted.stdout
 
 
+@pytest.mark.compares
 def test_another_program_needs_force_resume(run, checkpoint):
     run.program.write_text(Path(PROGRAM[1]).read_text())
     renamed = (PYTHON, str(run.program))
@@ -65,15 +89,6 @@ def test_another_program_needs_force_resume(run, checkpoint):
     submit(run, "--force-resume", program=renamed)
     assert f"from step {checkpoint.step} " in run.paths.rank_log(0, 2, 0).read_text()
     assert "changed" not in submit(run, program=renamed).stdout
-
-
-def test_a_live_run_keeps_its_spec(run):
-    run.start(command=(*PROGRAM, "--steps", "0")).until(Kind.PROGRESSED)
-    before = run.paths.spec.read_text()
-    assert "already supervised" in submit(run, "--replicas=2", code=97).stderr
-    assert run.paths.spec.read_text() == before
-    run.paths.stop.touch()
-    assert run.ended()[0] == 143
 
 
 KUBERNETES_HEAD = """

@@ -6,6 +6,7 @@ import sys
 
 from slurm_ft.core.events import Kind
 from tests.local.running import Run
+from tests.local.test_layout import layouts, unverified
 
 PLAIN = """
 import torch
@@ -23,6 +24,8 @@ def test_replicas_without_torchft_are_reported_as_separate_models(run: Run) -> N
     run.program.write_text(PLAIN)
     run.start("--replicas=2", command=(sys.executable, str(run.program)))
     assert run.ended()[0] == 0
+    assert layouts(run) == [[1, 1]], "replicas that the user has asked for are not merged"
+    assert not unverified(run)
     (event,) = run.events(Kind.SEPARATE)
     assert event.data["hosts"] == 2
     for command in ("status", "report", "explain"):

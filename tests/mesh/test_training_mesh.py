@@ -18,9 +18,11 @@ from slurm_ft.run_folder import lease
 from slurm_ft.train import keep, last_save, on_save, report
 from slurm_ft.train.runtime import connections
 from tests.processes import lives
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-TIMEOUT = 120
+pytestmark = pytest.mark.usefixtures("pickled_by_value")
+TIMEOUT = STARTUP
+TORCH = ("torch", "torch._dynamo")
 
 
 @pytest.fixture
@@ -71,7 +73,8 @@ def values(future):
     return list(future.get(TIMEOUT).values())
 
 
-@pytest.mark.usefixtures("pickled_by_value")
+@pytest.mark.cold
+@pytest.mark.compares
 def test_a_killed_process_restarts_its_replica_only(start):
     mesh = start(hosts=4, gpus=2, replicas=2)
     failures = []
@@ -85,7 +88,7 @@ def test_a_killed_process_restarts_its_replica_only(start):
     os.kill(pids[6], signal.SIGKILL)
     assert [type(error) for _, error in busy.get(TIMEOUT).failed()] == [SupervisionError] * 4
     assert values(counters.add.call()) == [2] * 4 + [1] * 4
-    (failure,) = wait_until(lambda: failures)
+    (failure,) = wait_until(lambda: failures, TIMEOUT)
     assert (failure.point.rank, failure.signal, len(failure.points), mesh.generation) == (6, signal.SIGKILL, 4, 1)
     assert set(mesh.states().values()) == {"up"} and all(log.exists() for log in mesh.logs().values())
 
@@ -100,6 +103,7 @@ def break_connections(port):
     return connections.shut_down(inode for inode, address in addresses.items() if address == ("127.0.0.1", port))
 
 
+@pytest.mark.compares
 def test_a_reconnect_neither_loses_nor_repeats_a_call(start):
     mesh = start()
     counter = mesh.spawn("counter", Counter)
@@ -122,11 +126,24 @@ def test_requested_restarts_use_no_budget(start):
     assert {(incident.what, incident.injected) for incident in incidents} == {("restarted on request", False)}
 
 
-def test_an_exit_with_code_0_is_a_failure(start):
+def wait_inside_the_training():
+    Path(f"waiting-{context().rank.index}").touch()
+    time.sleep(600)
+
+
+def test_a_cancelled_training_and_an_exit_with_code_0_are_failures_that_name_their_cause(start):
     mesh = start(gpus=2)
+    failures = []
+    mesh.on_failure(failures.append)
+    training = mesh.call(train, 1, wait_inside_the_training)
+    wait_until(lambda: len(list(Path().glob("waiting-*"))) == 2, TIMEOUT)
+    training.cancel()
+    assert "has cancelled the call" in wait_until(lambda: failures, TIMEOUT)[0].cause
+    assert values(mesh.call(lambda: context().incarnation)) == [1, 1]
+
     with pytest.raises(SupervisionError, match="exited with code 0"):
         values(mesh.slice(gpu=1).call(os._exit, 0))
-    assert values(mesh.call(lambda: context().incarnation)) == [1, 1]
+    assert values(mesh.call(lambda: context().incarnation)) == [2, 2]
 
 
 def test_only_the_replica_in_a_training_can_hang(start):
@@ -139,23 +156,19 @@ def test_only_the_replica_in_a_training_can_hang(start):
     assert values(mesh.call(train, 1)) == [0, 0, 0]
 
 
-@pytest.mark.parametrize("steps", [0, 20])
-def test_a_process_that_is_stopped_between_calls_is_hung(start, steps):
+def test_a_process_that_is_stopped_between_calls_is_hung(start):
     mesh = start(policy=Policy(hang_after=0.5, startup_timeout=2))
-    values(mesh.call(train, steps))
-    os.kill(*values(mesh.call(os.getpid)), signal.SIGSTOP)
-    wait_until(lambda: mesh.generation, TIMEOUT)
-    assert values(mesh.call(lambda: context().incarnation)) == [1]
 
+    def freeze_after(steps):
+        """Returns the incarnation that follows."""
+        generation = mesh.generation
+        values(mesh.call(train, steps))
+        os.kill(*values(mesh.call(os.getpid)), signal.SIGSTOP)
+        wait_until(lambda: mesh.generation > generation, TIMEOUT)
+        return mesh.call_one(lambda: context().incarnation).get(TIMEOUT)
 
-def test_a_cancelled_training_says_why_it_restarts(start):
-    mesh = start()
-    failures = []
-    mesh.on_failure(failures.append)
-    training = mesh.call(train, 10**6)
-    wait_until(Path("stepped").exists, TIMEOUT)
-    training.cancel()
-    assert "has cancelled the call" in wait_until(lambda: failures, TIMEOUT)[0].cause
+    assert freeze_after(steps=0) == 1
+    assert freeze_after(steps=20) == 2
 
 
 def load_and_train():
@@ -175,6 +188,7 @@ def test_a_rank_that_raises_before_its_block_does_not_keep_its_peers_waiting(sta
     assert (incident.rank, incident.host, incident.injected) == (3, "local1", False)
 
 
+@pytest.mark.compares
 def test_the_next_call_finds_the_checkpoint_of_the_last(start):
     mesh = start(gpus=2)
     for first in range(0, 8, 2):
@@ -202,14 +216,22 @@ def test_kills_between_calls_are_no_crash_loop(start):
             mesh.call(train, 0, lambda: signal.raise_signal(signal.SIGKILL)).get(TIMEOUT)
 
 
-def test_closing_saves_and_the_next_mesh_resumes(start):
+@pytest.mark.compares
+def test_closing_saves_for_the_next_mesh_and_needs_no_space_in_the_run_folder(start):
     with start(run_dir="run") as mesh:
         mesh.broadcast(train, 10**6)
         wait_until(Path("stepped").exists, TIMEOUT)
         with pytest.raises(LaunchError, match="did not start"):
             start(run_dir="run")
     assert Run.attach("run").exit_code == 143
-    assert values(start(run_dir="run").call(train, 1))[0] > 0
+
+    with start(run_dir="run") as mesh:
+        assert values(mesh.call(train, 1))[0] > 0
+        Path("stepped").unlink()
+        mesh.broadcast(train, 10**6)
+        wait_until(Path("stepped").exists, TIMEOUT)
+        refuse_stop_file()
+    assert Run.attach("run").exit_code == 143
 
 
 def test_an_interrupted_run_does_not_pass_for_a_finished_one(start):
@@ -243,14 +265,6 @@ def refuse_stop_file():
     (folder / "stop").mkdir()
 
 
-def test_closing_needs_no_space_in_the_run_folder(start):
-    with start(run_dir="run") as mesh:
-        mesh.broadcast(train, 10**6)
-        wait_until(Path("stepped").exists, TIMEOUT)
-        refuse_stop_file()
-    assert Run.attach("run").exit_code == 143
-
-
 def test_the_run_ends_when_its_folder_and_its_program_are_gone(start):
     with killed_program():
         head = lease.newest(Path("run/lease")).pid
@@ -263,7 +277,7 @@ def test_the_run_saves_when_its_program_dies(start):
     with killed_program():
         refuse_stop_file()
     assert Run.attach("run").wait(TIMEOUT) == 75
-    wait_until(lambda: not members(f"{Path('run').absolute()}#"))
+    wait_until(lambda: not members(f"{Path('run').absolute()}#"), TIMEOUT)
     assert '"step"' in Path("run/saved.json").read_text()
 
 
@@ -291,8 +305,9 @@ def fit_as_rank():
         return fit(is_replicated=True)
 
 
+@pytest.mark.compares
 def test_a_finished_torchft_training_is_not_repeated(start):
-    mesh = start(hosts=2, replicas=2, policy=Policy(finish_grace=0.5))
+    mesh = start(hosts=2, replicas=2, policy=Policy(finish_grace=0.5), preload=TORCH)
     first = mesh.slice(replica=0)
     pids = values(first.call(os.getpid))
     assert values(first.call(fit_as_rank)) == values(first.call(fit, is_replicated=False))
@@ -326,8 +341,9 @@ def descend(slope):
     return model.weight.item(), restored
 
 
+@pytest.mark.compares
 def test_only_the_same_call_gets_a_finished_model(start):
-    mesh = start(preload=("torch", "torch._dynamo"))
+    mesh = start(preload=TORCH)
     for slope, result in [(1, (-3, 0)), (1, (-3, 3)), (2, (-6, 0))]:
         assert values(mesh.call(descend, slope)) == [result]
         mesh.restart().get(TIMEOUT).check()

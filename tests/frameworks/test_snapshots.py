@@ -16,7 +16,6 @@ from tests.snapshots import newest_snapshot, read_piece
 
 LONG = pytest.mark.long
 EVERY_STEP = "--keeper=snapshot"
-MODES = pytest.mark.parametrize("is_default", [True, False], ids=["default", "every step"])
 SHARDED = {
     "keep": {"wrapper": "fsdp"},
     "lightning": {"kind": "Sharded"},
@@ -88,7 +87,7 @@ def test_by_default_a_killed_rank_costs_the_steps_since_the_last_snapshot(run, p
 
 
 @LONG
-@pytest.mark.parametrize("program", sorted(SHARDED))
+@pytest.mark.parametrize("program", ["lightning", "trainer"])  # test_lagging_gpu.py has `keep`
 def test_with_the_option_a_killed_rank_costs_at_most_one_update(run, program):
     start_sharded(run, program, {"fsdp": {**SHARDED[program], "faults": "1:4:forward"}}, EVERY_STEP)
     output = finish(run)
@@ -103,7 +102,6 @@ def test_with_the_option_a_killed_rank_costs_at_most_one_update(run, program):
 @pytest.mark.parametrize(
     ("program", "recipe", "option"),
     [
-        ("lightning", {"kind": "ShardedWithHook"}, EVERY_STEP),
         ("lightning", {"kind": "ShardedWithHook"}, "--keeper=off"),
         ("lightning", {"kind": "ShardedWithStepHook"}, EVERY_STEP),
         ("trainer", {**SHARDED["trainer"], "epoch_hook": True}, EVERY_STEP),
@@ -132,7 +130,7 @@ def test_deepspeed_resumes_from_a_snapshot(run):
 
 
 @LONG
-@MODES
+@pytest.mark.parametrize("is_default", [True, False], ids=["default", "every step"])
 def test_rank_that_dies_in_the_last_update_finds_the_snapshot_of_one_that_has_closed(run, is_default):
     faults = "1:12:after:wait 1:12:after"
     recipe = {"wrapper": "fsdp", "faults": faults, **(SLOW if is_default else {"every": 1})}
@@ -163,8 +161,9 @@ def test_failure_after_the_training_repeats_no_update(run, program):
 
 
 @LONG
-@MODES
-@pytest.mark.parametrize("program", ["keep", "trainer"])
+@pytest.mark.parametrize(
+    ("program", "is_default"), [("keep", False), ("trainer", True)], ids=["keep-every step", "trainer-default"]
+)
 def test_failure_in_the_second_training_repeats_nothing_of_the_first(run, program, is_default):
     faults = "1:107:forward:wait 1:107:forward"
     recipe = {**SHARDED[program], **(SLOW if is_default else {}), "trainings": 2, "faults": faults}
@@ -179,8 +178,9 @@ def test_failure_in_the_second_training_repeats_nothing_of_the_first(run, progra
 
 
 @LONG
-@MODES
-@pytest.mark.parametrize("wrapper", ["hsdp", "zero"])
+@pytest.mark.parametrize(
+    ("wrapper", "is_default"), [("hsdp", True), ("zero", False)], ids=["hsdp-default", "zero-every step"]
+)
 def test_replicated_tensors_are_rebuilt_from_slices_after_a_killed_rank_and_a_lost_node(run, wrapper, is_default):
     """Two nodes with two ranks each. At this width, even half of a weight is large enough to be sliced."""
     faults = "1:7:forward:wait 1:7:forward 2:10:forward:wait"

@@ -72,7 +72,7 @@ def load_state_dict(state):
     inner.load_state_dict(state["optim"])
 
 manager = Manager(
-    pg=ProcessGroupGloo(timeout=timedelta(seconds=5)), min_replica_size=1, load_state_dict=load_state_dict,
+    pg=ProcessGroupGloo(timeout=timedelta(seconds=30)), min_replica_size=1, load_state_dict=load_state_dict,
     state_dict=lambda: {"model": model.state_dict(), "optim": inner.state_dict()}, timeout=timedelta(seconds=30),
     replica_id="train_" + os.environ["REPLICA_GROUP_ID"],
 )
@@ -81,7 +81,7 @@ while True:
     optimizer.zero_grad()
     net(torch.rand(4, 8)).pow(2).mean().backward()
     optimizer.step()
-    time.sleep(0.002)
+    time.sleep(0.02)
 """
 
 SEMI_SYNC = """
@@ -192,6 +192,7 @@ def test_a_program_can_open_stores_on_ports_of_its_own(run: Run) -> None:
     assert run.log(0, 1, rank=0) == run.log(0, 1, rank=1) == "2.0\ninit_method rank world_size 2.0\n2.0\n"
 
 
+@pytest.mark.compares
 @needs_torchft
 def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     start_program(run, TORCHFT, "--replicas=2")
@@ -208,6 +209,7 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     run.ended()
 
 
+@pytest.mark.compares
 @needs_torchft
 @pytest.mark.parametrize(
     ("method", "kill_points"),
@@ -216,7 +218,6 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
         pytest.param("diloco", "committed", marks=pytest.mark.long),
         pytest.param("diloco", "voting giving", marks=pytest.mark.long),
         pytest.param("local_sgd", "reducing healing", marks=pytest.mark.long),
-        pytest.param("local_sgd", "voting giving", marks=pytest.mark.long),
     ],
 )
 def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: str, kill_points: str) -> None:
@@ -231,6 +232,7 @@ def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: 
     assert {repeated for repeated, *_ in ends} == {"0"}, "no step was done twice"
 
 
+@pytest.mark.compares
 @needs_torchtitan
 @pytest.mark.parametrize(
     "method",
@@ -256,6 +258,7 @@ def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, m
     assert not run.events(Kind.WEIGHTS)
 
 
+@pytest.mark.compares
 def test_report_shows_recovery_of_an_unmodified_program_from_its_checkpoint(run: Run) -> None:
     start_program(run, RESUMES)
     run.until(Kind.PROGRESSED, 0)

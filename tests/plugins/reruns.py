@@ -30,13 +30,15 @@ def is_only_a_timeout(error):
     return error.__context__ is None or is_only_a_timeout(error.__context__)
 
 
-def allows_rerun(item, error):
+def allows_rerun(item, call):
     # The next run of the long tier repeats its failures.
     if is_unit_test(name_of(item)) or is_long(item):
         return False
     compares = item.get_closest_marker("compares") or name_of(item).startswith(COMPARING_FOLDERS)
-    if compares:
-        return is_only_a_timeout(error)
+    # A shared fixture may find the fault of an earlier test, which the rerun would omit.
+    may_concern_other_tests = call.when == "teardown"
+    if compares or may_concern_other_tests:
+        return is_only_a_timeout(call.excinfo.value)
     return True
 
 
@@ -44,5 +46,5 @@ def allows_rerun(item, error):
 def pytest_runtest_makereport(item, call):
     report = yield
     if report.failed and call.excinfo:
-        report.allows_rerun = allows_rerun(item, call.excinfo.value)
+        report.allows_rerun = allows_rerun(item, call)
     return report

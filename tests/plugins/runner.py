@@ -5,6 +5,7 @@ pytest-xdist does not fit: each of its workers collects all tests again, and the
 
 import gc
 import multiprocessing.connection
+import signal
 import time
 from collections import deque
 
@@ -33,6 +34,8 @@ class Runner:
         self.unit_tests_failed = False
 
     def run(self):
+        # A signal to this process group misses the workers, which have their own sessions.
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         try:
             for stage in Stage:
                 self.run_stage(stage)
@@ -87,7 +90,7 @@ class Runner:
         self.workers.remove(worker)
         if worker.unfinished:
             crashed, *others = worker.unfinished
-            self.judge(crashed, crash_reports(crashed, worker.exit_code))
+            self.judge(crashed, worker.reports + crash_reports(crashed, worker.exit_code))
             if others:
                 self.queue.appendleft(Batch(others, worker.alone))
 
@@ -99,7 +102,9 @@ class Runner:
             self.first_failures[item] = reports
             self.awaiting_rerun.append(item)
             self.queue.append(Batch([item], alone=True))
-            self.terminal.write_line(f"\n{item.nodeid} failed, and will run again alone")
+            self.terminal.write_line(
+                f"\n{item.nodeid} failed, and gets rerun {len(self.first_failures)} of {MAX_RERUNS}"
+            )
         else:
             self.publish(item, reports)
 

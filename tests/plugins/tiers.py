@@ -79,9 +79,12 @@ def check_lists(items):
     for entry in GATE_PROCESS_TESTS + SLOW_UNIT_TESTS:
         file = file_of(entry)
         matches_a_test = any(covers(entry, name) for name in names)
-        was_not_imported = file not in collected_files and (TESTS / file).is_file()
+        is_test_file = (TESTS / file).is_file() and Path(file).match("test_*.py")
+        was_not_imported = is_test_file and file not in collected_files
         if not matches_a_test and not was_not_imported:
-            raise pytest.UsageError(f"tests/tiers.toml lists {entry}, which does not exist or is marked `long`")
+            raise pytest.UsageError(
+                f"tests/tiers.toml lists {entry}, which is no test file or test, or is marked `long`"
+            )
 
 
 def pytest_addoption(parser):

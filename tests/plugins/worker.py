@@ -5,6 +5,7 @@ and descriptors, ends with it.
 """
 
 import atexit
+import contextlib
 import faulthandler
 import multiprocessing
 import os
@@ -23,7 +24,6 @@ from slurm_ft.util.processes import die_with_parent
 
 SLOT = pytest.StashKey[int]()
 """In a worker, a number below `--jobs` that no other running worker has."""
-CLEANUP_SECONDS = 120
 
 
 class Worker:
@@ -34,6 +34,7 @@ class Worker:
         self.alone = batch.alone
         self.slot = slot
         self.unfinished = deque(batch.items)
+        self.reports = []  # of the test in progress
         self.exit_code = None
         self.connection, sender = multiprocessing.Pipe(duplex=False)
 
@@ -64,7 +65,11 @@ class Worker:
             except (EOFError, OSError):
                 self.reap()
                 break
-            yield self.unfinished.popleft(), [decode(config=self.config, data=data) for data in message]
+            report = decode(config=self.config, data=message)
+            self.reports.append(report)
+            if report.when == "teardown":
+                reports, self.reports = self.reports, []
+                yield self.unfinished.popleft(), reports
 
     def reap(self, flags=0):
         if self.exit_code is None:
@@ -83,6 +88,9 @@ class Worker:
             self.connection.poll(0.1)
             list(self.poll())
         self.connection.close()
+        if self.exit_code:  # its fixtures may not have ended their processes
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGTERM)
 
 
 class Forwarder:
@@ -93,10 +101,23 @@ class Forwarder:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item, nextitem):
-        reports = runtestprotocol(item, log=False, nextitem=nextitem)
-        encode = item.config.hook.pytest_report_to_serializable
-        self.sender.send([encode(config=item.config, report=report) for report in reports])
+        runtestprotocol(item, log=False, nextitem=nextitem)
         return True
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # after all other plugins have added to the report
+    def pytest_runtest_makereport(self, item):
+        report = yield
+        self.sender.send(item.config.hook.pytest_report_to_serializable(config=item.config, report=report))
+        return report
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_exception_interact(self, node):
+        """pytest has just cancelled the timeouts of a failed test, whose teardown may hang too."""
+        exit_after_timeout(node.config)
+
+
+def exit_after_timeout(config):
+    faulthandler.dump_traceback_later(float(config.getini("timeout")), exit=True, file=sys.__stderr__)
 
 
 def separate_from_parent(config, folder):
@@ -104,6 +125,7 @@ def separate_from_parent(config, folder):
     # all workers and the commands that they call would together get the share of one agent.
     os.setsid()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     config._tmp_path_factory._basetemp = folder
 
     # Log handlers hold the objects of the capture files, so only the descriptors below them are replaced.
@@ -125,7 +147,7 @@ def run_tests(session, items, sender):
             session.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
     finally:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        faulthandler.dump_traceback_later(CLEANUP_SECONDS, exit=True, file=sys.__stderr__)
+        exit_after_timeout(session.config)
         session._setupstate.teardown_exact(None)  # fixtures remain only after an interrupt
         warnings.simplefilter("ignore", ResourceWarning)  # as at a normal exit, where pytest's filters are gone
         atexit._run_exitfuncs()

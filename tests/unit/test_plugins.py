@@ -121,7 +121,7 @@ def test_tier_imports_and_runs_only_its_tests_with_unit_tests_first(suite, tier,
     assert suite.notes() == expected.split()
 
 
-@pytest.mark.parametrize("entry", ["test_gone.py", "test_it.py::test_kill", "test_it.py::test_long"])
+@pytest.mark.parametrize("entry", ["test_gone.py", "waiting.py", "test_it.py::test_kill", "test_it.py::test_long"])
 def test_entry_that_selects_nothing_is_refused(suite, entry):
     suite.add("test_it.py", "def test_kill_twice(): pass\n@pytest.mark.long\ndef test_long(): pass")
     suite.set_lists(gate=[entry])
@@ -192,7 +192,56 @@ def test_exit_of_a_worker_fails_only_its_current_test(suite):
     assert "1 failed, 2 passed" in output
 
 
-def test_interrupt_tears_down_the_fixtures_of_the_workers(suite):
+def test_teardown_that_hangs_after_a_failure_is_ended_and_hides_nothing(suite):
+    suite.add(
+        "test_it.py",
+        """
+        @pytest.fixture
+        def stuck():
+            yield
+            signal.pause()
+
+        def test_it(stuck): assert 1 + 1 == 3
+        """,
+    )
+
+    output = suite.run("-otimeout=0.5", "--timeout=600", code=1)
+
+    assert "assert (1 + 1) == 3" in output
+    assert "the worker exited" in output
+
+
+def test_failures_of_subtests_and_shared_fixtures_count(suite):
+    suite.add(
+        "train/test_parts.py",
+        """
+        def test_it(subtests):
+            with subtests.test():
+                assert False
+        """,
+    )
+    suite.add(
+        "local/test_leak.py",
+        """
+        @pytest.fixture(scope="module")
+        def leaks():
+            found = []
+            yield found
+            assert not found
+
+        def test_guilty(leaks): leaks.append(1)
+        def test_innocent(leaks): pass
+        """,
+    )
+
+    output = suite.run(code=1)
+
+    assert "FAILED tests/train/test_parts.py::test_it" in output
+    assert "ERROR tests/local/test_leak.py::test_innocent" in output
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupt_tears_down_the_fixtures_and_ends_the_processes_of_a_worker(suite, number):
     suite.add(
         "test_it.py",
         """
@@ -202,19 +251,19 @@ def test_interrupt_tears_down_the_fixtures_of_the_workers(suite):
             note("down")
 
         def test_it(cluster):
-            note(os.getpid())
+            note(os.posix_spawnp("sleep", ["sleep", "600"], os.environ))
             wait_until(bool, 600)
         """,
     )
     process = suite.start()
-    (worker,) = wait_until(suite.notes, STARTUP)
+    (child,) = wait_until(suite.notes, STARTUP)
 
-    process.send_signal(signal.SIGINT)
+    process.send_signal(number)
     process.communicate()
 
     assert process.returncode == pytest.ExitCode.INTERRUPTED
-    assert suite.notes() == [worker, "down"]
-    assert not lives(int(worker))
+    assert suite.notes() == [child, "down"]
+    wait_until(lambda: not lives(int(child)))
 
 
 @pytest.mark.parametrize(("names", "code", "result"), [("abc", 0, "3 passed"), ("abcd", 1, "1 failed, 3 passed")])

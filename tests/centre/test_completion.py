@@ -13,13 +13,14 @@ import pytest
 from slurm_ft.cli import COMMANDS
 from slurm_ft.cli.completion import script
 from tests.debian import unpacked
+from tests.waiting import STARTUP
 
 BIN = str(Path(sys.executable).parent)
 
 
 def shell(*argv: str, folder: Path, **environment: str) -> str:
     environ = {"PATH": f"{BIN}:/usr/bin:/bin", "HOME": str(folder), "LC_ALL": "C.UTF-8", "TERM": "dumb", **environment}
-    result = subprocess.run(argv, env=environ, cwd=folder, capture_output=True, text=True, timeout=30)
+    result = subprocess.run(argv, env=environ, cwd=folder, capture_output=True, text=True, timeout=STARTUP)
     assert result.returncode == 0, result.stderr
     assert result.stderr == ""
     return result.stdout

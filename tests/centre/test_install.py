@@ -1,18 +1,25 @@
-"""scripts/install_centre: the installation is relocatable, and its removal leaves nothing behind."""
+"""scripts/install_centre: the installation is relocatable, runs a real job, and its removal leaves nothing behind."""
 
 from __future__ import annotations
 
 import json
 import shlex
 import shutil
+import sys
 import venv
 from pathlib import Path
 
 import pytest
 
 import slurm_ft
-from tests.centre.conftest import ROOT, ModuleSystem, run
+from slurm_ft.core.events import Kind
+from slurm_ft.testing.devcluster import DevCluster
+from tests.centre.conftest import ROOT, ModuleSystem, environment_modules, lmod, run
+from tests.cluster.batch_run import BatchRun
+from tests.cluster.conftest import impatient_cluster, slurm_programs, slurm_root
 from tests.histories import healed_run, write_run
+
+__all__ = ["impatient_cluster", "slurm_programs", "slurm_root"]
 
 INSTALL = str(ROOT / "scripts" / "install_centre")
 VERSION = f"slurm-ft {slurm_ft.__version__}\n"
@@ -176,3 +183,51 @@ def test_an_installation_that_fails_leaves_nothing(tmp_path: Path) -> None:
     python.chmod(0o755)
     run(INSTALL, "--prefix", str(tmp_path / "0.1"), "--python", str(python), folder=tmp_path, code=1)
     assert not (tmp_path / "0.1").exists()
+
+
+VICTIM_NEVER_FINISHES = """\
+import os, sys
+if (os.environ["SLURM_FT_REPLICA"], os.environ["SLURM_FT_ATTEMPT"]) == ("1", "1"):
+    sys.argv[1] = "1000000"
+"""
+
+
+@pytest.fixture(scope="module")
+def module_systems() -> tuple[ModuleSystem, ModuleSystem]:
+    return environment_modules(), lmod()
+
+
+def test_install_submit_lose_a_node_and_read_the_report(
+    centre: Path, module_systems: tuple[ModuleSystem, ModuleSystem], impatient_cluster: DevCluster, tmp_path: Path
+) -> None:
+    """End to end, as documented. The job is submitted under Environment Modules and inspected under Lmod."""
+    steps = (ROOT / "tests" / "cluster" / "programs" / "steps.py").read_text()
+    (tmp_path / "train.py").write_text(VICTIM_NEVER_FINISHES + steps)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "python").symlink_to(sys.base_exec_prefix + "/bin/python3")
+    settings = {**impatient_cluster.settings, "PATH": f"{tmp_path}/bin:/usr/bin:/bin"}
+    first, second = module_systems
+
+    def shell(system: ModuleSystem, lines: str) -> str:
+        return system.shell(f"module load slurm-ft\n{lines}", centre / "share" / "modulefiles", tmp_path, **settings)
+
+    options = "--replicas 2 --spares 1 --min-replicas 1 --gpus-per-node 1 --time 5 --local-run-dir --parsable"
+    job = shell(
+        first, f"slurm-ft templates copy any_script\nslurm-ft submit {options} any_script.sbatch -- 200"
+    ).strip()
+    training = BatchRun(tmp_path / "runs" / f"any_script-{job}")
+    training.until(Kind.PROGRESSED, 0)
+    training.until(Kind.PROGRESSED, 1)
+    dead = training.events(Kind.AGENT_JOINED, 1)[-1].data["host"]
+    impatient_cluster.kill_host(dead)
+    try:
+        out = shell(second, "slurm-ft status --follow >followed; echo code $?; slurm-ft report; slurm-ft explain 1")
+    finally:
+        impatient_cluster.revive_host(dead)
+    spare = training.events(Kind.HOST_REPLACED, 1)[-1].data["spare"]
+    assert "code 0\n" in out
+    assert "(on a spare node)" in out
+    assert f"spare node {spare} replaces {dead}" in (tmp_path / "followed").read_text()
+    # Either Slurm or the missing heartbeat reports the failure first.
+    (cause,) = [line for line in out.splitlines() if line.startswith("first failure of replica 1: ")]
+    assert any(text in cause for text in (f"the agent on {dead}", f"Node failure on {dead}", f"{dead} was lost"))

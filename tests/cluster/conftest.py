@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import tempfile
@@ -14,6 +15,9 @@ import pytest
 from slurm_ft.errors import LaunchError
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
+
+TITAN_FILES = ("test_titan_tutorial.py", "test_fault_experiment.py", "test_diloco_templates.py")
+"""Their trainings lose nodes, so they get the impatient cluster."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -46,11 +50,34 @@ def short_folder(slurm_programs: None) -> Iterator[Path]:
     shutil.rmtree(parent)
 
 
-@pytest.fixture(scope="session")
-def devcluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
-    """Four nodes with four fake GPUs each. A test that kills a node must revive it."""
+@contextlib.contextmanager
+def four_nodes(slurm_root: str, node_timeout: int) -> Iterator[DevCluster]:
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
-    shape: dict[str, Any] = {"hosts": 4, "gpus": 4, "node_timeout": 5, "slurm_root": slurm_root}
+    shape: dict[str, Any] = {"hosts": 4, "gpus": 4, "node_timeout": node_timeout, "slurm_root": slurm_root}
     with DevCluster(folder=parent / "c", die_with=os.getpid(), **shape) as cluster:
         yield cluster
     shutil.rmtree(parent)
+
+
+@pytest.fixture(scope="session")
+def patient_cluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
+    """A loaded machine does not make it lose a node or a message."""
+    with four_nodes(slurm_root, node_timeout=60) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def impatient_cluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
+    """It notices a dead node within about 10 s, but also gives up on any message after 2 s."""
+    with four_nodes(slurm_root, node_timeout=5) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def devcluster(request: pytest.FixtureRequest) -> DevCluster:
+    """Four nodes with four fake GPUs each, shared between tests.
+
+    A test that kills a node must revive it, and selects its cluster with `usefixtures("impatient_cluster")`.
+    """
+    loses_nodes = "impatient_cluster" in request.fixturenames or request.path.name in TITAN_FILES
+    return request.getfixturevalue("impatient_cluster" if loses_nodes else "patient_cluster")

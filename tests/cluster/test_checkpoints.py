@@ -2,6 +2,8 @@
 
 import subprocess
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
 from tests.cluster import test_training
@@ -11,6 +13,7 @@ from tests.waiting import wait_until
 submit = test_training.submit  # the fixture
 
 
+@pytest.mark.compares
 def test_killed_job_resumes_from_its_periodic_checkpoint(devcluster, submit, tmp_path):
     arguments = ("--replicas=1", "--save-every=10", "--keep-saves=1", "--", *program(tmp_path, 25))
     job = submit(*arguments)

@@ -15,7 +15,6 @@ from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.testing.images import Image
 from tests.cluster.test_training import PROGRAMS, Job, submit
-from tests.waiting import wait_until
 
 __all__ = ["submit"]
 
@@ -42,17 +41,12 @@ def image(request: pytest.FixtureRequest, devcluster: DevCluster, tmp_path: Path
 def _resumed_step(job: Job, replica: int, attempt: int) -> int:
     """Returns the step that an attempt restored from the keeper."""
     log = job.run / "replicas" / str(replica) / f"attempt_{attempt}" / "0.log"
-    match = wait_for_match(log, r"resumes from step (\d+)")
+    match = job.wait_until(lambda: log.exists() and re.search(r"resumes from step (\d+)", log.read_text()))
     return int(match[1])
 
 
-def wait_for_match(log: Path, pattern: str) -> re.Match[str]:
-    wait_until(lambda: log.exists() and re.search(pattern, log.read_text()), 30, f"{log} has {pattern}")
-    match = re.search(pattern, log.read_text())
-    assert match is not None
-    return match
-
-
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_rank_agent_and_node_failures_recover_in_containers(
     submit, devcluster: DevCluster, image: Image, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

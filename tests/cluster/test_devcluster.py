@@ -117,6 +117,7 @@ def test_help_shows_examples() -> None:
 # -- hosts
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_killed_node_loses_all_processes_and_can_be_revived(devcluster: DevCluster, job: str) -> None:
     before = sleepers()
     killed = devcluster.kill_host("node3")
@@ -135,6 +136,7 @@ def test_killed_node_loses_all_processes_and_can_be_revived(devcluster: DevClust
     assert slurm(devcluster, "srun", "-w", "node3", "printenv", "SLURMD_NODENAME") == "node3\n"
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_killing_the_batch_node_kills_its_srun_clients(devcluster: DevCluster, job: str) -> None:
     killed = devcluster.kill_host("node1")
     assert {"srun", "slurm_script"} <= {process.name for process in killed}
@@ -142,6 +144,7 @@ def test_killing_the_batch_node_kills_its_srun_clients(devcluster: DevCluster, j
     devcluster.revive_host("node1")
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_revived_node_does_not_wait_for_a_cancelled_job(devcluster: DevCluster, job: str) -> None:
     devcluster.kill_host("node2")
     slurm(devcluster, "scancel", job)
@@ -149,6 +152,7 @@ def test_revived_node_does_not_wait_for_a_cancelled_job(devcluster: DevCluster, 
     assert devcluster.states()["node2"] == "idle"
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_a_host_that_was_set_down_is_resumed(devcluster: DevCluster) -> None:
     devcluster.kill_host("node2")
     slurm(devcluster, "scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=test")

@@ -56,8 +56,7 @@ class Managed(Job):
 
     def ended(self) -> int:
         """Waits for the run to end and returns its exit code."""
-        self.wait_until(lambda: self.events(Kind.RUN_ENDED), "the run ends")
-        return int(self.events(Kind.RUN_ENDED)[-1].data["code"])
+        return int(self.until(Kind.RUN_ENDED).data["code"])
 
     def exited(self) -> bool:
         """Does not ask Slurm, which may be down."""
@@ -71,7 +70,7 @@ class Managed(Job):
             self.until(Kind.PROGRESSED, replica)
 
     def adopted(self, epoch: int) -> None:
-        self.wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], f"epoch {epoch}")
+        self.until(Kind.ADOPTED, where=lambda event: event.epoch == epoch)
 
     def processes(self, *patterns: str) -> dict[int, str]:
         """Returns the run's processes whose command line contains one of the patterns."""
@@ -111,6 +110,8 @@ def _committed(job: Job, replica: int) -> list[Event]:
     return [event for event in job.events(Kind.COMMIT, replica) if event.data["committed"]]
 
 
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
     """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",
@@ -173,6 +174,7 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
 def test_job_is_requeued_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
@@ -195,6 +197,7 @@ def test_job_is_requeued_when_failover_is_impossible(managed, devcluster: DevClu
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
 def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -> None:
     """The only surviving agent fails MAX_TRIES times while slurmctld is down."""
     job: Managed = managed(Policy(kill_grace=1.0, head_timeout=8.0, orphan_timeout=60.0), 2)
@@ -219,6 +222,7 @@ def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
 def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevCluster) -> None:
     """In-place restarts still work. A new job step waits without using up the restart budget."""
     job: Managed = managed(Policy(kill_grace=1.0, step=Budget(1, 1800.0), backoff=0.1))

@@ -24,13 +24,9 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
     for replica in range(3):  # the new Lighthouse skips far past the earlier quorum ids
         job.until(Kind.COMMIT, replica, lambda e: e.data["quorum_id"] > quorum_ids.MARGIN and e.data["committed"])
 
-    def noted(phrase: str) -> bool:
-        texts = (event.data["text"] for event in job.events(Kind.NOTE))
-        return any(phrase in text and "events waited in memory" in text for text in texts)
-
     for kind, phrase in (("slow-fs", "is not responding"), ("disk-full", "cannot be written")):
         job.slurm_ft("inject", str(job.run), "--kind", kind, "--seconds", "2")
-        job.wait_until(lambda: noted(phrase), f"a note after {kind}")  # noqa: B023
+        job.noted(phrase, "events waited in memory")
 
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "gil-deadlock")
     failed = job.until(Kind.RANK_FAILED, 1)
@@ -49,6 +45,7 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
 
 @pytest.mark.cold
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
 def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:  # noqa: F811
     """This fault needs no root. As with a dead node, no connection is reset."""
     job: Job = submit(

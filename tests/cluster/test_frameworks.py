@@ -15,6 +15,8 @@ FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
 @pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
 @pytest.mark.long
 @pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe):  # noqa: F811
     folder = tmp_path / "training"
     script = command(program, **{str(folder): {**recipe, "faults": FAULTS}})

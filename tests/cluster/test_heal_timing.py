@@ -28,6 +28,7 @@ if "-m" in sys.argv:
 """
 
 
+@pytest.mark.compares
 def test_tcp_is_timed_and_a_fallback_is_unavailable(devcluster: DevCluster, tmp_path: Path) -> None:
     result = check(devcluster, tmp_path, "--network", SLURM_FT_STATE_TRANSPORT="fabric:nosuch")
     assert (result.stderr, result.returncode) == ("", 0)
@@ -42,6 +43,7 @@ def test_tcp_is_timed_and_a_fallback_is_unavailable(devcluster: DevCluster, tmp_
 
 @pytest.mark.long
 @needs_libfabric
+@pytest.mark.compares
 def test_libfabric_is_timed_and_its_provider_named(devcluster: DevCluster, tmp_path: Path) -> None:
     result = check(devcluster, tmp_path, "--network", "--json", SLURM_FT_STATE_TRANSPORT="fabric:tcp")
     value = json.loads(result.stdout)
@@ -52,6 +54,7 @@ def test_libfabric_is_timed_and_its_provider_named(devcluster: DevCluster, tmp_p
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_damaged_state_gives_no_advice_and_no_fault(devcluster: DevCluster, tmp_path: Path) -> None:
     python = tmp_path / "python"
     python.write_text(f"#!{sys.executable}{DAMAGING_RANK}")

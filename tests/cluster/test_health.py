@@ -10,9 +10,9 @@ from pathlib import Path
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, SLURM_FT, submit
+from tests.cluster.test_training import ENDLESS, SLURM_FT, submit
 from tests.processes import lives
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 __all__ = ["submit"]
 SAMPLES = Path(__file__).resolve().parents[2] / "scripts" / "centre"
@@ -30,8 +30,7 @@ def test_unhealthy_nodes_are_replaced_by_healthy_spares(submit, tmp_path: Path, 
     gate = f"until test $SLURMD_NODENAME != node2 || test -e {spare_checked}; do sleep 0.2; done"
     check = f"{gate}; test ! -e {markers}/$SLURMD_NODENAME || {{ echo ERROR: $SLURMD_NODENAME is ill; exit 1; }}"
     monkeypatch.setenv("SLURM_FT_SPARE_CHECK", "1")
-    job = submit("--replicas", "2", "--spares", "2", "--health-check", check, "--",
-                 "python", str(PROGRAMS / "steps.py"), "4000")  # fmt: skip
+    job = submit("--replicas", "2", "--spares", "2", "--health-check", check, "--", *ENDLESS)
     job.until(Kind.HOST_UNFIT, None, lambda e: e.data["host"] == "node3")
     spare_checked.touch()
     unhealthy = job.until(Kind.HOST_UNFIT, 1)
@@ -60,7 +59,7 @@ def check(cluster: DevCluster, folder: Path, *options: str, **variables: str) ->
     """Runs `slurm-ft check --hosts` in a job of three nodes."""
     environ = {**cluster.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **variables}
     argv = ["salloc", "-Q", "-N3", "-w", "node[1-3]", SLURM_FT, "check", "--hosts", "--shared", str(folder), *options]
-    return subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=90)
+    return subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=STARTUP)
 
 
 def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, tmp_path: Path) -> None:

@@ -9,10 +9,11 @@ import sys
 from pathlib import Path
 
 from slurm_ft.testing.devcluster import DevCluster
+from tests.waiting import STARTUP
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 DUMP = "import json, os, sys; json.dump([dict(os.environ), sys.argv[2:]], open(sys.argv[1], 'w'))"
-CONFLICTING = {"SLURM_JOB_ID": "1", "SLURM_JOBID": "1", "SLURM_MEM_PER_CPU": "4000", "SLURM_MEM_PER_GPU": "1",
+CONFLICTING = {"SLURM_JOB_ID": "9999", "SLURM_JOBID": "9999", "SLURM_MEM_PER_CPU": "4000", "SLURM_MEM_PER_GPU": "1",
          "SLURM_ARRAY_JOB_ID": "1", "SLURM_ARRAY_TASK_ID": "1", "SLURM_EXPORT_ENV": "NONE", "SLURM_CPU_BIND": "rank",
          "SLURM_TRES_PER_TASK": "cpu:1", "SLURM_CPUS_PER_TASK": "99", "SLURM_NTASKS_PER_GPU": "3", "SLURM_GPUS": "77",
          "SLURM_HINT": "nomultithread", "SLURM_DISTRIBUTION": "cyclic", "SLURM_HOSTFILE": "/nowhere",
@@ -41,7 +42,9 @@ def test_a_rank_gets_the_users_variables_and_arguments_and_none_of_an_outer_job(
     }
     argv = [SLURM_FT, "submit", "--local-run-dir", "--run-dir", str(folder / "run"), "--runs", str(folder / "runs")]
     argv += ["--time", "5", "--no-zygote", "--", sys.executable, "-c", DUMP, str(seen), *ARGUMENTS]
-    result = subprocess.run(argv, env=environ, cwd=folder, capture_output=True, text=True, errors="replace", timeout=60)
+    result = subprocess.run(
+        argv, env=environ, cwd=folder, capture_output=True, text=True, errors="replace", timeout=STARTUP
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     received, arguments = json.loads(seen.read_text())
     assert arguments == ARGUMENTS

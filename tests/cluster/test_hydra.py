@@ -43,9 +43,9 @@ def test_a_sweep_of_six_with_a_cap_of_two_survives_a_kill(devcluster: DevCluster
         [sys.executable, "program.py", "--multirun", *options], cwd=tmp_path, env={**devcluster.environ, "PATH": path}
     )
     pid = tmp_path / "pid-3"
-    wait_until(pid.exists, 60, "the third job runs")
+    wait_until(pid.exists, STARTUP, "the third job runs", lambda: sweep.poll() is not None)
     os.kill(int(pid.read_text()), signal.SIGKILL)
-    assert sweep.wait(120) == 0
+    assert sweep.wait(STARTUP) == 0
     times = [(tmp_path / f"done-{x}").read_text().split()[:2] for x in range(1, 7)]
     spans = [(float(start_time), float(ended)) for start_time, ended in times]
     assert max(sum(start_time <= moment < ended for start_time, ended in spans) for moment, _ in spans) <= 2

@@ -4,6 +4,8 @@ import os
 import signal
 import subprocess
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
 from tests.local.test_jit_wait import WRITER, release, results
@@ -15,6 +17,8 @@ def second_agent(job):
     return [event.data for event in job.events(Kind.AGENT_JOINED) if event.data["index"] == 1][-1]
 
 
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_survivors_of_an_agent_and_of_a_node_finish_writing(devcluster, submit, tmp_path):  # noqa: F811
     job = submit(*SHAPE, "--", "python", WRITER, str(tmp_path))
 

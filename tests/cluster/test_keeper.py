@@ -7,6 +7,8 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.testing.devcluster import DevCluster
@@ -26,9 +28,7 @@ def _steps(cluster: DevCluster) -> list[str]:
 def _keeper(job: Job, replica: int, attempt: int) -> tuple[int, int]:
     """Returns the keeper's pid and the restored step, from the rank's log."""
     log = job.run / "replicas" / str(replica) / f"attempt_{attempt}" / "0.log"
-    job.wait_until(lambda: log.exists() and RESUME_LINE.search(log.read_text()), f"the resume line in {log}")
-    match = RESUME_LINE.search(log.read_text())
-    assert match is not None
+    match = job.wait_until(lambda: log.exists() and RESUME_LINE.search(log.read_text()), f"the resume line in {log}")
     return int(match[1]), int(match[2])
 
 
@@ -36,6 +36,7 @@ def _trains(job: Job, replica: int, attempt: int) -> None:
     job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt)
 
 
+@pytest.mark.compares
 def test_new_job_step_restores_from_the_keepers_job_step(submit, devcluster: DevCluster, tmp_path: Path) -> None:
     finish = tmp_path / "finish"
     program = ("--", "python", str(PROGRAMS / "kept_steps.py"), str(finish))

@@ -97,6 +97,7 @@ def kill_victim_node(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
@@ -116,6 +117,7 @@ def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevClus
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path) -> None:
     for host in cluster.hosts:
         if cluster.is_cut(host):

@@ -6,10 +6,12 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
-from tests.cluster.test_training import PROGRAMS, Job
+from tests.cluster.test_training import ENDLESS, PROGRAMS, Job
 from tests.waiting import wait_until
 
 submit = test_training.submit  # the fixture
@@ -45,6 +47,7 @@ def no_gap(folder: Path, steps: int) -> None:
         assert group == list(range(group[0], group[0] + len(group)))
 
 
+@pytest.mark.compares
 def test_run_saves_requeues_and_resumes_at_the_time_limit(
     devcluster: DevCluster,
     submit,
@@ -74,6 +77,7 @@ def test_run_saves_requeues_and_resumes_at_the_time_limit(
     assert (job.run / "replicas/0/attempt_1/0.log").exists() and (job.run / "replicas/0/attempt_2/0.log").exists()
 
 
+@pytest.mark.compares
 def test_chain_resumes_in_its_next_job_and_cancels_the_rest_when_done(
     devcluster: DevCluster,
     submit,
@@ -113,13 +117,14 @@ def test_stop_cancels_the_rest_of_the_chain(
     wait_until(lambda: not queue(devcluster), 30, "the second link is cancelled")
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_run_continues_with_fewer_replicas_without_a_spare(
     devcluster: DevCluster,
     submit,
     tmp_path: Path,
 ) -> None:
     """Slurm removes the dead node from the job and rejects new job steps on it at once, so nothing hangs."""
-    job = submit("--replicas", "2", "--min-replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "2000")
+    job = submit("--replicas", "2", "--min-replicas", "1", "--", *ENDLESS)
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
     dead = job.events(Kind.AGENT_JOINED, 1)[-1].data["host"]

@@ -19,6 +19,8 @@ LONG = pytest.mark.long
 @pytest.mark.parametrize(
     ("wrapper", "kills"), [("fsdp", 1), pytest.param("fsdp", 10, marks=LONG), pytest.param("ddp", 3, marks=LONG)]
 )
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit, tmp_path, wrapper, kills):  # noqa: F811
     steps = 3 * kills + 8
     faults = [f"{kill % 2}:{3 * kill + 6}:{PLACES[(kill + 1) % 3]}:kill" for kill in range(kills)]
@@ -50,6 +52,8 @@ def test_kills_and_a_lost_node_repeat_at_most_one_update_each(devcluster, submit
 
 @LONG
 @pytest.mark.parametrize("index", [0, 1])
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_without_a_spare_the_requeued_job_gets_the_lost_shard(devcluster, submit, tmp_path, index):  # noqa: F811
     """Only the other node's keeper has a copy of that shard. Node 0 runs the batch script."""
     command = "sh", "-c", 'cd "$0" && exec python "$@"', str(tmp_path), LOOP, "fsdp", "8", f"{index}:5:forward:wait"

@@ -10,9 +10,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from slurm_ft.testing.devcluster import DevCluster
 from tests.processes import parent
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 CLIENT = Path(__file__).with_name("programs") / "mesh_client.py"
 
@@ -28,6 +30,7 @@ def processes_with(text: str) -> list[int]:
     return pids
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_mesh_survives_job_step_and_node_failures_and_cleans_up(devcluster: DevCluster, tmp_path: Path) -> None:
     exchange = tmp_path / "exchange"
     exchange.mkdir()
@@ -39,7 +42,7 @@ def test_mesh_survives_job_step_and_node_failures_and_cleans_up(devcluster: DevC
     job = subprocess.run(argv, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=30, check=True)
 
     def value(name: str) -> Any:
-        wait_until((exchange / name).exists, 60, f"{name}, see {log}")
+        wait_until((exchange / name).exists, STARTUP, f"{name}, see {log}")
         return json.loads((exchange / name).read_text())
 
     killed = None

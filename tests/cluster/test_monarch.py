@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import re
 import subprocess
 import sys
@@ -10,16 +11,17 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.testing.devcluster import DevCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 PROGRAM = Path(__file__).with_name("programs") / "monarch_program.py"
 
 pytestmark = pytest.mark.skipif(
-    subprocess.run([sys.executable, "-c", "import monarch.actor, trustme"], capture_output=True).returncode != 0,
+    not all(map(importlib.util.find_spec, ("monarch", "trustme"))),
     reason="Monarch is not installed here (slurm-ft[monarch])",
 )
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_a_dead_hosts_worker_loop_is_replaced_on_a_spare_of_the_same_job(
     devcluster: DevCluster, tmp_path: Path
 ) -> None:
@@ -32,15 +34,15 @@ def test_a_dead_hosts_worker_loop_is_replaced_on_a_spare_of_the_same_job(
     job = subprocess.run(argv, env=environ, capture_output=True, text=True, check=True, timeout=30).stdout.strip()
     dead = ""
     try:
-        wait_until(lambda: _running(devcluster, job), 60, "the job has begun")
+        wait_until(lambda: _running(devcluster, job), STARTUP, "the job has begun")
         wait_until(
             lambda: re.search("kill the host .+\n", _text(out)) or not _running(devcluster, job),
-            120,
+            STARTUP,
             "the program runs",
         )
         dead = _text(out).partition("kill the host ")[2].split()[0]
         devcluster.kill_host(dead)
-        wait_until(lambda: _text(out).count("all placed [") == 2, 60, "the program runs on all nodes again")
+        wait_until(lambda: _text(out).count("all placed [") == 2, STARTUP, "the program runs on all nodes again")
         wait_until(lambda: not _running(devcluster, job), 60, "the job has ended")
     finally:
         subprocess.run(["scancel", job], env=environ, timeout=30)

@@ -129,6 +129,7 @@ class Training:
         assert (saved.step, Path(saved.path).name) == (step, f"step-{step}.pt")
 
 
+@pytest.mark.compares
 def test_restarted_actors_serve_the_current_weights(tmp_path):
     training = Training(tmp_path)
     training.close_gates("Trainer.state.5", "Generator.generate.10")
@@ -145,6 +146,7 @@ def test_restarted_actors_serve_the_current_weights(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
+@pytest.mark.compares
 def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder, tmp_path):
     with DevCluster(folder=short_folder, hosts=7, die_with=os.getpid()) as cluster:
         training = Training(tmp_path / "disturbed", cluster)
@@ -201,6 +203,7 @@ def test_survives_a_kill_in_each_role_a_lost_node_and_a_time_limit(short_folder,
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.compares
 def test_survives_kills_in_a_save_and_a_restore_and_a_lost_node_without_a_spare(short_folder, tmp_path):
     with DevCluster(folder=short_folder, hosts=5, node_timeout=15, die_with=os.getpid()) as cluster:
         training = Training(tmp_path, cluster)

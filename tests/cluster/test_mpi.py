@@ -59,6 +59,7 @@ def run_job(devcluster, tmp_path):
     return run
 
 
+@pytest.mark.compares
 def test_ranks_that_would_train_separate_models_are_stopped(run_job, tmp_path):
     code, log = run_job(FROM_MPI + TRAINS)
     assert code == EXIT_PERMANENT, log

@@ -27,7 +27,7 @@ from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.wire.channel import Server, make_keys
 from tests.cluster.test_training import PROGRAMS, Job
 from tests.networks import bare_network
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, WaitTimeout, wait_until
 
 TIMEOUTS = "600,600,5"
 """The collective timeout of each replica in seconds. Those of the survivors exceed the test's duration, while the
@@ -62,7 +62,7 @@ def job(cluster: DevCluster, tmp_path: Path, request: pytest.FixtureRequest) -> 
 
 def reboot_stuck_nodes(cluster: DevCluster) -> None:
     """A slurmstepd that was cancelled during a partition can hang for a minute, after which Slurm drains its node."""
-    with contextlib.suppress(pytest.fail.Exception):
+    with contextlib.suppress(WaitTimeout):
         wait_until(lambda: set(cluster.states().values()) == {"idle"}, 10)
     for host, state in cluster.states().items():
         if state != "idle":
@@ -211,7 +211,7 @@ def test_agent_reconnects_promptly_after_a_partition(cluster: DevCluster, tmp_pa
     log = tmp_path / "said"
     with open(log, "w") as output, subprocess.Popen(argv, stdout=output) as agent:
         try:
-            wait_until(lambda: "HANDSHAKE_SUCCEEDED" in log.read_text(), 20, "the agent connects")
+            wait_until(lambda: "HANDSHAKE_SUCCEEDED" in log.read_text(), STARTUP, "the agent connects")
             cluster.cut("node2")
             wait_until(lambda: "DISCONNECTED" in log.read_text(), 20, "the agent disconnects")
             cluster.heal("node2")
@@ -222,6 +222,7 @@ def test_agent_reconnects_promptly_after_a_partition(cluster: DevCluster, tmp_pa
             server.close()
 
 
+@pytest.mark.compares
 def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     hold = tmp_path / "hold-2"
     for replica in range(3):
@@ -276,6 +277,7 @@ def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster,
 # process group times out. Replica 0, on the head node, soon requests a quorum from the old Lighthouse.
 @pytest.mark.parametrize("job", [("5,20,20", "0")], indirect=True)
 @pytest.mark.long
+@pytest.mark.compares
 def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])

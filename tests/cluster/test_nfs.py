@@ -56,6 +56,7 @@ def finish_after_resume(job, step):
         assert int((job.shared / f"weight-{rank}").read_text()) == RIGHT_WEIGHT
 
 
+@pytest.mark.compares
 def test_all_ranks_resume_from_a_checkpoint_that_one_node_has_cached_as_missing(job):
     job.submit(2, f"{PATIENT} {LOOP}")
     train_past_two_checkpoints(job)
@@ -63,16 +64,18 @@ def test_all_ranks_resume_from_a_checkpoint_that_one_node_has_cached_as_missing(
     finish_after_resume(job, 20)
 
 
+@pytest.mark.compares
 def test_new_head_does_not_wait_for_the_files_of_the_dead_one(job, nfs_cluster):
     job.submit(3, f"--spares 1 {LOOP}")
     train_past_two_checkpoints(job)
     (started,) = job.events(Kind.RUN_STARTED)
     job.lose_head()
     finish_after_resume(job, 20)
-    assert [replaced["bad"] for replaced in job.events(Kind.HOST_REPLACED)] == [started["head_host"]]
+    assert [replaced.data["bad"] for replaced in job.events(Kind.HOST_REPLACED)] == [started.data["head_host"]]
     assert not nfs_cluster.nfs.delegation_waits()
 
 
+@pytest.mark.compares
 def test_requeued_job_resumes_from_the_step_at_which_it_stopped(job):
     job.submit(2, f"{PATIENT} {LOOP}")
     train_past_two_checkpoints(job)
@@ -93,6 +96,6 @@ def test_output_does_not_wait_for_the_server_and_outlives_its_node(job, nfs_clus
     lines = [f"rank 1 has made step {step}" for step in range(1, 106)]
     (log,) = job.shared.glob("run/replicas/0/attempt_1/1.log")
     job.wait_until(lambda: f"{lines[-1]}\n" in log.read_text(), "the last line is on the server", seconds=60)
-    nfs_cluster.kill_host(job.events(Kind.RUN_STARTED)[0]["replicas"][0][1])
+    nfs_cluster.kill_host(job.events(Kind.RUN_STARTED)[0].data["replicas"][0][1])
     shown = job.call("slurm-ft", "logs", "run", "0/1")
     assert [line for line in shown.splitlines() if "has made step" in line] == lines

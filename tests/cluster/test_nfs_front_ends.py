@@ -11,7 +11,7 @@ from slurm_ft.core.events import Kind
 from tests.cluster.test_nfs import nfs_cluster  # noqa: F401
 from tests.nfs.job import PROGRAMS, GatedJob
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.compares]
 
 STEPS = 30
 TITAN = f"--config titan_at_gate:config --mode per-step --constant-batch --steps {STEPS}"
@@ -43,20 +43,20 @@ def train_through_faults(job):
     job.train_to(5)
     requeue_within(job, range(6, 20))
     job.train_to(22)
-    head = job.events(Kind.RUN_STARTED)[-1]["head_host"]
+    head = job.events(Kind.RUN_STARTED)[-1].data["head_host"]
     job.lose_head()
     job.finish(STEPS)
-    assert job.events(Kind.HEAD_STARTED)[-1]["host"] != head
+    assert job.events(Kind.HEAD_STARTED)[-1].data["host"] != head
 
 
 def requeue_within(job, steps):
     """Allows one step at a time, because the ranks need a few to agree on a checkpoint."""
     job.warn_of_time_limit()
-    job.wait_until(lambda: job.events(Kind.SAVE_ASKED), "the ranks are asked to save")
+    job.until(Kind.SAVE_ASKED)
     for step in steps:
         job.allow(step)
         job.wait_until(lambda step=step: job.is_at(step) or job.events(Kind.RUN_ENDED), f"step {step} or the stop")
-    job.wait_until(lambda: job.events(Kind.RUN_ENDED), "the run stops for the requeue")
+    job.until(Kind.RUN_ENDED)
 
 
 def assert_replicas_trained(job, expected):

@@ -34,6 +34,7 @@ def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(su
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
 def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devcluster, submit):  # noqa: F811
     job = submit(*SHAPE, "--", "python", str(PROGRAMS / "steps.py"), "100000")
     job.until(Kind.PROGRESSED, 0)
@@ -51,6 +52,8 @@ def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devclust
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, tmp_path):  # noqa: F811
     job = submit(*SHAPE, "--standby=off", "--", "python", SHARDED, str(tmp_path))
     job.until(Kind.PROGRESSED, 0)

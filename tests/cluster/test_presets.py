@@ -14,7 +14,7 @@ from tests.own_checkpoints import PROGRAM, assert_right_model, both_ranks_wait, 
 
 submit = test_training.submit  # the fixtures
 start = test_preemption.start
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.compares]
 LOAD = "--resume-args=--load {checkpoint}"
 TWO_NODES = ("--replicas=1", "--nodes-per-replica=2", "--ranks-per-node=1")
 

@@ -33,13 +33,13 @@ def slurm(cluster: DevCluster, *command: str | bytes, text: str | None = None) -
 
 
 @pytest.fixture(scope="module")
-def jobs(devcluster: DevCluster) -> Iterator[dict[str, str]]:
+def jobs(patient_cluster: DevCluster) -> Iterator[dict[str, str]]:
     """A running job on two nodes, and a pending array with special characters in its name."""
     sleeper = "#!/bin/bash\nexec sleep 300\n"
     common = ("sbatch", "--parsable", "--output=/dev/null")
-    running = slurm(devcluster, *common, "-N2", "--time=0:30:00", "--no-kill", "--job-name=two", text=sleeper)
-    waiting = slurm(devcluster, *common, "--array=0-3%2", "--hold", b"--job-name=" + UNUSUAL_NAME, text=sleeper)
-    client = SlurmClient(reader=CommandReader(commands(devcluster)))
+    running = slurm(patient_cluster, *common, "-N2", "--time=0:30:00", "--no-kill", "--job-name=two", text=sleeper)
+    waiting = slurm(patient_cluster, *common, "--array=0-3%2", "--hold", b"--job-name=" + UNUSUAL_NAME, text=sleeper)
+    client = SlurmClient(reader=CommandReader(commands(patient_cluster)))
 
     def runs() -> bool:
         view = client.job(running)
@@ -47,8 +47,8 @@ def jobs(devcluster: DevCluster) -> Iterator[dict[str, str]]:
 
     wait_until(runs, what="the job runs")
     yield {"running": running, "waiting": waiting}
-    slurm(devcluster, "scancel", running, waiting)
-    wait_until(lambda: set(devcluster.states().values()) == {"idle"}, 30, "all hosts idle again")
+    slurm(patient_cluster, "scancel", running, waiting)
+    wait_until(lambda: set(patient_cluster.states().values()) == {"idle"}, 30, "all hosts idle again")
 
 
 def commands(cluster: DevCluster) -> Commands:
@@ -69,15 +69,15 @@ def with_path(cluster: DevCluster) -> Callable[..., subprocess.CompletedProcess[
 
 
 @pytest.fixture(params=["commands", "scontrol", "json", "pyslurm"])
-def reader(request: pytest.FixtureRequest, devcluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> SlurmReader:
-    slurm_commands = commands(devcluster)
+def reader(request: pytest.FixtureRequest, patient_cluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> SlurmReader:
+    slurm_commands = commands(patient_cluster)
     if request.param == "commands":
         return CommandReader(slurm_commands)
     if request.param != "pyslurm":
         command_reader = CommandReader(slurm_commands)
         query = command_reader.by_scontrol if request.param == "scontrol" else command_reader.by_json
         return FallbackReader(slurm_commands, name=request.param, query=query)
-    monkeypatch.setenv("SLURM_CONF", devcluster.environ["SLURM_CONF"])
+    monkeypatch.setenv("SLURM_CONF", patient_cluster.environ["SLURM_CONF"])
     choice = choose(slurm_commands)
     if not choice.reader.name.startswith("pyslurm"):
         pytest.skip(choice.why)

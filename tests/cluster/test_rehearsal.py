@@ -17,6 +17,7 @@ SCALED = "--replicas 3 --step 0.5 --sync-steps 14 --compilation 4 --transfer 2 -
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.compares
 def test_no_healthy_replica_loses_an_interval(slurm_programs):
     if reason := devcluster_network.unavailable_reason():
         pytest.skip(reason)

@@ -19,11 +19,10 @@ from slurm_ft.core.events import Kind
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.test_training import PROGRAMS, Job
+from tests.cluster.test_training import ENDLESS, PROGRAMS, Job
 from tests.waiting import wait_until
 
 Submit = Callable[..., Job]
-STEPS = ("python", str(PROGRAMS / "steps.py"))
 
 
 @pytest.fixture
@@ -75,7 +74,7 @@ def test_run_recovers_from_kills_and_commands_report_it(submit: Submit, tmp_path
 
 
 def test_a_cancelled_run_leaves_slurm(devcluster: DevCluster, submit: Submit) -> None:
-    job = submit("--replicas", "1", "--", *STEPS, "6000")
+    job = submit("--replicas", "1", "--", *ENDLESS)
     job.until(Kind.PROGRESSED, 0)
     job_id = job.events(Kind.RUN_STARTED)[0].data["job_id"]
     job.slurm_ft("cancel", str(job.run))

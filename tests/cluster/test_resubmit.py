@@ -10,10 +10,12 @@ import slurm_ft
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
 from tests.cluster.test_training import PROGRAMS, submit
+from tests.waiting import STARTUP
 
 __all__ = ["submit"]
 
 
+@pytest.mark.compares
 def test_script_resumes_right_after_scancel_kill(submit, tmp_path):
     first = submit("--", "python", str(PROGRAMS / "resumes.py"), "--steps", "0")
     first.until(Kind.PROGRESSED, 0)
@@ -62,10 +64,10 @@ def test_api_does_not_report_the_previous_jobs_success(devcluster, tmp_path, mon
     for name, value in devcluster.environ.items():
         monkeypatch.setenv(name, value)
     spec = slurm_ft.RunSpec("r", slurm_ft.ReplicaSpec(("true",)))
-    assert slurm_ft.Cluster("slurm", runs=tmp_path).submit(spec, tmp_path / "r").wait(60) == 0
+    assert slurm_ft.Cluster("slurm", runs=tmp_path).submit(spec, tmp_path / "r").wait(STARTUP) == 0
     broken = slurm_ft.Cluster("slurm", runs=tmp_path, setup=("echo no such module >&2; exit 3",))
     with pytest.raises(slurm_ft.RunFailed, match="no such module") as error:
-        broken.submit(spec, tmp_path / "r").wait(60)
+        broken.submit(spec, tmp_path / "r").wait(STARTUP)
     assert Path(re.search(r"log: (\S+\.err)", error.value.message)[1]).exists()
 
 
@@ -84,6 +86,7 @@ while not Path("finish").exists():
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_requeue_keeps_files_and_seeds_and_a_resubmission_only_the_seeds(submit, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(SAME_WORLD)

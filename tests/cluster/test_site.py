@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from slurm_ft.testing.devcluster import DevCluster
+from tests.waiting import STARTUP
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 SITE = """
@@ -36,7 +37,7 @@ def test_site_network_variables_are_defaults(devcluster: DevCluster, tmp_path: P
     }
     argv = [SLURM_FT, "submit", "--local-run-dir", "--run-dir", str(tmp_path / "run"), "--runs", str(tmp_path / "runs")]
     argv += ["--time", "5", "--", "bash", "-c", f"env | grep -E '^(NCCL_OF|OF_SRUN|SLURM_FT_SCRATCH=)' | sort > {seen}"]
-    result = subprocess.run(argv, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    result = subprocess.run(argv, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=STARTUP)
     assert result.returncode == 0, result.stdout + result.stderr
     assert seen.read_text().splitlines() == [
         "NCCL_OF_THE_MODULE=module",

@@ -40,6 +40,7 @@ def disk() -> Iterator[Path]:
         yield Path(path)
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
     devcluster: DevCluster,
     submit,  # type: ignore[no-untyped-def]  # noqa: F811

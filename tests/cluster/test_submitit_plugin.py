@@ -15,8 +15,8 @@ import pytest
 import submitit
 
 from slurm_ft.core.events import Kind
-from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
+from tests.event_logs import logged
 from tests.waiting import STARTUP, wait_until
 
 
@@ -56,7 +56,7 @@ def test_failed_tasks_restart_and_return_the_last_result(executor: Any, tmp_path
     os.kill(int(pid.read_text()), signal.SIGKILL)
     assert job.results() == [(0, 2, "2"), (1, 2, "2")]
     assert "task 1 of 2, attempt 2" in job.task(1).stdout()
-    wait_until(lambda: job.run.exit_code is not None, 30, "the run has ended")
+    wait_until(lambda: job.run.exit_code is not None, STARTUP, "the run has ended")
     assert job.run.exit_code == 0 and len(job.run.report().incidents) == 2
     assert {event.data["job_id"] for event in _events(job, Kind.RUN_STARTED)} == {job.job_id}
     assert job.state.startswith("DONE")
@@ -67,7 +67,7 @@ def test_a_function_that_always_fails_raises_with_its_traceback_and_is_not_waite
     job = executor.submit(always_fails)
     error = job.exception()
     assert "LookupError: no such corpus" in str(error)
-    wait_until(lambda: job.run.exit_code is not None, 30)
+    wait_until(lambda: job.run.exit_code is not None, STARTUP)
     assert job.run.exit_code == 93
 
 
@@ -79,7 +79,7 @@ def test_a_misspelt_parameter_and_an_impossible_one_are_refused(executor: Any) -
 
 
 def _events(job: Any, kind: Kind) -> list[Any]:
-    return [event for event in read(job.run.paths.events) if event.kind is kind]
+    return logged(job.run.paths.events, kind)
 
 
 def _wait_for_a_signal() -> None:
@@ -107,6 +107,7 @@ class Counts:
         return submitit.helpers.DelayedSubmission(Counts(self.folder, self.at))
 
 
+@pytest.mark.compares
 def test_checkpointed_function_resumes_after_preemption(executor: Any, devcluster: DevCluster, tmp_path: Path) -> None:
     executor.update_parameters(nodes=1, timeout_min=60)
     job = executor.submit(Counts(str(tmp_path)))
@@ -155,6 +156,7 @@ def trains_together(folder: str, by_hand: bool) -> tuple[int, float, list[str], 
 
 
 @pytest.mark.parametrize("by_hand", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.compares
 def test_two_node_program_restarts_as_one_replica(executor: Any, tmp_path: Path, by_hand: bool) -> None:
     executor.update_parameters(nodes=2, timeout_min=5, name="pair")
     job = executor.submit(trains_together, str(tmp_path), by_hand)
@@ -200,7 +202,7 @@ def test_array_tasks_restart_and_keep_separate_logs(executor: Any) -> None:
         err = job.stderr()
         assert f"task {number} attempt 1" in out and f"task {number} attempt 2" in out and "warning" not in out
         assert "warning 1" in err and "warning 2" in err and "a bad moment" in err
-        wait_until(lambda job=job: job.state == "COMPLETED", 30, "the job is COMPLETED")
+        wait_until(lambda job=job: job.state == "COMPLETED", STARTUP, "the job is COMPLETED")
         assert "warning 2" in job.run.logs() and "attempt 2" in job.run.logs()
 
 
@@ -220,6 +222,7 @@ def test_result_waits_across_a_requeue(executor: Any, devcluster: DevCluster, tm
 
 
 @pytest.mark.parametrize("which", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.usefixtures("impatient_cluster")
 def test_job_is_requeued_without_its_dead_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path, which: int
 ) -> None:
@@ -302,6 +305,7 @@ class LosesItsPeer:
         return submitit.helpers.DelayedSubmission(LosesItsPeer(self.folder, resumes=True))
 
 
+@pytest.mark.compares
 def test_a_task_whose_collective_fails_calls_checkpoint_and_destroys_nothing(executor, tmp_path):
     executor.update_parameters(nodes=2, timeout_min=5)
     job = executor.submit(LosesItsPeer(tmp_path))
@@ -348,6 +352,7 @@ class SavesAndFails:
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "exception", "stuck checkpoint"])
+@pytest.mark.compares
 def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
     executor: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -360,6 +365,8 @@ def test_a_retry_that_would_start_over_fails_with_the_checkpoint_in_place(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_a_blocked_task_calls_checkpoint_for_the_job_that_follows_a_lost_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path
 ) -> None:

@@ -14,11 +14,13 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder import event_log
 from slurm_ft.testing.devcluster import DevCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 from tests.watched_run import WatchedRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
+ENDLESS = ("python", str(PROGRAMS / "until.py"), "/never")
+"""A program that trains until the test stops its run."""
 
 
 class Job(WatchedRun):
@@ -47,7 +49,7 @@ class Job(WatchedRun):
 
     def output(self) -> str:
         """What `slurm-ft submit` printed, once it has exited."""
-        self.process.wait(240)
+        self.wait_until(lambda: self.process.poll() is not None, "`slurm-ft submit` exits")
         return self._output.read_text()
 
     def slurm_ft(self, *arguments: str) -> str:
@@ -57,7 +59,7 @@ class Job(WatchedRun):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=STARTUP,
         )
         assert result.returncode == 0, result.stderr
         return result.stdout
@@ -77,6 +79,17 @@ class Job(WatchedRun):
         out = self.output()
         assert self.process.returncode == code, out
         return out
+
+    def stop_and_expect_cancelled(self) -> None:
+        """A stopped run keeps its exit code, but Slurm must not show its job as failed."""
+        self.slurm_ft("stop", str(self.run))
+        self.finish(143)
+        show = ["scontrol", "show", "job", self.events(Kind.RUN_STARTED)[-1].data["job_id"]]
+
+        def is_cancelled() -> bool:
+            return b"JobState=CANCELLED" in subprocess.run(show, env=self.environ, capture_output=True).stdout
+
+        wait_until(is_cancelled, STARTUP, "Slurm shows the job as cancelled")
 
 
 @pytest.fixture
@@ -159,6 +172,7 @@ def test_a_program_that_always_crashes_ends_the_run_and_its_first_traceback_is_s
     assert len(job.events(Kind.RANKS_STARTED)) == 3
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end"))
     job.until(Kind.PROGRESSED, 1)
@@ -186,13 +200,12 @@ def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster
 
 def test_a_killed_srun_client_does_not_leave_its_ranks_behind(submit) -> None:
     """The job step outlives its srun client, and is cancelled before the next one starts on its node."""
-    job = submit("--replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "6000")
+    job = submit("--replicas", "1", "--", *ENDLESS)
     job.until(Kind.PROGRESSED, 0)
     os.kill(int(job.events(Kind.STEP_LAUNCHED, 0)[-1].data["pid"]), signal.SIGKILL)
     job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
     assert len([pid for pid in _processes_with(str(job.run)) if _is_rank(pid)]) == 1
-    job.slurm_ft("stop", str(job.run))
-    job.finish(143)
+    job.stop_and_expect_cancelled()
 
 
 def _is_rank(pid: str) -> bool:
@@ -200,11 +213,11 @@ def _is_rank(pid: str) -> bool:
         argv = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
     except OSError:  # a helper, such as squeue, has exited since it was listed
         return False
-    return "steps.py" in str(argv[2:3])
+    return "until.py" in str(argv[2:3])
 
 
 def test_scancel_stops_the_run_gracefully(submit) -> None:
-    job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "steps.py"), "2000")
+    job = submit("--replicas", "2", "--", *ENDLESS)
     job.until(Kind.PROGRESSED, 0)
     subprocess.run(["scancel", next(iter(_job_ids(job)))], env=job.environ, check=True, timeout=30)
     job.finish(143)
@@ -237,7 +250,7 @@ def test_run_in_a_batch_script_defaults_to_one_replica_on_all_nodes(devcluster: 
     )
     subprocess.run(
         ["sbatch", "--wait", "--output=/dev/null", str(script)],
-        env=devcluster.environ, check=True, timeout=90, capture_output=True,
+        env=devcluster.environ, check=True, timeout=STARTUP, capture_output=True,
     )  # fmt: skip
     events = list(event_log.read(tmp_path / "run" / "events.jsonl"))
     ended = [event for event in events if event.kind is Kind.RUN_ENDED]

@@ -12,6 +12,7 @@ from tests.local.running import PYTHON, SLURM_FT
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("platform", ["rocm", "cuda"])
+@pytest.mark.compares
 def test_all_parts_pass_on_two_nodes(devcluster, tmp_path, platform):
     script = tmp_path / "job.sbatch"
     command = f"{SLURM_FT} check --training --python {PYTHON} --json > report.json"

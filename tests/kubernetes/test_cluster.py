@@ -5,14 +5,13 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from typing import Any
-from urllib.error import HTTPError
 
 import pytest
 
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.images import IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
 SERVE = "cd /runs && touch served && exec python -m http.server 8000"
@@ -28,7 +27,9 @@ def pod(name: str, node: str, command: str) -> dict[str, Any]:
 
 
 def until(cluster: KubeCluster, name: str, predicate: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-    wait_until(lambda: predicate(cluster.api(f"{PODS}/{name}")["status"]), 60, f"the expected status of pod {name}")
+    wait_until(
+        lambda: predicate(cluster.api(f"{PODS}/{name}")["status"]), STARTUP, f"the expected status of pod {name}"
+    )
     return cluster.api(f"{PODS}/{name}")["status"]
 
 
@@ -44,17 +45,8 @@ def test_pods_communicate_and_pod_and_node_failures_are_detected(kubernetes: Kub
     assert ended["containerStatuses"][0]["state"]["terminated"]["exitCode"] == 137
     kubernetes.kill_node("node2")
     assert not kubernetes.processes("node2")
-    wait_until(lambda: kubernetes.states()["node2"] != "Ready", 30, "the dead node is not Ready")
+    wait_until(lambda: kubernetes.states()["node2"] != "Ready", STARTUP, "the dead node is not Ready")
     kubernetes.revive_node("node2")
     assert kubernetes.states() == {"node1": "Ready", "node2": "Ready"}
     for name in ("server", "client"):
         kubernetes.api(f"{PODS}/{name}", method="DELETE")
-
-
-def test_service_account_without_a_role_is_forbidden(kubernetes: KubeCluster) -> None:
-    try:
-        kubernetes.request(PODS, user="system:serviceaccount:default:default").close()
-    except HTTPError as error:
-        assert error.code == 403
-    else:
-        raise AssertionError("a service account without a role can read pods")

@@ -8,23 +8,23 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from slurm_ft.launch.kubernetes.affinity import prefer_node
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
-from tests.event_logs import logged
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
+from tests.watched_run import WatchedRun
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_steps.py"
 COUNTER = Path(__file__).with_name("counter.py")
-TIMEOUT = 300  # seconds; pods start slowly on a busy machine
 
 
-class Job:
+class Job(WatchedRun):
     """A submitted run and its events."""
 
     def __init__(self, cluster: KubeCluster, *options: str, source: Path = PROGRAM, run_dir: str = "") -> None:
@@ -38,7 +38,7 @@ class Job:
 
     def slurm_ft(self, *argv: str) -> str:
         result = subprocess.run(
-            [SLURM_FT, *argv], env=self._cluster.environ, capture_output=True, text=True, timeout=60, check=False
+            [SLURM_FT, *argv], env=self._cluster.environ, capture_output=True, text=True, timeout=STARTUP, check=False
         )
         assert result.returncode == 0, result.stderr
         return result.stdout
@@ -47,16 +47,13 @@ class Job:
     def folder(self) -> Path:
         return self._cluster.runs / (self._run_dir or self.name)
 
-    def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        return logged(self.folder / "events.jsonl", kind, replica)
+    @property
+    def event_log(self) -> Path:
+        return self.folder / "events.jsonl"
 
-    def until(self, kind: Kind, replica: int | None, predicate: Callable[[Event], object] = bool) -> Event:
-        def matching() -> list[Event]:
-            return [event for event in self.events(kind, replica) if predicate(event)]
-
-        return wait_until(matching, TIMEOUT, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[
-            0
-        ]
+    def exited(self) -> bool:
+        """A suspension counts too, so a test that resumes its run must wait without this class."""
+        return bool(self.events(Kind.RUN_ENDED))
 
     def pods(self, *labels: str) -> list[dict[str, object]]:
         selector = ",".join((f"slurm-ft/run={self.name}", *labels))
@@ -88,8 +85,16 @@ def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Jo
         print(job.slurm_ft("explain", str(job.folder)))
         path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}?propagationPolicy=Background"
         kubernetes.api(path, method="DELETE")
-        wait_until(lambda job=job: not job.pods(), TIMEOUT, "its pods are gone")  # type: ignore[misc]
-        wait_until(lambda job=job: not job.secrets(), TIMEOUT, "its Secrets are gone")  # type: ignore[misc]
+        wait_until(lambda job=job: not job.pods(), STARTUP, "its pods are gone")  # type: ignore[misc]
+        wait_until(lambda job=job: not job.secrets(), STARTUP, "its Secrets are gone")  # type: ignore[misc]
+
+
+def test_service_account_without_a_role_is_forbidden(kubernetes: KubeCluster) -> None:
+    """Otherwise, the runs below would not show that their role suffices."""
+    with pytest.raises(HTTPError) as raised:
+        kubernetes.request("/api/v1/namespaces/default/pods", user="system:serviceaccount:default:default").close()
+    raised.value.close()  # it holds the connection
+    assert raised.value.code == 403
 
 
 def test_rank_agent_and_pod_failures_recover_while_peers_commit(
@@ -112,7 +117,7 @@ def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     assert recovered.t < job.events(Kind.STEP_EXITED, 1)[0].t
     assert "incidents: 3" in job.slurm_ft("report", str(job.folder))
     job.slurm_ft("stop", str(job.folder))
-    wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends with the run")
+    wait_until(lambda: job.status().get("failed"), STARTUP, "the Job ends with the run")
 
 
 @pytest.mark.long
@@ -128,7 +133,7 @@ def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit
         job.until(Kind.COMMIT, None, lambda event: event.t > failover.t)
         assert f"the head on {node} was lost" in job.slurm_ft("report", str(job.folder))
         job.slurm_ft("stop", str(job.folder))
-        wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends despite the lost node")
+        wait_until(lambda: job.status().get("failed"), STARTUP, "the Job ends despite the lost node")
     finally:
         kubernetes.revive_node(node)
 
@@ -155,11 +160,12 @@ def kubectl(cluster: KubeCluster, *argv: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, submit):
     job = submit(source=COUNTER, run_dir="$(HOME)-$(JOB_UID)")
 
     def wait_for_attempt(number):
-        wait_until(lambda: len(job.events(Kind.PROGRESSED)) == number, TIMEOUT, f"attempt {number} trains")
+        wait_until(lambda: len(job.events(Kind.PROGRESSED)) == number, STARTUP, f"attempt {number} trains")
 
     wait_for_attempt(1)
     node = job.until(Kind.HOST_PLACED, None).data["node"]
@@ -171,15 +177,15 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
     assert job.events(Kind.STEP_EXITED)[0].data["node"] == node != job.events(Kind.HOST_PLACED)[-1].data["node"]
 
     kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": true}}')
-    wait_until(lambda: not job.pods(), TIMEOUT, "the suspended Job has released its pods")
+    wait_until(lambda: not job.pods(), STARTUP, "the suspended Job has released its pods")
     kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": false}}')
     wait_for_attempt(3)
 
     job.slurm_ft("stop", str(job.folder))
-    wait_until(lambda: job.status().get("failed"), TIMEOUT, "the stopped Job has ended")
+    wait_until(lambda: job.status().get("failed"), STARTUP, "the stopped Job has ended")
     (job.folder / "finish").touch()
     second = submit(source=COUNTER, run_dir=job.folder.name)
-    wait_until(lambda: second.status().get("succeeded"), TIMEOUT, "the second Job has finished")
+    wait_until(lambda: second.status().get("succeeded"), STARTUP, "the second Job has finished")
     saved = [event.data["step"] for event in job.events(Kind.SAVE_ENDED)]
     assert len(saved) == 3 and list(map(int, (job.folder / "starts").read_text().split())) == [0, *saved]
 
@@ -193,7 +199,7 @@ def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernete
     (tmp_path / "empty.py").touch()
     options = f"--pod-template={tmp_path / 'pod.yaml'}", "--spares=1", "--health-check=test $RUN_NODE_NAME != node1"
     job = submit(*options, source=tmp_path / "empty.py")
-    wait_until(lambda: job.status().get("succeeded"), TIMEOUT, "the Job has finished", lambda: "failed" in job.status())
+    wait_until(lambda: job.status().get("succeeded"), STARTUP, "the Job has finished", lambda: "failed" in job.status())
     placed = [(event.data["host"], event.data["node"]) for event in job.events(Kind.HOST_PLACED)]
     assert placed[:2] == [("pod0", "node1"), ("pod1", "node2")]
     assert "kubectl cordon node1" in job.slurm_ft("report", str(job.folder))

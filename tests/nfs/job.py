@@ -5,11 +5,9 @@ from pathlib import Path
 
 from slurm_ft.core.events import Kind
 from slurm_ft.util.files import write_atomic
-from tests.event_logs import logged
-from tests.waiting import STARTUP, wait_until
+from tests.cluster.batch_run import BatchRun
 
 PROGRAMS = Path(__file__).with_name("programs")
-REQUEUE_CODE = 75
 SCRIPT = """#!/bin/bash
 #SBATCH --nodes={nodes} --ntasks-per-node=1 --exclusive --time=60 --output=job.log
 #SBATCH --no-kill --requeue --open-mode=append --signal=B:USR2@120
@@ -17,11 +15,12 @@ exec slurm-ft run --run-dir run {arguments}
 """
 
 
-class GatedJob:
+class GatedJob(BatchRun):
     """Its run folder is `run` in the shared directory. Its two workers, ranks or replicas, record `steps-0` and
     `steps-1`."""
 
     def __init__(self, cluster, gate_folder):
+        super().__init__(cluster.shared / "run")
         self.cluster = cluster
         self.shared = cluster.shared
         self.gate_folder = gate_folder
@@ -38,19 +37,9 @@ class GatedJob:
         (self.shared / "job.sbatch").write_text(SCRIPT.format(nodes=nodes, arguments=arguments))
         self.call("sbatch", "job.sbatch")
 
-    def events(self, kind):
-        return [event.data for event in logged(self.shared / "run" / "events.jsonl", kind)]
-
     def recorded(self, name):
         path = self.gate_folder / name
         return [int(line) for line in path.read_text().split()] if path.exists() else []
-
-    def has_ended(self):
-        """Returns whether the run has ended other than for a requeue."""
-        return any(ended["code"] != REQUEUE_CODE for ended in self.events(Kind.RUN_ENDED))
-
-    def wait_until(self, condition, what, seconds=STARTUP):
-        return wait_until(condition, seconds, what, self.has_ended)
 
     def allow(self, step):
         write_atomic(self.gate_folder / "limit", str(step))
@@ -63,11 +52,11 @@ class GatedJob:
         self.wait_until(lambda: self.is_at(step), f"step {step}")
 
     def lose_head(self):
-        self.cluster.kill_host(self.events(Kind.RUN_STARTED)[-1]["head_host"])
+        self.cluster.kill_host(self.events(Kind.RUN_STARTED)[-1].data["head_host"])
 
     def warn_of_time_limit(self):
-        self.call("scancel", "--batch", "--signal=USR2", self.events(Kind.RUN_STARTED)[-1]["job_id"])
+        self.call("scancel", "--batch", "--signal=USR2", self.events(Kind.RUN_STARTED)[-1].data["job_id"])
 
     def finish(self, last_step):
         self.allow(last_step)
-        self.wait_until(self.has_ended, "the run ends")
+        self.wait_until(self.exited, "the run ends")

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.compares
+
 PRELUDE = """
 from slurm_ft.run_folder import preserved
 from slurm_ft.submitit_plugin import replaced_files

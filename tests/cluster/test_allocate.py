@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import Cluster, LaunchError, Policy, Run
+from slurm_ft import Cluster, LaunchError, Run
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import jobs
 from tests.processes import parent
@@ -110,17 +110,16 @@ def test_waiting_job_leaves_the_queue_with_its_client(slurm, number):
     wait_until(lambda: not slurm())
 
 
-@pytest.mark.parametrize("loses_batch_node", [False, True])
-def test_death_of_the_client_ends_the_job(slurm, devcluster, loses_batch_node):
+@pytest.mark.usefixtures("impatient_cluster")
+def test_death_of_the_client_ends_a_job_that_has_lost_its_batch_node(slurm, devcluster):
     with client("running", until="ready") as process, contextlib.ExitStack() as stack:
         assert slurm() == ["RUNNING"]
-        if loses_batch_node:
-            wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()))
-            (host,) = slurm("BatchHost")
-            devcluster.kill_host(host)
-            stack.callback(devcluster.revive_host, host)
+        wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()), STARTUP)
+        (host,) = slurm("BatchHost")
+        devcluster.kill_host(host)
+        stack.callback(devcluster.revive_host, host)
         process.kill()
-        wait_until(lambda: not slurm(), 60, "the job ends")
+        wait_until(lambda: not slurm(), 60, "the job ends")  # well before its time limit
 
 
 def holder_steps():
@@ -183,12 +182,13 @@ with Allocation.here().processes() as mesh:
 """
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_batch_script_keeps_its_job_until_its_node_is_lost(slurm, devcluster):
     Path("program.py").write_text(IN_A_SCRIPT)
     script = f"for end in exits dies stays; do {sys.executable} program.py $end; done"
     argv = ["sbatch", "--job-name=client", "--nodes=2", "--no-kill", "--no-requeue", "--time=5", f"--wrap={script}"]
     subprocess.run(argv, timeout=60, check=True)
-    wait_until(Path("stays").exists, 90)
+    wait_until(Path("stays").exists, STARTUP)
     wait_until(lambda: sum(" sft-holder" in line for line in holder_steps()) == 1)
     (host,) = slurm("BatchHost")
     devcluster.kill_host(host)
@@ -198,6 +198,7 @@ def test_batch_script_keeps_its_job_until_its_node_is_lost(slurm, devcluster):
         devcluster.revive_host(host)
 
 
+@pytest.mark.usefixtures("impatient_cluster")
 def test_node_that_slurm_has_removed_is_given_up(slurm, devcluster):
     failures = []
     with cluster().allocate(2, "client") as allocation:
@@ -213,7 +214,7 @@ def test_node_that_slurm_has_removed_is_given_up(slurm, devcluster):
 def test_training_meshes_share_an_allocation_and_leave_it_running(slurm):
     Path("slurm-ft.toml").write_text('[network]\nNCCL_DEBUG = "WARN"\n')
     with cluster(setup=("export FROM_SETUP=yes",), gpus_per_node=2).allocate(1, "client") as allocation:
-        first = allocation.processes(restart="replica", policy=Policy(agent_timeout=3))
+        first = allocation.processes(restart="replica")
         second = allocation.processes(restart="replica")
         assert first.call_one(where).get(60) == (allocation.hosts[0], "yes", "0,1")
         assert first.call_one(os.getenv, "NCCL_DEBUG").get(60) == "WARN"
@@ -221,7 +222,7 @@ def test_training_meshes_share_an_allocation_and_leave_it_running(slurm):
 
         # The job step of a frozen agent is cancelled by its name.
         os.kill(parent(first.call_one(os.getppid).get(60)), signal.SIGSTOP)
-        wait_until(lambda: first.generation, 60)
+        wait_until(lambda: first.generation, STARTUP)
         first.call_one(os.getpid).get(60)
         first.stop()
         assert second.call_one(os.getpid).get(60) == survivor
@@ -239,11 +240,30 @@ pathlib.Path("lead").write_text(str(warn_in.args[-1]))
 """
 
 
-@pytest.mark.parametrize(("prefix", "lead"), [("", 380), ("exec", 380), ("trap '' USR2;", 200)])
-def test_training_mesh_stops_before_a_signal_that_would_kill_its_script(slurm, prefix, lead):
-    Path("program.py").write_text(TIMER_OF_A_MESH)
+SIGNAL_OF_A_MESH = """
+import os, pathlib
+from slurm_ft.mesh.script_signal import signal_for_run
+pathlib.Path("signal").write_text(signal_for_run(os.environ))
+"""
+
+
+def run_script_with_signal(slurm, program, prefix=""):
+    """Returns the job's log."""
+    Path("program.py").write_text(program)
     Path("job.sh").write_text(f"#!/bin/bash\n#SBATCH --signal=B:USR2@200\n{prefix} {sys.executable} program.py\ntrue\n")
     subprocess.run(["sbatch", "--job-name=client", "--time=30", "--output=log", "job.sh"], timeout=60, check=True)
-    wait_until(lambda: not slurm(), 120)
-    assert float(Path("lead").read_text()) == lead
-    assert ("remove --signal" in Path("log").read_text()) is (lead > 200)
+    wait_until(lambda: not slurm(), STARTUP)
+    return Path("log").read_text()
+
+
+def test_training_mesh_stops_before_a_signal_that_would_kill_its_script(slurm):
+    log = run_script_with_signal(slurm, TIMER_OF_A_MESH)
+    assert float(Path("lead").read_text()) == 380
+    assert "remove --signal" in log
+
+
+@pytest.mark.parametrize(("prefix", "is_fatal"), [("exec", True), ("trap '' USR2;", False)])
+def test_signal_of_a_script_counts_as_fatal_without_a_trap(slurm, prefix, is_fatal):
+    log = run_script_with_signal(slurm, SIGNAL_OF_A_MESH, prefix)
+    assert Path("signal").read_text() == ("TERM@200" if is_fatal else "B:USR2@200")
+    assert ("remove --signal" in log) is is_fatal

@@ -11,9 +11,10 @@ from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.observe.text import utc_time
+from tests.cluster.batch_run import BatchRun
 from tests.cluster.test_templates import Folder
-from tests.cluster.test_training import SLURM_FT
-from tests.waiting import wait_until
+from tests.cluster.test_training import SLURM_FT, submit  # noqa: F401
+from tests.waiting import STARTUP, wait_until
 
 PAIR = Path(__file__).parent / "programs" / "pair.py"
 LOOP = PAIR.with_name("saving_loop.py")
@@ -25,7 +26,6 @@ STORIES = {
     "node": ("--spares 1 --timeout agent=3", f"python {PAIR} wait", "node2"),
     "raise": ("--timeout backoff=0.1", f"python {PAIR} raise", "rank 1 exited with code 1: ValueError: bad batch"),
     "hang": ("--hang-after 0.5", f"python {PAIR} hang", "rank 1 on node2 is at step 4 in load_batch (pair.py:"),
-    "stop": ("", f"python {PAIR} wait", "(stopped): the user requested a stop"),
 }
 
 
@@ -46,40 +46,58 @@ def views(folder):
     return [(folder / "job.log").read_text(), command("status"), command("explain"), command("report"), page]
 
 
+def assert_only_cause(cause, shown):
+    """Rank 0 fails too when it loses its peer, but no view may blame it."""
+    for view in shown:
+        assert cause in view
+        assert "rank 0 exited" not in view
+        assert "RuntimeError" not in view
+
+
 @pytest.mark.parametrize("fault", STORIES)
+@pytest.mark.usefixtures("impatient_cluster")
 def test_all_views_name_the_true_cause(devcluster, tmp_path, fault):
     options, command, cause = STORIES[fault]
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(f"{HEADER}exec {SLURM_FT} run --run-dir run {options} -- {command}\n")
     nodes = "node[1-3]" if fault == "node" else "node[1-2]"
     job = folder.call("sbatch", "--parsable", f"--nodelist={nodes}", "job.sbatch").strip()
-    wait_until((tmp_path / "struck").exists, 120)
+    BatchRun(tmp_path / "run").wait_until((tmp_path / "struck").exists, "the fault")
     try:
         if fault == "node":
             devcluster.kill_host("node2")
-        elif fault == "stop":
-            (tmp_path / "run" / "stop").touch()
-        wait_until(lambda: "run ended with" in (tmp_path / "job.log").read_text(), 120)
+        wait_until(lambda: "run ended with" in (tmp_path / "job.log").read_text(), STARTUP)
     finally:
         if fault == "node":
             devcluster.revive_host("node2")
-    wait_until(lambda: is_over(folder, job), 120)
+    wait_until(lambda: is_over(folder, job), STARTUP)
 
     log, *others = views(tmp_path)
-    for view in (log, *others):
-        assert cause in view
-        assert "rank 0 exited" not in view and "RuntimeError" not in view  # the survivor
+    assert_only_cause(cause, [log, *others])
     assert ("it has failed" in others[-1]) is (fault == "raise")
     if fault == "node":
         assert all("node2 was lost" in view for view in (log, *others))
-    if fault == "stop":
-        assert "incidents: 0" in others[2]
-    elif fault != "raise":
+    if fault != "raise":
         own_lines = re.findall(r"(?m)^(?: *[\d.]+s  (?!training step \d)|slurm-ft|run |warning).*", log)
         assert "training again" in log and len(own_lines) <= 10, log
         assert "incidents: 1" in others[2] and not re.search("replica |commit|keeper", log + others[0] + others[1])
 
 
+def test_stop_is_no_failure_in_any_view_or_in_slurm(submit, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(tmp_path)
+    Path("job.sbatch").write_text(f"{HEADER}#SBATCH --nodes=2\nexec slurm-ft run -- python {PAIR} wait\n")
+    job = submit("--", "job.sbatch")
+    job.wait_until(Path("struck").exists, "both ranks wait")
+    job.stop_and_expect_cancelled()
+
+    shown = views(tmp_path)
+    assert_only_cause("(stopped): the user requested a stop", shown)
+    *_, report, page = shown
+    assert "incidents: 0" in report
+    assert "it has failed" not in page
+
+
+@pytest.mark.usefixtures("impatient_cluster")
 def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_CONF", devcluster.environ["SLURM_CONF"])
     monkeypatch.setenv("PATH", devcluster.environ["PATH"])
@@ -102,7 +120,7 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
         def trains(row):
             return row["state"] == "TRAINING" and row["attempt"] == attempt and (row["step"] or 0) > step
 
-        wait_until(lambda: any(map(trains, data("status").get("replicas", ()))), 120)
+        wait_until(lambda: any(map(trains, data("status").get("replicas", ()))), STARTUP)
 
     def settled_views():
         """Slurm defers the update that excludes a lost node, and an update clears the job's reason for a moment."""
@@ -110,7 +128,7 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
         return [] if any("has not considered the job yet" in view for view in shown) else shown
 
     def check(*texts):
-        for view in wait_until(settled_views, 120):
+        for view in wait_until(settled_views, STARTUP):
             assert all(text in view for text in texts) and "given up" not in view, view
         is_pending = slurm("state") == "PENDING"
         jobs = int(slurm("restartcnt")) + (not is_pending)
@@ -120,10 +138,10 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
             assert [(row["job_id"], row["requeues"]) for row in run["jobs"]] == [(job, n) for n in range(jobs)]
 
     def pass_through_queue(attempt, why):
-        wait_until(lambda: slurm("state") == "PENDING", 120)
+        wait_until(lambda: slurm("state") == "PENDING", STARTUP)
         ends.append(time.time())
         folder.call("scontrol", "update", f"JobId={job}", "StartTime=now+1hour")
-        wait_until(lambda: slurm("reason") == "BeginTime", 120)
+        wait_until(lambda: slurm("reason") == "BeginTime", STARTUP)
         check("QUEUED", "begin time", utc_time(int(slurm("starttime"))), why)
         step = data("status")["training"]["step"]
         folder.call("scontrol", "update", f"JobId={job}", "StartTime=now")
@@ -148,7 +166,7 @@ def test_views_agree_with_slurm_through_three_jobs(devcluster, tmp_path, monkeyp
         pass_through_queue(4, "time limit")
 
         (tmp_path / "enough").touch()
-        wait_until(lambda: slurm("state") == "COMPLETED", 120)
+        wait_until(lambda: slurm("state") == "COMPLETED", STARTUP)
         ends.append(time.time())
     finally:
         folder.call("scancel", "--quiet", job)
@@ -166,6 +184,6 @@ def test_job_that_waits_for_a_chain_starts_after_its_success(devcluster, tmp_pat
     (tmp_path / "job.sbatch").write_text(f"{HEADER}exec {SLURM_FT} run --save-within 1 -- {program}\n")
     job = folder.call(SLURM_FT, "submit", "--local-run-dir", "--chain", "3", "--parsable", "job.sbatch").split()[-1]
     folder.call("sbatch", f"--dependency=afterok:{job}", "--wrap", "cp finished followed")
-    wait_until((tmp_path / "started").exists, 60)
+    wait_until((tmp_path / "started").exists, STARTUP)
     folder.call("scancel", "--batch", "--signal=USR2", job)
-    wait_until((tmp_path / "followed").exists, 120)
+    wait_until((tmp_path / "followed").exists, STARTUP)

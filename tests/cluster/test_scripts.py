@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
 import subprocess
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from slurm_ft.cli import cli
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
 from tests.cluster.test_limits import no_gap, program, sessions
 from tests.cluster.test_templates import Folder
 from tests.cluster.test_training import SLURM_FT, Job
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 submit = test_training.submit  # the fixture
 
@@ -56,8 +59,10 @@ def test_submit_creates_the_same_job_as_sbatch(devcluster: DevCluster, tmp_path:
     different = {}
     for header in HEADERS:
         (tmp_path / "job.sbatch").write_text(f"#!/bin/bash\n#SBATCH {header}\nexec slurm-ft run -- sleep 1\n")
-        dry = folder.call(SLURM_FT, "submit", "--dry-run", "job.sbatch")
-        ours = shlex.split(next(line for line in dry.splitlines() if line.startswith("sbatch ")))
+        with contextlib.chdir(tmp_path):
+            dry = CliRunner().invoke(cli, ["submit", "--dry-run", "job.sbatch"], env=folder.environ)
+        assert dry.exit_code == 0, dry.output
+        ours = shlex.split(next(line for line in dry.stdout.splitlines() if line.startswith("sbatch ")))
         plain = job(folder, "sbatch", "job.sbatch")
         submitted = job(folder, *ours)
         if plain != submitted:
@@ -85,6 +90,7 @@ def start(submit, folder: Path, header: str, launch: str, *options: str) -> Job:
     ],
     ids=["batch", "steps"],
 )
+@pytest.mark.compares
 def test_configured_signal_warns_the_run_and_kills_no_rank(
     submit, tmp_path: Path, header: str, scancel_options: tuple[str, ...]
 ) -> None:
@@ -101,8 +107,8 @@ def test_configured_signal_warns_the_run_and_kills_no_rank(
 @pytest.mark.parametrize(
     ("header", "launch", "options"),
     [
-        pytest.param("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", (), marks=pytest.mark.long),
-        ("", "slurm-ft run", ("--save-within=100",)),
+        pytest.param("--signal=B:USR2@140", "trap 'echo heard' USR2\nslurm-ft run", (), marks=pytest.mark.long),
+        ("", "slurm-ft run", ("--save-within=80",)),
     ],
     ids=["a trap", "no signal"],
 )
@@ -110,7 +116,7 @@ def test_head_uses_a_timer_when_slurms_warning_cannot_reach_it(
     submit, tmp_path: Path, header: str, launch: str, options: tuple[str, ...]
 ) -> None:
     """Without `exec`, the shell defers its trap until slurm-ft exits and forwards no signal. The time limit is 3
-    minutes, so the warning is due after 20 s, which leaves the ranks time to start."""
+    minutes, so the warning is due after 40 s, which leaves the ranks time to start."""
     job = start(submit, tmp_path, f"-N 1 --requeue {header}", launch, "--time", "3", *options)
     job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and job.events(Kind.SAVE_ENDED)[0].data["complete"]
@@ -137,15 +143,15 @@ if not saved.exists():
 
 
 def test_program_receives_the_jobs_signal_before_the_run_stops(submit, tmp_path: Path) -> None:
-    """Slurm would send the signal 90 s before the limit, after the run has stopped. Here the warning is due a few
-    seconds after the start."""
+    """Slurm would send the signal 90 s before the limit, after the run has stopped. Here the warning is due 40 s
+    after the start."""
     (tmp_path / "program.py").write_text(SAVES_BY_SIGNAL)
     script = tmp_path / "job.sbatch"
     script.write_text(
         f"#!/bin/bash\n#SBATCH -N 1 --requeue --signal=SIGUSR1@90 --output={tmp_path}/out --time=3\n"
         f"exec slurm-ft run -- python {tmp_path}/program.py {tmp_path}/saved\n"
     )
-    job: Job = submit("--save-within=100", "--time=3", "--", str(script))
+    job: Job = submit("--save-within=80", "--time=3", "--", str(script))
     job.wait_until(lambda: job.events(Kind.RUN_ENDED))
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and (tmp_path / "saved").exists()
     job.finish(0)
@@ -162,7 +168,7 @@ def test_under_srun_only_one_head_supervises_the_run(devcluster: DevCluster, tmp
     log = next(tmp_path.glob("slurm-*.out"))
     assert "write `exec slurm-ft run ...` as its last line, without srun in front" in log.read_text()
     number = log.stem.removeprefix("slurm-")
-    wait_until(lambda: "JobState=COMPLETED" in folder.call("scontrol", "show", "job", number), 20)
+    wait_until(lambda: "JobState=COMPLETED" in folder.call("scontrol", "show", "job", number), STARTUP)
 
 
 def test_in_a_heterogeneous_job_the_run_uses_the_first_component(devcluster: DevCluster, tmp_path: Path) -> None:
@@ -181,7 +187,7 @@ def test_consecutive_commands_in_a_script_are_separate_runs(devcluster: DevClust
         "#!/bin/bash\n#SBATCH -N 1 --no-kill\nfor steps in 2 3; do\n  slurm-ft run -- python train.py $steps\ndone\n"
     )
     assert "the program has finished" in folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
-    wait_until(lambda: list(tmp_path.glob("runs/job-*.2/events.jsonl")), 30)
+    wait_until(lambda: list(tmp_path.glob("runs/job-*.2/events.jsonl")), STARTUP)
     second = next(tmp_path.glob("runs/job-*.2"))
     assert "the program has finished" in folder.call(SLURM_FT, "status", str(second), "--follow")
 
@@ -195,7 +201,7 @@ def test_each_array_task_is_a_separate_run_with_its_task_id(devcluster: DevClust
     out = folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
     number = re.search(r"as job (\d+), an array", out)
     assert number, out
-    wait_until(lambda: len(list(tmp_path.glob("runs/*/session.json"))) == 2, 30)
+    wait_until(lambda: len(list(tmp_path.glob("runs/*/session.json"))) == 2, STARTUP)
     for task in (2, 3):
         assert "the program has finished" in folder.call(SLURM_FT, "status", f"{number[1]}_{task}", "--follow")
         assert (tmp_path / f"seen-{task}").read_text() == f"mine {tmp_path}\n"
@@ -215,21 +221,6 @@ def test_a_job_that_waits_for_a_host_is_submitted_with_a_warning(devcluster: Dev
     finally:
         folder.call("scancel", "--user", "root")
         folder.call("scontrol", "update", "nodename=node4", "state=resume")
-
-
-@pytest.mark.parametrize("own_script", [True, False])
-def test_a_run_that_was_stopped_shows_as_cancelled_and_keeps_its_exit_code(
-    submit, tmp_path: Path, own_script: bool
-) -> None:
-    if own_script:
-        job = start(submit, tmp_path, "-N 1 --no-kill", "exec slurm-ft run")
-    else:
-        job = submit("--replicas", "1", "--", *program(tmp_path, 40))
-        job.until(Kind.PROGRESSED, 0)
-    job.slurm_ft("stop", str(job.run))
-    job.finish(143)
-    shown = ["scontrol", "show", "job", sessions(job)[0]]
-    wait_until(lambda: b"JobState=CANCELLED" in subprocess.run(shown, env=job.environ, capture_output=True).stdout, 20)
 
 
 FOLDER_FORMS = """#!/bin/bash
@@ -253,7 +244,7 @@ def test_submit_and_sbatch_use_the_same_run_folders(devcluster: DevCluster, tmp_
         folder.environ["HOME"] = str(place)
         (place / "job.sbatch").write_text(FOLDER_FORMS)
         out = folder.call(*command, "job.sbatch", "argument")
-        wait_until((place / "done").exists, 120)
+        wait_until((place / "done").exists, STARTUP)
         number = re.search(r"job (\d+)", out)[1]
         written.append({str(file.parent.relative_to(place)).replace(number, "ID") for file in place.rglob("run.json")})
         assert "DONE" in folder.call(SLURM_FT, "status", number)

@@ -1,22 +1,26 @@
-"""Submits each template on a real Slurm, scaled down by options that override its directives."""
+"""Submits the templates on a real Slurm, scaled down by options that override its directives."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import signal
 import subprocess
 import sys
 import textwrap
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from slurm_ft.cli import cli
 from slurm_ft.cli.templates import names, text
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from slurm_ft.observe.liveness import session_start
-from slurm_ft.run_folder import event_log
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.batch_run import BatchRun
 from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
@@ -24,12 +28,7 @@ SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 SMALL = ("--replicas", "2", "--min-replicas", "2", "--time", "5", "--local-run-dir")
 GPU = ("--gpus-per-node", "1")
 OPTIONS = {
-    "any_script": GPU,
-    "chain": (*GPU, "--sbatch-arg=--array=1-2%1"),
-    "debug_one_node": (),
-    "infiniband_mi300x": GPU,
     "megatron_mi300x": (*GPU, "--spares", "0"),
-    "nvidia_h100": GPU,
     "slingshot_mi250x": (*GPU, "--cpus-per-node", "1"),
     "torchtitan_diloco": (*GPU, "--spares", "0"),
     "torchtitan_hsdp": GPU,
@@ -37,12 +36,38 @@ OPTIONS = {
     "train_fsdp": (*GPU, "--nodes-per-replica", "1"),
 }
 LONG = ("megatron_mi300x", "torchtitan_hsdp", "train_fsdp")
+SITE_VARIANTS = ("infiniband_mi300x", "nvidia_h100")
+WITH_OWN_TESTS = (
+    "chain",
+    "debug_one_node",
+    "skypilot.yaml",
+    "any_script",  # tests/centre/test_install.py
+    "llama3_8b_faults",  # test_fault_experiment.py
+    "mesh_diloco.py",  # test_diloco_templates.py
+    "monarch_diloco.py",  # test_diloco_templates.py
+    "monarch_rl.py",  # test_monarch_rl.py
+)
 
 
-def test_every_template_is_submitted_here() -> None:
-    """Or in test_fault_experiment.py, test_diloco_templates.py and test_monarch_rl.py."""
-    programs = ["mesh_diloco.py", "monarch_diloco.py", "monarch_rl.py"]
-    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml", *programs]) == names()
+def test_every_template_has_a_test() -> None:
+    assert sorted([*OPTIONS, *SITE_VARIANTS, *WITH_OWN_TESTS]) == names()
+
+
+def effective_lines(name: str) -> list[str]:
+    """Returns a template's directives and commands, without its name."""
+    lines = text(name).replace(name, "NAME").splitlines()
+    return [line for line in lines if re.match("#SBATCH|# SLURM_FT |[^#]", line)]
+
+
+@pytest.mark.parametrize("name", SITE_VARIANTS)
+def test_site_variant_is_any_script_with_an_existing_site(name: str) -> None:
+    *header, export, command = effective_lines(name)
+    assert [*header, command] == effective_lines("any_script")
+
+    site = re.fullmatch(r"export SLURM_FT_SITE=\$\{SLURM_FT_SITE:-(.+)\}", export)[1]
+    without_slurm = {"PATH": "/nowhere", "SLURM_FT_SITE": site}
+    result = CliRunner().invoke(cli, ["submit", "--dry-run", "--", "true"], env=without_slurm)
+    assert result.exit_code == 0, result.output
 
 
 class Folder:
@@ -79,32 +104,29 @@ def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     arguments = steps if "titan" in name else ("3",)
     out = folder.call(SLURM_FT, "submit", *SMALL, *OPTIONS[name], "--", f"{name}.sbatch", *arguments)
     assert "2 of 2 replicas finished" in out
-    if name == "debug_one_node":  # its run is local, and has an ID of its own
-        (link,) = folder.place.glob(f"runs/{name}-*")
-        assert session_start(RunPaths(link), 0, link.name.rpartition("-")[2]) is not None
-    if name == "chain":
-        logs = [folder.place / f"slurm-{job}_2.out" for job in _array_jobs(folder)]
-        wait_until(lambda: any("does not start the program" in path.read_text() for path in logs if path.exists()), 30)
 
 
-def _array_jobs(folder: Folder) -> set[str]:
-    wait_until(lambda: list(folder.place.glob("slurm-*_1.out")), 20)
-    return {path.name[len("slurm-") :].partition("_")[0] for path in folder.place.glob("slurm-*_1.out")}
-
-
-def test_chain_template_resumes_in_the_same_run_folder(folder: Folder) -> None:
+def test_chain_template_resumes_in_the_same_run_folder_until_it_has_finished(folder: Folder) -> None:
+    shutil.copy(Path(__file__).with_name("programs") / "until.py", folder.place / "train.py")
+    end = folder.place / "end"
     folder.call(SLURM_FT, "templates", "copy", "chain")
-    folder.call(SLURM_FT, "submit", *SMALL, *OPTIONS["chain"], "--no-wait", "--", "chain.sbatch", "400")
-    log = folder.place / "runs" / "chain" / "events.jsonl"
+    arguments = (*SMALL, *GPU, "--sbatch-arg=--array=1-3%1", "--no-wait", "--", "chain.sbatch", str(end))
+    folder.call(SLURM_FT, "submit", *arguments)
+    run = BatchRun(folder.place / "runs" / "chain")
 
-    def events(kind: Kind) -> list[Event]:
-        return [event for event in event_log.read(log) if event.kind is kind] if log.exists() else []
+    run.until(Kind.PROGRESSED)
+    # scancel reports an error for a signal to an array that still has several pending tasks.
+    os.kill(run.events(Kind.HEAD_STARTED)[0].data["pid"], signal.SIGUSR2)
+    run.until(Kind.RUN_STARTED, count=2)
+    end.touch()
+    assert "2 of 2 replicas finished" in run.until(Kind.RUN_ENDED, count=2).data["why"]
 
-    wait_until(lambda: events(Kind.PROGRESSED), 30, "the first link trains")
-    folder.call("scancel", "--signal=USR2", "--batch", events(Kind.RUN_STARTED)[0].data["job_id"])
-    wait_until(lambda: len(events(Kind.RUN_ENDED)) == 2, 90, "the second link ends")
-    assert [event.data["code"] for event in events(Kind.RUN_ENDED)] == [75, 0]
-    assert len({event.data["job_id"] for event in events(Kind.RUN_STARTED)}) == 2
+    def third_link_has_declined() -> bool:
+        return any("does not start the program" in log.read_text() for log in folder.place.glob("slurm-*_3.out"))
+
+    wait_until(third_link_has_declined, STARTUP)
+    assert [event.data["code"] for event in run.events(Kind.RUN_ENDED)] == [75, 0]
+    assert len({event.data["job_id"] for event in run.events(Kind.RUN_STARTED)}) == 2
 
 
 def test_directives_apply_with_plain_sbatch(folder: Folder) -> None:
@@ -120,8 +142,14 @@ def test_command_line_overrides_script_options_which_override_directives(folder:
     script = text("debug_one_node").replace("slurm-ft run --", "slurm-ft run --restarts-by-step 7 --name own --")
     script = script.replace("# SLURM_FT ", "#SLURM_FT --restarts-by-step=5 --name=lines ")
     (folder.place / "job.sbatch").write_text(script)
-    folder.call(SLURM_FT, "submit", "--name", "typed", "--local-run-dir", "--run-dir", "r", "--", "job.sbatch", "3")
-    spec = (folder.place / "r" / "run.json").read_text()
+    out = folder.call(SLURM_FT, "submit", "--name", "typed", "--local-run-dir", "--", "job.sbatch", "3")
+    assert "2 of 2 replicas finished" in out
+
+    # This template's run is local and has an ID of its own, but the job's ID must find it too.
+    (link,) = [path for path in folder.place.glob("runs/typed-*") if re.fullmatch(r"typed-\d+", path.name)]
+    assert session_start(RunPaths(link), 0, link.name.removeprefix("typed-")) is not None
+
+    spec = (link / "run.json").read_text()
     assert '"name": "typed"' in spec
     assert '"restarts": 7' in spec
 
@@ -133,7 +161,7 @@ def test_run_in_skypilots_single_node_step_uses_all_nodes(
     lines = text("skypilot.yaml").partition("run: |\n")[2].replace("train.py", "train.py 3")
     (folder.place / "task.sh").write_text(textwrap.dedent(lines))
     job = folder.call("sbatch", "--parsable", "--nodes=4", "--no-kill", "--wrap=sleep infinity").strip()
-    wait_until(lambda: "RUNNING" in folder.call("squeue", "--noheader", f"--jobs={job}", "--format=%T"), 20)
+    wait_until(lambda: "RUNNING" in folder.call("squeue", "--noheader", f"--jobs={job}", "--format=%T"), STARTUP)
     folder.environ["SKYPILOT_NUM_NODES"] = "1"
     output = tmp_path_factory.mktemp("lasting")
     folder.environ["OUTPUT_DIR"] = str(output)

@@ -10,9 +10,10 @@ import pytest
 
 from slurm_ft import Run
 from slurm_ft.core.events import Kind
-from slurm_ft.run_folder.event_log import read
+from tests.cluster.batch_run import BatchRun
 from tests.cluster.test_templates import Folder
 from tests.waiting import STARTUP, wait_until
+from tests.watched_run import WatchedRun
 
 PROGRAM = (sys.executable, str(Path(__file__).with_name("programs") / "entry_points.py"))
 RANKS = ("--run-dir=run", "--replicas=1", "--nodes-per-replica=2", "--", *PROGRAM, "rank")
@@ -27,31 +28,43 @@ EXPECTED = {
     "exception": {"exit codes": [0], "incidents": 1, "failures": [(1, "RuntimeError: a bad moment")]},
     "time limit": {"exit codes": [75, 0], "incidents": 0, "failures": []},
 }
-IN_CI = {("submitit", "kill"), ("submitit", "exception"), ("hydra", "exception")}
+LONG = pytest.mark.long
+# An exception has a path of its own only where slurm-ft calls the function. test_releases.py and test_limits.py have
+# the kill and the time limit of `slurm-ft submit`.
 CASES = [
-    pytest.param(entry_point, fault, marks=[] if (entry_point, fault) in IN_CI else pytest.mark.long)
-    for entry_point in CLIENTS
-    for fault in EXPECTED
+    pytest.param("run", "kill", marks=LONG),
+    pytest.param("run", "time limit", marks=LONG),
+    pytest.param("submit", "exception", marks=LONG),
+    pytest.param("cluster", "kill", marks=LONG),
+    pytest.param("cluster", "time limit", marks=LONG),
+    pytest.param("submitit", "kill"),
+    pytest.param("submitit", "exception"),
+    pytest.param("submitit", "time limit", marks=LONG),
+    pytest.param("hydra", "exception"),  # test_hydra.py has its kill
+    pytest.param("hydra", "time limit", marks=LONG),
+    pytest.param("mesh", "exception", marks=LONG),  # test_front_ends.py has its kill and its time limit
 ]
 
 
-class Training(Folder):
+class Training(Folder, WatchedRun):
     def log(self, rank):
         """Returns the PID and the number of each step."""
         file = self.place / f"steps-{rank}"
         return [tuple(map(int, line.split())) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
 
-    def run_folder(self):
-        return next(self.place.rglob("events.jsonl")).parent
+    @property
+    def event_log(self):
+        """Each entry point chooses its own run folder."""
+        return next(self.place.rglob("events.jsonl"), self.place / "events.jsonl")
 
-    def events(self, kind):
-        return [event.data for event in read(self.run_folder() / "events.jsonl") if event.kind is kind]
+    def exited(self):
+        return BatchRun(self.event_log.parent).exited()
 
     def job(self):
-        return self.events(Kind.RUN_STARTED)[0]["job_id"]
+        return self.events(Kind.RUN_STARTED)[0].data["job_id"]
 
     def strike(self, fault):
-        wait_until(lambda: len(self.log(0)) == len(self.log(1)) == 3, STARTUP, "both ranks pause")
+        self.wait_until(lambda: len(self.log(0)) == len(self.log(1)) == 3, "both ranks pause")
         if fault == "kill":
             os.kill(self.log(0)[0][0], signal.SIGKILL)
         elif fault == "exception":
@@ -64,15 +77,15 @@ class Training(Folder):
 
     def result(self):
         """A rank's exit during a stop is no incident, whatever its code."""
-        report = Run.attach(str(self.run_folder())).report()
+        report = Run.attach(str(self.event_log.parent)).report()
         incidents = report.incidents
         failures = self.events(Kind.RANK_FAILED)[: len(incidents)]
         return {
             "just-in-time checkpoints": len(report.jit_checkpoints),
             "steps": [[step for _, step in self.log(rank)] for rank in range(2)],
-            "exit codes": [event["code"] for event in self.events(Kind.RUN_ENDED)],
+            "exit codes": [event.data["code"] for event in self.events(Kind.RUN_ENDED)],
             "incidents": len(incidents),
-            "failures": [(event["rank"], cause_of(event)) for event in failures],
+            "failures": [(event.data["rank"], cause_of(event.data)) for event in failures],
         }
 
 
@@ -81,6 +94,7 @@ def cause_of(failure):
 
 
 @pytest.mark.parametrize(("entry_point", "fault"), CASES)
+@pytest.mark.compares
 def test_result_is_that_of_every_other_entry_point(devcluster, tmp_path, entry_point, fault):
     training = Training(devcluster, tmp_path)
     with subprocess.Popen(CLIENTS[entry_point], env=training.environ, cwd=tmp_path) as client:

@@ -16,11 +16,11 @@ import submitit
 
 from slurm_ft.core.events import Kind
 from slurm_ft.mesh.holder import EXIT_GRACE
-from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.batch_run import BatchRun
 from tests.cluster.test_templates import Folder
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 PROGRAM = str(Path(__file__).with_name("programs") / "front_ends.py")
 MONARCH_PROGRAM = str(Path(PROGRAM).with_name("monarch_front_end.py"))
@@ -36,7 +36,7 @@ health_check = "test ! -e bad-$SLURMD_NODENAME"
 drain = "1s"
 """
 FAST_DETECTION = 'hang = "8s"\nagent = "5s"\n'
-TIMEOUT = 180
+"""Only for faults that a timeout detects. On a loaded machine, a stalled process can pass for a hung or lost one."""
 
 
 class Step(NamedTuple):
@@ -45,18 +45,14 @@ class Step(NamedTuple):
     host: str
 
 
-class Training(Folder):
+class Training(Folder, BatchRun):
     def __init__(self, cluster, place, front_end, stack):
-        super().__init__(cluster, place)
+        Folder.__init__(self, cluster, place)
+        BatchRun.__init__(self, place / "run")
         self.cluster = cluster
         self.front_end = front_end
         self.stack = stack
-        (place / "site.toml").write_text(SETTINGS + FAST_DETECTION)
         self.environ["SLURM_FT_SITE"] = str(place / "site.toml")
-
-    def use_default_detection(self):
-        """With the short timeouts, a process that a loaded machine stalls passes for a hung or lost one."""
-        (self.place / "site.toml").write_text(SETTINGS)
 
     def start(self, spares=0, save_every=10**6):
         self.environ["SAVE_EVERY"] = str(save_every)
@@ -76,9 +72,6 @@ class Training(Folder):
             subprocess.Popen(self.cluster.command(argv), env=self.environ, cwd=self.place)
         )
         self.stack.callback(self.client.kill)
-
-    def events(self, kind):
-        return [event for event in read(self.place / "run" / "events.jsonl") if event.kind is kind]
 
     def steps(self, replica):
         file = self.place / f"steps-{replica}"
@@ -102,15 +95,15 @@ class Training(Folder):
 
     def await_steps(self, count, replicas=(0, 1)):
         goals = {replica: len(self.steps(replica)) + count for replica in replicas}
-        wait_until(lambda: all(len(self.steps(n)) >= goal for n, goal in goals.items()), TIMEOUT, "more steps")
+        self.wait_until(lambda: all(len(self.steps(n)) >= goal for n, goal in goals.items()), "more steps")
 
     def await_restart(self, replica):
-        wait_until(lambda: len(self.starts(replica)) > 1, TIMEOUT, f"a restart of replica {replica}")
+        self.wait_until(lambda: len(self.starts(replica)) > 1, f"a restart of replica {replica}")
         return self.starts(replica)[1]
 
     def await_next_job(self):
         if self.front_end == "allocate":
-            assert self.client.wait(TIMEOUT) == 75
+            assert self.client.wait(STARTUP) == 75
             self.start()
         self.await_restart(0)
         self.await_restart(1)
@@ -121,7 +114,7 @@ class Training(Folder):
 
     def await_end(self, code):
         jobs = ("squeue", "--noheader", "--states=PENDING,RUNNING")
-        wait_until(lambda: not self.call(*jobs), TIMEOUT, "the end of the job")
+        wait_until(lambda: not self.call(*jobs), STARTUP, "the end of the job")
         assert self.events(Kind.RUN_ENDED)[-1].data["code"] == code
         assert (self.place / "finished").exists() is (code == 0 and self.front_end != "run")
 
@@ -148,7 +141,7 @@ def node_lost_with_spare(training):
 
 def resume_by_last_save(training):
     training.start(save_every=5)
-    wait_until(lambda: training.has_listed_save(1), TIMEOUT, "a listed checkpoint of replica 1")
+    training.wait_until(lambda: training.has_listed_save(1), "a listed checkpoint of replica 1")
     os.kill(training.starts(1)[0].pid, signal.SIGKILL)
     assert training.await_restart(1).number - 1 in training.saved(1)
     training.finish([1, 2])
@@ -188,15 +181,6 @@ def preemption(training):
     training.finish([2, 2])
 
 
-def save_and_stop(training):
-    training.start()
-    training.call("slurm-ft", "save", "run")
-    training.await_steps(1)
-    training.call("slurm-ft", "stop", training.job)
-    training.await_end(143)
-    assert len(training.saved(0)) == len(training.saved(1)) == 2
-
-
 def head_node_lost(training):
     training.start(spares=1)
     if training.front_end == "monarch":  # only its program can save, and that is lost with the node
@@ -218,13 +202,6 @@ def node_lost_without_spare(training):
     training.finish([2, 2])
 
 
-def supervisor_killed(training):
-    training.start()
-    os.kill(training.events(Kind.CONTROLLER_STARTED)[0].data["pid"], signal.SIGKILL)
-    wait_until(lambda: len(training.events(Kind.CONTROLLER_STARTED)) == 2, TIMEOUT)
-    training.finish([1, 1])
-
-
 def supervisor_paused(training):
     training.start()
     paused = [training.events(Kind.CONTROLLER_STARTED)[0].data["pid"]]
@@ -243,53 +220,49 @@ def node_cut_off(training):
     training.cluster.cut("node2")
     training.await_steps(120, [0])
     training.cluster.heal("node2")
-    wait_until(lambda: training.events(Kind.AGENT_RECONNECTED), TIMEOUT)
+    training.until(Kind.AGENT_RECONNECTED)
     training.finish([1, 1])
 
 
-def node_drained(training):
-    training.start(spares=1)
-    training.call("scontrol", "update", "NodeName=node2", "State=DRAIN", "Reason=fan")
-    assert training.await_restart(1).host == "node3"
-    training.finish([1, 2])
-    numbers = [step.number for step in training.steps(1)]
-    assert numbers == list(range(1, len(numbers) + 1))
-
-
-def health_check(training):
-    (training.place / "bad-node2").touch()
-    training.start(spares=1)
-    assert training.starts(1)[0].host == "node3"
-    training.finish([1, 1])
-
-
-SITUATIONS = (
-    rank_killed, node_lost_with_spare, resume_by_last_save, rank_frozen, endless_loop, time_limit, preemption,
-    save_and_stop, head_node_lost, node_lost_without_spare, supervisor_killed, supervisor_paused, node_cut_off,
-    node_drained, health_check,
-)  # fmt: skip
-NEED_NO_DETECTION = (resume_by_last_save, time_limit, save_and_stop, supervisor_killed, node_drained, health_check)
-IN_CI = {
+# Each situation runs once, and again only for a front end that handles it with code of its own.
+REGULAR = {
     "run": (resume_by_last_save,),
-    "launch": (resume_by_last_save, save_and_stop, supervisor_killed, node_drained, health_check),
+    "launch": (resume_by_last_save,),
     "allocate": (time_limit,),
-    "monarch": (save_and_stop, node_drained),
 }
-CASES = [
-    pytest.param(front_end, situation, marks=[] if situation in cheap else pytest.mark.long)
-    for front_end, cheap in IN_CI.items()
-    for situation in SITUATIONS
-]
+LONG = {
+    "run": (time_limit,),
+    "launch": (time_limit, preemption, endless_loop, node_lost_with_spare, head_node_lost),
+    "allocate": (rank_killed, node_lost_without_spare, head_node_lost, supervisor_paused),
+    "monarch": (
+        resume_by_last_save,
+        time_limit,
+        rank_frozen,
+        endless_loop,
+        head_node_lost,
+        supervisor_paused,
+        node_cut_off,
+    ),
+}
+NEED_NO_DETECTION = (rank_killed, resume_by_last_save, time_limit, preemption)
+
+
+def cases(table, marks=()):
+    for front_end, situations in table.items():
+        for situation in situations:
+            yield pytest.param(front_end, situation, marks=marks)
 
 
 @pytest.fixture
 def start_cluster(short_folder, slurm_root, tmp_path):
-    def start(front_end, netns=False):
+    def start(front_end, hosts=3, netns=False, fast_detection=False):
         if front_end == "monarch" and not importlib.util.find_spec("monarch"):
             pytest.skip("Monarch is not installed here (slurm-ft[monarch])")
         if netns and (why := devcluster_network.unavailable_reason()):
             pytest.skip(why)
-        shape = {"hosts": 3, "node_timeout": 60 if netns else 10, "proctrack": "pgid", "extra_conf": CONF}
+        (tmp_path / "site.toml").write_text(SETTINGS + (FAST_DETECTION if fast_detection else ""))
+        node_timeout = 10 if fast_detection and not netns else 60  # Slurm must keep a node that is only cut off
+        shape = {"hosts": hosts, "node_timeout": node_timeout, "proctrack": "pgid", "extra_conf": CONF}
         cluster = DevCluster(folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, netns=netns, **shape)
         return Training(stack.enter_context(cluster), tmp_path, front_end, stack)
 
@@ -297,14 +270,47 @@ def start_cluster(short_folder, slurm_root, tmp_path):
         yield start
 
 
-@pytest.mark.parametrize(("front_end", "situation"), CASES)
+@pytest.mark.parametrize(("front_end", "situation"), [*cases(REGULAR), *cases(LONG, pytest.mark.long)])
+@pytest.mark.compares
 def test_situation(start_cluster, front_end, situation):
-    training = start_cluster(front_end, netns=situation is node_cut_off)
-    if situation in NEED_NO_DETECTION:
-        training.use_default_detection()
+    needs_detection = situation not in NEED_NO_DETECTION
+    training = start_cluster(front_end, netns=situation is node_cut_off, fast_detection=needs_detection)
     situation(training)
 
 
+@pytest.mark.parametrize("front_end", ["launch", "monarch"])
+@pytest.mark.compares
+def test_bad_node_killed_controller_drain_and_stop_cost_no_step(start_cluster, front_end):
+    training = start_cluster(front_end, hosts=4)
+    (training.place / "bad-node2").touch()
+    training.start(spares=2)
+    first_spare = training.starts(1)[0].host
+    assert first_spare in ("node3", "node4")
+
+    os.kill(training.events(Kind.CONTROLLER_STARTED)[0].data["pid"], signal.SIGKILL)
+    training.until(Kind.ADOPTED)
+    training.await_steps(12)
+
+    training.call("scontrol", "update", f"NodeName={first_spare}", "State=DRAIN", "Reason=fan")
+    second_spare = training.await_restart(1).host
+    assert {first_spare, second_spare} == {"node3", "node4"}
+    training.until(Kind.MOVE_ENDED)
+    training.await_steps(12)
+
+    earlier_saves = [len(training.saved(replica)) for replica in range(2)]
+    training.call("slurm-ft", "save", "run")
+    training.await_steps(1)
+    training.call("slurm-ft", "stop", training.job)
+    training.await_end(143)
+
+    assert [len(training.starts(replica)) for replica in range(2)] == [1, 2]
+    for replica in range(2):
+        assert len(training.saved(replica)) == earlier_saves[replica] + 2
+        numbers = [step.number for step in training.steps(replica)]
+        assert numbers == list(range(1, len(numbers) + 1))
+
+
+@pytest.mark.compares
 def test_job_of_a_dead_client_ends_after_its_run_has_saved(start_cluster):
     training = start_cluster("allocate")
     training.start()
@@ -314,8 +320,9 @@ def test_job_of_a_dead_client_ends_after_its_run_has_saved(start_cluster):
 
 
 @pytest.mark.parametrize("is_successor", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.compares
 def test_job_of_a_killed_program_fails_after_its_run_has_saved(start_cluster, is_successor):
-    training = start_cluster("launch")
+    training = start_cluster("launch", fast_detection=is_successor)
     training.environ["SAVE_SECONDS"] = str(EXIT_GRACE + 2)  # long enough for a successor to step in
     training.start(spares=1)
     if is_successor:
@@ -344,16 +351,17 @@ with Cluster(shared=True).allocate(2) as job, job.processes(restart="replica", r
 
 
 def test_node_lost_between_calls_asks_for_another_job(start_cluster):
-    training = start_cluster("allocate")
+    training = start_cluster("allocate", fast_detection=True)
     training.start_client([sys.executable, "-c", STEPS_BY_CALLS])
-    wait_until((training.place / "called").exists, TIMEOUT)
+    training.wait_until((training.place / "called").exists, "the first call")
     training.cluster.kill_host("node2")
     training.await_end(75)
 
 
 @pytest.mark.long
+@pytest.mark.compares
 def test_program_that_loses_its_node_without_a_spare_is_requeued(start_cluster):
-    training = start_cluster("launch")
+    training = start_cluster("launch", fast_detection=True)
     training.start()
     training.cluster.kill_host("node1")
     training.await_next_job()

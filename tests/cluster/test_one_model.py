@@ -18,6 +18,8 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read_expanded
 from tests.waiting import STARTUP, wait_until
 
+pytestmark = pytest.mark.compares
+
 PROGRAMS = Path(__file__).with_name("programs")
 BIN = Path(sys.executable).parent
 HEADER = "#!/bin/bash\n#SBATCH --nodes=2 --ntasks-per-node=1 --gpus-per-node=1 --time=10 --no-kill --output=job.log\n"
@@ -39,6 +41,18 @@ LOST_JOB = {
     "lightning": "everything",
     "loop": "everything that the script does not save and load itself",
 }
+# A wrapper treats all programs alike, so each runs once. The relaunch depends on recognizing the program's training.
+CASES = [
+    *((program, "min-replicas") for program in LOST_JOB),
+    ("trainer", "bash"),
+    ("lightning", "srun-bash"),
+    ("lightning", "console-script"),
+    ("loop", "wording"),
+    ("loop", "executable"),
+    ("loop", "env"),
+    ("loop", "micromamba"),
+    ("loop", "uv"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +82,7 @@ def write_project(folder, program):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("program", "way"), [(program, way) for program in LOST_JOB for way in WAYS])
+@pytest.mark.parametrize(("program", "way"), CASES)
 def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, way):
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "1"}
     environ["OMP_NUM_THREADS"] = "1"  # as under torchrun with two ranks; the thread count affects rounding
@@ -108,6 +122,7 @@ def readme_script():
 
 
 @pytest.mark.parametrize("index", [1, pytest.param(0, marks=pytest.mark.long)])
+@pytest.mark.usefixtures("impatient_cluster")
 def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, index):
     """Node 0 runs the batch script. The script writes no checkpoint, so only the survivor has the state."""
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "stop"}
@@ -136,7 +151,7 @@ def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, i
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGCONT)
         wait_until(lambda: len(events(Kind.RUN_ENDED)) == 2, 2 * STARTUP, "the second job ends", is_gone)
-        wait_until(is_gone)
+        wait_until(is_gone, STARTUP)
     finally:
         call("scancel", job)
         if dead:

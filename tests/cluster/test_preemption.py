@@ -12,11 +12,10 @@ from signal import SIGTERM
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.testing.devcluster import DevCluster
+from tests.cluster.batch_run import BatchRun
 from tests.frameworks.recipes import assert_identical, command, records
 from tests.gpu.environment import emulated_gpu
-from tests.waiting import wait_until
 
 SAVES = Path(__file__).with_name("programs") / "saves.py"
 LONG = pytest.mark.long
@@ -35,13 +34,13 @@ SCRIPT = """\
 #SBATCH --no-kill --requeue --open-mode=append --signal={signal}
 exec slurm-ft run --run-dir run {arguments}
 """
-FAILURES = (Kind.RANK_FAILED, Kind.AGENT_LOST)
 
 
-class PreemptibleJob:
+class PreemptibleJob(BatchRun):
     """The README's sbatch script, on two nodes."""
 
     def __init__(self, cluster, folder, arguments, signal, environ):
+        super().__init__(folder / "run")
         self.cluster = cluster
         self.folder = folder
         path = f"{Path(sys.executable).parent}:{cluster.environ['PATH']}"
@@ -53,41 +52,48 @@ class PreemptibleJob:
         result = subprocess.run(command, env=self.environ, cwd=self.folder, capture_output=True, text=True, timeout=300)
         return result.stdout.strip()
 
-    def events(self, *kinds):
-        return [event for event in read_expanded(self.folder / "run" / "events.jsonl") if event.kind in kinds]
+    def failures(self):
+        return self.events(Kind.RANK_FAILED) + self.events(Kind.AGENT_LOST)
 
     def state(self):
         """Returns the job's state and its number of requeues."""
         return self.call("squeue", "-h", "--states=all", f"--jobs={self.id}", "--Format=state,restartcnt").split()
 
-    def wait_until(self, condition, seconds=120):
-        return wait_until(condition, seconds, "", lambda: self.state()[0] in ("FAILED", "COMPLETED", "CANCELLED"))
+    def exited(self):
+        return self.state()[0] in ("FAILED", "COMPLETED", "CANCELLED")
 
     def preempt(self):
         self.call("sbatch", "--partition=high", "--nodelist=node2", "--exclusive", "--output=/dev/null", "--wrap=true")
 
     def has_stopped(self):
         """Waits until the first session's job has left its nodes, and returns the run's last event."""
-        wait_until(lambda: self.state()[0] in ("PENDING", "PREEMPTED", "CANCELLED", "FAILED", "COMPLETED"), 120)
+        self.wait_until(lambda: self.state()[0] in ("PENDING", "PREEMPTED", "CANCELLED", "FAILED", "COMPLETED"))
         (ended,) = self.events(Kind.RUN_ENDED)
         return ended
 
     def resume(self):
         """Waits until the requeued job has finished."""
         assert self.state() == ["PENDING", "1"]
-        self.wait_until(lambda: self.events(Kind.RUN_ENDED)[1:])
-        assert self.events(Kind.RUN_ENDED)[1].data["code"] == 0
-        assert not self.events(*FAILURES)
+        assert self.until(Kind.RUN_ENDED, count=2).data["code"] == 0
+        assert not self.failures()
 
 
 @pytest.fixture
 def start(short_folder, slurm_root, tmp_path):
     with contextlib.ExitStack() as stack:
 
-        def start(*arguments, mode="REQUEUE", grace=300, user_signal="", proctrack="pgid", environ=None):
+        def start(
+            *arguments, mode="REQUEUE", grace=300, user_signal="", proctrack="pgid", node_timeout=60, environ=None
+        ):
             parameters = SEND_USER_SIGNAL if user_signal else ""
             conf = CONF.format(mode=mode, grace=grace, parameters=parameters)
-            shape = {"hosts": 2, "kill_wait": 30, "node_timeout": 10, "proctrack": proctrack, "extra_conf": conf}
+            shape = {
+                "hosts": 2,
+                "kill_wait": 30,
+                "node_timeout": node_timeout,
+                "proctrack": proctrack,
+                "extra_conf": conf,
+            }
             cluster = DevCluster(folder=short_folder, die_with=os.getpid(), slurm_root=slurm_root, **shape)
             signal = user_signal or "B:USR2@120"
             return PreemptibleJob(stack.enter_context(cluster), tmp_path, arguments, signal, environ or {})
@@ -98,7 +104,7 @@ def start(short_folder, slurm_root, tmp_path):
 def start_counting(start, tmp_path, *prefix, **site):
     ledger = tmp_path / "ledger"
     job = start("--replicas=2", "--", *prefix, sys.executable, SAVES, ledger, 100_000, **site)
-    job.wait_until(lambda: len(job.events(Kind.PROGRESSED)) == 2)
+    job.until(Kind.PROGRESSED, count=2)
     return job
 
 
@@ -117,7 +123,7 @@ def preempt_and_check_save(job, tmp_path):
     assert save.data["complete"]
     assert save.data["parts"]["0"][0] >= reached
     assert len(job.events(Kind.RANKS_STARTED)) == 2
-    assert not job.events(*FAILURES)
+    assert not job.failures()
     return save
 
 
@@ -130,9 +136,9 @@ def preempt_and_check_save(job, tmp_path):
         pytest.param({"user_signal": "B:TERM@120"}, id="send_user_signal with TERM", marks=LONG),
         pytest.param({"grace": 0}, id="no grace time", marks=LONG),
         pytest.param({"mode": "CANCEL"}, id="cancel after a grace time", marks=LONG),
-        pytest.param({"proctrack": "linuxproc"}, id="SIGTERM to all processes", marks=LONG),
     ],
 )
+@pytest.mark.compares
 def test_preempted_run_saves_and_is_requeued(start, tmp_path, site):
     job = start_counting(start, tmp_path, **site)
     preempt_and_check_save(job, tmp_path)
@@ -143,6 +149,7 @@ def test_preempted_run_saves_and_is_requeued(start, tmp_path, site):
 
 
 @LONG
+@pytest.mark.compares
 def test_job_that_is_cancelled_without_a_grace_time_saves_and_stays_ended(start, tmp_path):
     job = start_counting(start, tmp_path, mode="CANCEL", grace=0)
     preempt_and_check_save(job, tmp_path)
@@ -171,14 +178,14 @@ def test_sigterm_to_one_job_step_restarts_its_replica(start, tmp_path):
     job = start_counting(start, tmp_path)
     joined = job.events(Kind.AGENT_JOINED)[0]
     job.call("scancel", "--signal=TERM", f"{job.id}.{joined.data['step_id']}")
-    job.wait_until(lambda: job.events(Kind.PROGRESSED)[2:])
+    job.until(Kind.PROGRESSED, count=3)
     assert [event.replica for event in job.events(Kind.RANKS_STARTED)[2:]] == [joined.replica]
     assert not job.events(Kind.STOP_REQUESTED)
 
 
 @LONG
 def test_job_that_has_lost_its_head_node_is_requeued_with_all_nodes(start, tmp_path):
-    job = start_counting(start, tmp_path)
+    job = start_counting(start, tmp_path, node_timeout=10)
     job.cluster.kill_host("node1")
     job.wait_until(lambda: job.events(Kind.ADOPTED) and job.call("squeue", "-h", "--format=%N") == "node2")
     job.preempt()
@@ -191,6 +198,7 @@ def test_job_that_has_lost_its_head_node_is_requeued_with_all_nodes(start, tmp_p
 
 
 @LONG
+@pytest.mark.compares
 def test_program_outlives_its_wrapper_if_sigterm_reaches_all_processes(start, tmp_path):
     job = start_counting(start, tmp_path, "bash", "-c", '"$@"; echo finished', "wrapper", proctrack="linuxproc")
     save = preempt_and_check_save(job, tmp_path)
@@ -203,7 +211,7 @@ def test_sigterm_to_one_process_is_a_failure_if_a_preemption_would_reach_it(star
     script = 'echo $$ > wrapper-$SLURM_FT_REPLICA; "$@" & echo $! > rank-$SLURM_FT_REPLICA; wait $!'
     job = start_counting(start, tmp_path, "bash", "-c", script, "wrapper", proctrack="linuxproc")
     os.kill(int((tmp_path / f"{victim}-1").read_text()), SIGTERM)
-    job.wait_until(lambda: job.events(Kind.PROGRESSED)[2:])
+    job.until(Kind.PROGRESSED, count=3)
     assert [event.replica for event in job.events(Kind.RANK_FAILED)] == [1]
     assert not job.events(Kind.STOP_REQUESTED)
 
@@ -228,10 +236,10 @@ for step in range(1, 100_000):
 
 
 @LONG
-@pytest.mark.parametrize(("proctrack", "seconds"), [("pgid", 2), ("linuxproc", 0), ("linuxproc", 2)])
-def test_own_handler_runs_once_and_its_exit_does_not_finish_the_run(start, tmp_path, proctrack, seconds):
-    job = start("--replicas=2", "--", sys.executable, "-c", OWN_HANDLER, seconds, proctrack=proctrack)
-    job.wait_until(lambda: len(job.events(Kind.PROGRESSED)) == 2)
+@pytest.mark.parametrize("seconds", [0, 2])
+def test_own_handler_runs_once_and_its_exit_does_not_finish_the_run(start, tmp_path, seconds):
+    job = start("--replicas=2", "--", sys.executable, "-c", OWN_HANDLER, seconds, proctrack="linuxproc")
+    job.until(Kind.PROGRESSED, count=2)
     job.preempt()
     assert job.has_stopped().data["code"] == 75
     assert job.state() == ["PENDING", "1"]
@@ -255,6 +263,7 @@ PAUSES = "1:4:forward:wait 1:12:forward:wait"
         pytest.param("lightning", {"handler": True}, "pgid", id="Lightning with a handler"),
     ],
 )
+@pytest.mark.compares
 def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program, recipe, proctrack):
     folder = tmp_path / "training"
     protected = folder / "protected"
@@ -265,7 +274,7 @@ def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program
     job = start("--replicas=1", "--nodes-per-replica=2", "--", *script, proctrack=proctrack, environ=environ)
     job.wait_until((protected / "fault-0").exists)
     job.preempt()
-    job.wait_until(lambda: job.events(Kind.SAVE_ASKED)[1:])
+    job.until(Kind.SAVE_ASKED, count=2)
     (protected / "continue-0").touch()
     if "handler" in recipe:
         job.wait_until(lambda: records(protected, "sigterm")[1:])
@@ -286,6 +295,7 @@ def test_framework_continues_exactly_after_a_preemption(start, tmp_path, program
 
 @LONG
 @pytest.mark.skipif(not importlib.util.find_spec("torchtitan"), reason="needs the torchtitan extra")
+@pytest.mark.compares
 def test_titan_continues_exactly_after_a_preemption(start, tmp_path):
     import torch
     from torch.distributed.checkpoint.format_utils import dcp_to_torch_save

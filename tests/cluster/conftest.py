@@ -16,7 +16,7 @@ from slurm_ft.errors import LaunchError
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
 
-TITAN_FILES = ("test_titan_tutorial.py", "test_fault_experiment.py", "test_diloco_templates.py")
+TITAN_FILES = ("test_titan_tutorial.py", "test_diloco_templates.py")
 """Their trainings lose nodes, so they get the impatient cluster."""
 
 

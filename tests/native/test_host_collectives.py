@@ -246,9 +246,7 @@ def test_idle_connection_does_not_block_the_rendezvous(host: Library) -> None:
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger,
     ):
         address = b"\0slurm-ft-native-" + group[8:24].hex().encode()
-        deadline = time.monotonic() + 10
-        while stranger.connect_ex(address) != 0:
-            assert time.monotonic() < deadline
+        wait_until(lambda: stranger.connect_ex(address) == 0, what="rank 0 listens")
         with Communicator.create(host, group, 1, 2) as one:
             zero.wait()
             one.wait()
@@ -334,11 +332,8 @@ def test_forked_child_exits_without_affecting_the_communicator(host: Library) ->
             code = 0
         finally:
             os._exit(code)
-    deadline = time.monotonic() + 20
-    while (completed := os.waitpid(pid, os.WNOHANG)) == (0, 0):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-    assert completed == (pid, 0)
+    ended = wait_until(lambda: os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG), what="the child exits")
+    assert (ended.si_code, ended.si_status) == (os.CLD_EXITED, 0)
     data = bytearray(b"\x01")
     one.all_reduce(data)
     two.all_reduce(bytearray(b"\x01"))

@@ -1,6 +1,5 @@
 """Configs that learn a small language within seconds, and checks of DiLoCo's fragments. See replicas.py."""
 
-import dataclasses
 import json
 import math
 import os
@@ -9,16 +8,13 @@ from types import SimpleNamespace
 
 import titan_workers
 import train_workers
+from narrow_llama import narrow
 
 WORDS = 30
 ENTROPY = math.log(2)
 """The lowest possible loss: each word has two successors."""
 WITHOUT_CONTEXT = math.log(WORDS)
 """The lowest loss of a model that ignores its input."""
-SIZES = {
-    "dim", "embedding_dim", "normalized_shape", "in_features", "out_features",
-    "num_embeddings", "vocab_size", "global_vocab_size",
-}  # fmt: skip
 
 
 def write_language(folder):
@@ -41,21 +37,6 @@ def write_language(folder):
     return "--tokenizer-path", str(folder), "--dataset-path", str(folder / "text")
 
 
-def _narrow(config):
-    """Divides the widths, the vocabulary and the number of heads of the debug Llama by 8."""
-    for field in dataclasses.fields(config):
-        value = getattr(config, field.name)
-        is_size = field.name in SIZES and value and value >= 256
-        is_heads = field.name in ("n_heads", "n_kv_heads") and value == 16
-        if is_size or is_heads:
-            setattr(config, field.name, value // 8)
-        if field.name == "wqkv":  # the stock function has the original size built in
-            value.param_init = {"weight": lambda weight: weight.detach().normal_(std=0.02)}
-        for item in value if isinstance(value, list) else [value]:
-            if dataclasses.is_dataclass(item) and not isinstance(item, type):
-                _narrow(item)
-
-
 def untied(tie=False):
     from slurm_ft.train.config_registry import llama3_debugmodel
     from slurm_ft.train.patches.titan import upstream
@@ -65,8 +46,8 @@ def untied(tie=False):
     model.layers = model.layers[:2]
     model.enable_weight_tying = tie
     config.loss = getattr(config.loss, "loss_fn", config.loss)
-    _narrow(model)
-    _narrow(config.loss)
+    narrow(model, keeps_vocabulary=False)
+    narrow(config.loss, keeps_vocabulary=False)
     upstream.set_batch_size(config, 8)
     return config
 

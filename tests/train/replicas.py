@@ -26,8 +26,15 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.replicas.watching import watch_torchft
 from slurm_ft.wire.channel import make_keys
+from tests.waiting import STARTUP, WaitTimeout
 
-DEADLINE = 180.0
+DEADLINE = STARTUP
+NEVER_MS = 600_000
+"""The default heartbeat and join timeouts. They outlast a test, so no quorum leaves out a replica that only stalls."""
+EXPIRY_MS = 5000
+"""The heartbeat timeout of a test that needs a quorum after a replica has died or exited."""
+QUICK_EXPIRY_MS = 1000
+"""The same, if each quorum needs all replicas. A late heartbeat then only delays it."""
 Event = dict[str, Any]
 
 CONTEXT = multiprocessing.get_context("forkserver")
@@ -113,8 +120,9 @@ class Agent:
         with self._changed:
             while len(matches := [event for event in self.events if wanted(event)]) < count:
                 left = deadline - time.monotonic()
-                tail = "\n".join(map(str, self.events[-12:]))
-                assert left > 0, f"{len(matches)} of {count} events within {seconds} s; the last were:\n{tail}"
+                if left <= 0:
+                    tail = "\n".join(map(str, self.events[-12:]))
+                    raise WaitTimeout(f"{len(matches)} of {count} events within {seconds} s; the last were:\n{tail}")
                 self._changed.wait(left)
             return matches
 
@@ -132,7 +140,12 @@ class Run:
     def __init__(self, folder: Any, replicas: int, **lighthouse: int) -> None:
         from torchft.coordination import LighthouseServer
 
-        settings = {"min_replicas": 1, "join_timeout_ms": 5000, "quorum_tick_ms": 10, "heartbeat_timeout_ms": 1000}
+        settings = {
+            "min_replicas": 1,
+            "join_timeout_ms": NEVER_MS,
+            "quorum_tick_ms": 10,
+            "heartbeat_timeout_ms": NEVER_MS,
+        }
         self.environment: dict[str, str] = {}  # further variables for the ranks
         self.lighthouse = LighthouseServer(bind="127.0.0.1:0", **{**settings, **lighthouse})
         port = self.lighthouse.address().rpartition(":")[2]
@@ -183,14 +196,21 @@ class Run:
                 texts.append(file.read())
         return "".join(texts)
 
-    def join(self, processes: list[Any] | None = None, seconds: float = DEADLINE) -> list[int | None]:
-        """Wait until the processes have ended; returns their exit codes, None for one that still runs."""
-        deadline = time.monotonic() + seconds
+    def join(self, processes: list[Any] | None = None) -> list[int | None]:
+        """Waits until the processes have ended, and returns their exit codes.
+
+        A process that still runs at the deadline gets None if a peer has failed: that is no fault of a slow machine.
+        """
+        deadline = time.monotonic() + DEADLINE
         processes = self.processes if processes is None else processes
         for process in processes:
             process.join(max(deadline - time.monotonic(), 0))
         self.agent.catch_up()  # tests read `events` next
-        return [process.exitcode for process in processes]
+        codes = [process.exitcode for process in processes]
+        has_failure = any(process.exitcode not in (None, 0, -signal.SIGKILL) for process in self.processes)
+        if None in codes and not has_failure:
+            raise WaitTimeout(f"the exit codes are {codes} after {DEADLINE:g} s:\n{self.log(0)[-4000:]}")
+        return codes
 
     def close(self) -> None:
         for process in self.processes:

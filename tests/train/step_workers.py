@@ -2,12 +2,13 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import titan_workers
 import train_workers
 from train_workers import send
+
+from tests.waiting import STARTUP, wait_until
 
 NAN = float("nan")
 
@@ -74,8 +75,7 @@ def titan(faults, *arguments):
 
 
 def _wait_for(name):
-    while not Path(os.environ["SLURM_FT_RUN"], name).exists():
-        time.sleep(0.02)
+    wait_until(Path(os.environ["SLURM_FT_RUN"], name).exists, STARTUP)
 
 
 def titan_donor(step, *arguments):

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import pytest
+import replicas
 import train_workers as workers
+
+from tests.waiting import WaitTimeout
 
 LONG = 30.0
 SHORT = 3.0
@@ -12,7 +15,7 @@ SHORT = 3.0
 
 @pytest.mark.parametrize("kind", ["stock", "patched"])
 def test_a_dead_peer_does_not_kill_the_survivor(start_run, kind):
-    run = start_run(2, heartbeat_timeout_ms=5000)  # or a replica that stalls is left out
+    run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     [survivor] = run.start(workers.ddp, kind, False, replica=0)
     run.start(workers.ddp, kind, True, replica=1)
     run.agent.wait(lambda event: event["type"] == "dying")
@@ -104,7 +107,7 @@ def test_the_donors_state_is_not_read_during_its_forward_pass(start_run, use_asy
 @pytest.mark.parametrize("same_node", [True, False], ids=["same host", "another host"])
 def test_restart_on_the_same_node_does_not_wait_for_the_old_heartbeat(start_run, same_node):
     """The heartbeat and join timeouts outlast the test, so the quorum forms only if the replica reuses its ID."""
-    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=600_000, join_timeout_ms=600_000)
+    run = start_run(2, min_replicas=2)
     run.start(workers.commits, replica=0)
     [victim] = run.start(workers.commits, replica=1, host="node1")
     run.agent.wait(lambda event: event["type"] == "committed" and event["replica"] == 1, count=3)
@@ -120,7 +123,7 @@ def test_restart_on_the_same_node_does_not_wait_for_the_old_heartbeat(start_run,
         [first, *_] = run.agent.wait(by_both, count=3)
         assert first["quorum"] > 1
     else:
-        with pytest.raises(AssertionError, match="0 of 3"):
+        with pytest.raises(WaitTimeout, match="0 of 3"):
             run.agent.wait(by_both, seconds=3, count=3)
 
 

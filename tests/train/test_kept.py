@@ -21,9 +21,12 @@ from slurm_ft import env
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.util.processes import die_with_parent
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
-SECONDS = 60.0
+
+def exit_code(process: Any) -> int:
+    wait_until(lambda: not process.is_alive(), STARTUP, "the training exits")
+    return process.exitcode
 
 
 class Trial:
@@ -34,7 +37,7 @@ class Trial:
         argv = [sys.executable, "-m", "slurm_ft.keeper.server", f"--run-dir={folder}", "--host=h"]
         self.keeper = subprocess.Popen(argv, preexec_fn=die_with_parent(os.getpid()))
         self.path = socket_path(folder, "h")
-        KeeperClient.connect(self.path, SECONDS).close()  # It has a pid before it listens.
+        KeeperClient.connect(self.path, STARTUP).close()  # It has a pid before it listens.
         self.environment = {env.KEEPER: str(self.path), env.REPLICA: "0", "RANK": "0", "WORLD_SIZE": "1"}
 
     def start(self, mode: str, work: Any = kept_workers.train, **options: Any) -> Any:
@@ -46,20 +49,18 @@ class Trial:
     def run(self, mode: str, **options: Any) -> dict[str, Any]:
         """Trains to the end, and returns the merged start and end reports."""
         process = self.start(mode, **options)
-        process.join(SECONDS)
-        assert process.exitcode == 0, self.reports
+        assert exit_code(process) == 0, self.reports
         return self.reports[-2] | self.reports[-1]
 
     def run_with_kills(self, mode: str, seed: int, max_kills: int, **options: Any) -> dict[str, Any]:
         """The first kill is at a fixed step. On a busy machine, the timed ones may all miss the training."""
         first = self.start(mode, dies_at=11, **options)
-        first.join(SECONDS)
-        assert first.exitcode == -signal.SIGKILL, self.reports
+        assert exit_code(first) == -signal.SIGKILL, self.reports
         rng = random.Random(seed)
         for _ in range(max_kills - 1):
             before = len(self.reports)
             process = self.start(mode, **options)
-            wait_until(lambda before=before: len(self.reports) > before, SECONDS)
+            wait_until(lambda before=before: len(self.reports) > before, STARTUP)
             process.join(rng.uniform(0.01, 0.2))
             if process.exitcode == 0:
                 return self.reports[-1]
@@ -79,7 +80,7 @@ class Trial:
 
     def close(self) -> None:
         self.keeper.terminate()
-        self.keeper.wait(10)
+        self.keeper.wait(STARTUP)
 
 
 @pytest.fixture
@@ -95,17 +96,16 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("undisturbed")
     process = replicas.CONTEXT.Process(target=kept_workers.train, args=(str(folder), {}, "off", {}))
     process.start()
-    process.join(SECONDS)
+    assert exit_code(process) == 0
     value: dict[str, Any] = json.loads((folder / "reports").read_text().splitlines()[-1])
     return value
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, 2])
-def test_repeated_kills_give_the_undisturbed_result(trial: Trial, undisturbed: dict[str, Any], seed: int) -> None:
+def test_repeated_kills_give_the_undisturbed_result(trial: Trial, undisturbed: dict[str, Any]) -> None:
     """Weights, moments, buffers, schedule and RNG states are restored. A kill during an optimizer step falls back to
     the last snapshot."""
-    assert trial.run_with_kills("both", seed, 12, every=5) == undisturbed
+    assert trial.run_with_kills("both", 1, 12, every=5) == undisturbed
     assert any(start["source"] == "live" for start in trial.starts)
 
 

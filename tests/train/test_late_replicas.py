@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from slurm_ft.core.events import Event, Kind
-from tests.local.running import PYTHON, SECONDS
-from tests.waiting import wait_until
+from tests.local.running import PYTHON
+from tests.waiting import STARTUP, wait_until
 
 
 @contextmanager
@@ -23,7 +23,7 @@ def a_lighthouse(folder: Path) -> Iterator[subprocess.Popen[str]]:
             "--between"]  # fmt: skip
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
         try:
-            wait_until(address.read_text, SECONDS)
+            wait_until(address.read_text, STARTUP)
             yield process
         finally:
             process.terminate()
@@ -40,7 +40,7 @@ def test_lighthouse_exits_when_its_join_timeout_does_not_fit(tmp_path: Path) -> 
         commit(tmp_path, (0, 0.0), (1, 100.0))
         assert first.stdout is not None
         assert "join timeout of 60 s is too short" in first.stdout.readline()
-        assert first.wait(SECONDS) == 0
+        assert first.wait(STARTUP) == 0
         assert (tmp_path / "address").read_text() == "", "new connections wait for the next Lighthouse"
     with a_lighthouse(tmp_path) as second:
         commit(tmp_path, *((step, 100.0 + 10 * step) for step in range(2, 8)))

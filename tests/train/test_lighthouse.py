@@ -65,8 +65,9 @@ def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
         before = max(newest_quorum(run, replica) for replica in range(REPLICAS))
         os.kill(lighthouse_pid(run), signal.SIGKILL)
         run.wait_until(
-            lambda before=before: all(newest_quorum(run, r) > before for r in range(REPLICAS)), f"all commit in a new quorum after restart {number + 1}",
-        )  # fmt: skip
+            lambda before=before: all(newest_quorum(run, r) > before for r in range(REPLICAS)),
+            f"all commit in a new quorum after restart {number + 1}",
+        )
     assert run.paths.lighthouse.read_text() == address
     assert not run.events(Kind.RANK_FAILED)
     assert "[INFO]" not in run.paths.head_log.read_text()

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import replicas
 import train_workers as workers
 
 torch = pytest.importorskip("torch")
@@ -161,8 +162,7 @@ def test_stock_manager_is_rejected() -> None:
 
 @pytest.mark.parametrize("kind", ["stock", "patched"])
 def test_survivors_repeat_no_training_step(start_run: Any, kind: str) -> None:
-    # With shorter timeouts, two replicas may finish without the third.
-    run = start_run(3, join_timeout_ms=60_000, heartbeat_timeout_ms=5000)
+    run = start_run(3, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     survivors = [run.start(workers.diloco, kind, False, replica=replica)[0] for replica in range(2)]
     run.start(workers.diloco, kind, True, replica=2)
     run.agent.wait(lambda event: event["type"] == "dying")
@@ -176,7 +176,7 @@ def test_survivors_repeat_no_training_step(start_run: Any, kind: str) -> None:
 
 def test_no_commit_without_a_peer_that_may_have_committed(start_run: Any, tmp_path: Path) -> None:
     """Both would reach the same sync step with different weights."""
-    run = start_run(3, join_timeout_ms=2000)
+    run = start_run(3, join_timeout_ms=2000, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     kept = [
         run.start(workers.diloco_half, role, str(tmp_path), replica=replica)[0]
         for replica, role in enumerate(("fails", "commits"))
@@ -204,7 +204,7 @@ def test_torchft_exports_the_subclasses_in_any_import_order(start_run: Any, firs
     address = start_run(1).agent.listen(replica=0)
     rank = {"SLURM_FT_SOCKET": address, "RANK": "1", "WORLD_SIZE": "2"}
     argv = rank_argv([sys.executable, "-c", code], sys.executable)
-    out = subprocess.run(argv, env=os.environ | rank, capture_output=True, text=True, timeout=60)
+    out = subprocess.run(argv, env=os.environ | rank, capture_output=True, text=True, timeout=replicas.DEADLINE)
     assert out.stdout == f"{local_sgd.DiLoCo} {local_sgd.LocalSGD} {ft.Manager}\n", out.stderr
     assert "slurm-ft: warning" not in out.stderr
 

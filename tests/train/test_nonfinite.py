@@ -2,14 +2,14 @@
 
 import pytest
 import step_workers as workers
-from test_titan_per_step import PATIENT, events, train
+from test_titan_per_step import events, train
 from titan_workers import assert_same_weights
 
 
 @pytest.mark.parametrize("kind", ["diloco", "local_sgd"])
 def test_the_healthy_replica_keeps_its_interval_and_the_other_recovers(start_run, kind):
     alone = start_run(1)
-    run = start_run(2, **PATIENT)
+    run = start_run(2)
     alone.start(workers.intervals, kind, 1, (), replica=0)
     for replica, bad_steps in enumerate([(), (3,)]):
         run.start(workers.intervals, kind, 2, bad_steps, replica=replica)
@@ -34,7 +34,7 @@ def test_a_training_that_stays_nonfinite_fails(start_run, kind):
     ids=["transient", "bad-batch", "overflow"],
 )
 def test_plain_torchft_rejects_the_step_in_all_replicas(start_run, bad_passes, scaled, weight, reports):
-    run = start_run(2, min_replicas=2, **PATIENT)
+    run = start_run(2, min_replicas=2)
     for replica, own in enumerate([[], bad_passes]):
         run.start(workers.plain_torchft, 2, own, scaled, replica=replica)
     assert run.join() == [0, 0], run.log(0) + run.log(1)
@@ -54,7 +54,7 @@ def test_plain_torchft_that_stays_nonfinite_fails(start_run):
     [("per-step", 2, {2: "nan"}, [(1, 2)]), ("diloco", 1, {2: "nan", 3: "weights"}, [(0, 2), (0, 4)])],
 )
 def test_titan_names_the_rank_and_ends_with_one_finite_model(start_run, in_fork, mode, ranks, faults, reports):
-    run = start_run(2, min_replicas=2, **PATIENT)
+    run = start_run(2, min_replicas=2)
     options = ("--mode", mode, "--sync-steps", "2", "--steps", str(reports[-1][1] + 1))
     assert train(run, [{}, faults], *options, ranks=ranks) == [0, 0] * ranks, run.log(0) + run.log(1)
     assert [(event["rank"], event["step"]) for event in events(run, "nonfinite", replica=1)] == reports

@@ -9,6 +9,8 @@ import pytest
 import replicas
 import replicated_workers as workers
 
+from tests.waiting import WaitTimeout
+
 KINDS = pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 
 
@@ -17,7 +19,8 @@ def trained(run: Any, processes: list[Any]) -> list[dict[str, Any]]:
     left = {process.sentinel: process for process in processes}
     while left:
         ended = wait(list(left), replicas.DEADLINE)
-        assert ended, f"{len(left)} processes hang:\n{run.log(0)[-3000:]}"
+        if not ended:
+            raise WaitTimeout(f"{len(left)} processes hang:\n{run.log(0)[-3000:]}")
         for sentinel in ended:
             process = left.pop(sentinel)
             process.join()
@@ -46,7 +49,7 @@ def test_initial_weights_come_from_one_replica(start_run, kind):
 
 @KINDS
 def test_killed_replica_heals_in_all_ranks(start_run, kind):
-    run = start_run(2)
+    run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     survivors = run.start(workers.train, kind, 30, (0, 0), 0, 20, replica=0, ranks=2)
     victims = run.start(workers.train, kind, 30, (0, 0), 5, 0, replica=1, ranks=2)
     run.agent.wait(lambda event: event["type"] == "dying")
@@ -61,7 +64,7 @@ def test_killed_replica_heals_in_all_ranks(start_run, kind):
 
 @KINDS
 def test_resume_from_a_checkpoint_is_exact(start_run, tmp_path, kind):
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     for load in (False, True):
         reports = trained(run, run.start(workers.checkpoint, kind, str(tmp_path / "checkpoint"), load, replica=0))
     assert len({event["digest"] for event in reports}) == 1 and len(run.processes) == 2

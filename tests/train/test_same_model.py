@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import time
 
 import pytest
 import replicas
@@ -16,6 +15,8 @@ pytest.importorskip("torchtitan")
 
 import oracle
 from oracle import Fault, Recipe
+
+from tests.waiting import wait_until
 
 POINTS = (
     "start",
@@ -36,13 +37,16 @@ def train(start_run, tmp_path, in_fork):
     """Runs a recipe in one job, restarts killed replicas as an agent would, and compares at the last step."""
 
     def job(recipe, faults=(), until=None, count=3):
-        run = start_run(count, join_timeout_ms=60_000, heartbeat_timeout_ms=1500)
+        expected_deaths = sum(fault.point != "nan" for fault in faults)
+        # The survivors wait out this timeout after each of up to eleven deaths.
+        run = start_run(count, heartbeat_timeout_ms=3000 if expected_deaths else replicas.NEVER_MS)
         work = oracle.replicated, recipe, faults, until or recipe.steps, tmp_path
         running = {replica: run.start(*work, replica=replica, ranks=recipe.ranks) for replica in range(count)}
-        deadline = time.monotonic() + replicas.DEADLINE
         deaths = 0
-        while running:
-            time.sleep(0.02)
+
+        def supervise():
+            """Returns whether all replicas have ended."""
+            nonlocal deaths
             for replica, ranks in list(running.items()):
                 codes = {rank.exitcode for rank in ranks}
                 if deaths < len(dying := packets(run, "dying")) and dying[deaths]["replica"] == replica:
@@ -53,8 +57,11 @@ def train(start_run, tmp_path, in_fork):
                 elif codes == {0}:
                     del running[replica]
                 elif ranks[-1].exitcode != -signal.SIGKILL:
-                    assert codes <= {0, None} and time.monotonic() < deadline, run.log(replica)[-4000:]
-        assert deaths == sum(fault.point != "nan" for fault in faults)
+                    assert codes <= {0, None}, run.log(replica)[-4000:]
+            return not running
+
+        wait_until(supervise, replicas.DEADLINE, "all replicas end")
+        assert deaths == expected_deaths
         if until is None:
             in_fork(oracle.compare, recipe, sorted(tmp_path.glob("result-*")))
         return run

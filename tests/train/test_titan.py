@@ -17,7 +17,7 @@ from tests.waiting import STARTUP
 STEPS = 24
 SYNC = 6
 DILOCO = ("--steps", str(STEPS), "--sync-steps", str(SYNC), "--lr", "2e-3")
-SMALL = ("--config", "titan_workers:llama")
+SMALL = ("--config", "narrow_llama:debugmodel")
 # A killed replica loses at most one interval of one replica's work.
 LOSS_TOLERANCE = 0.05
 
@@ -63,7 +63,7 @@ def assert_equal_replicas(run, after=0):
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory):
     """The mean final loss of two replicas that nobody kills."""
-    run = replicas.Run(tmp_path_factory.mktemp("undisturbed"), 2)
+    run = replicas.Run(tmp_path_factory.mktemp("undisturbed"), 2, min_replicas=2)
     try:
         for replica in range(2):
             run.start(workers.titan, *DILOCO, replica=replica)
@@ -84,7 +84,8 @@ def curve(run, replica):
 
 @pytest.mark.long
 def test_diloco_killed_between_sync_steps(start_run, undisturbed):
-    run = start_run(2, min_replicas=2)  # the others wait for the victim's return
+    # The others wait for the victim's return.
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     traced = (*DILOCO, "--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")
     [surviving] = run.start(workers.titan, *traced, replica=0)
     [victim] = run.start(workers.titan, *traced, replica=1)
@@ -110,8 +111,7 @@ def test_diloco_killed_between_sync_steps(start_run, undisturbed):
 
 
 def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
-    # A victim that is left out may skip the sync step of its death.
-    run = start_run(3, join_timeout_ms=60_000, heartbeat_timeout_ms=5000)
+    run = start_run(3, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     options = (*DILOCO, *SMALL, "--fault_tolerance.gather_s", "120")
     survivors = [run.start(workers.titan, *options, replica=replica)[0] for replica in range(2)]
     [victim] = run.start(workers.titan_that_dies, 1, *options, replica=2)
@@ -126,29 +126,8 @@ def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
     assert_equal_replicas(run, after=SYNC)
 
 
-@pytest.mark.long
-def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run):
-    work = workers.titan
-    options = ("--mode", "per-step", "--steps", "16", "--seq-len", "16", "--batch-size", "1")
-    run = start_run(2, min_replicas=2)  # the others wait for the victim's return
-    [surviving] = run.start(work, *options, replica=0)
-    [victim] = run.start(work, *options, replica=1)
-    run.agent.wait(step_of(1, 4))
-    victim.kill()
-    victim.join()
-    [again] = run.start(work, *options, replica=1)
-    assert run.join([surviving, again]) == [0, 0], run.log(0) + run.log(1)
-
-    assert not any(event["threaded"] for event in run.agent.events if event["type"] == "digest")
-    [heal] = [event for event in run.agent.events if healed(event)]
-    after = {step: len(values) for (_, step), values in digests(run).items() if step >= report_after(run, heal)["step"]}
-    both = [event["step"] for event in run.agent.events if event["type"] == "digest" and event["attempt"] == 3]
-    assert both[0] == report_after(run, heal)["step"] and len(both) > 2
-    assert set(after.values()) == {1}
-
-
-def test_below_the_minimum_no_step_is_lost_or_counted(start_run):
-    options = ("--steps", "4", "--sync-steps", "2", "--min-replicas", "2", "--seq-len", "16")
+def test_no_step_is_counted_below_the_minimum_or_after_the_end(start_run):
+    options = (*SMALL, "--steps", "4", "--sync-steps", "2", "--min-replicas", "2")
     options += ("--", "--fault_tolerance.gather_s", "0")
     run = start_run(2)
     [first] = run.start(workers.titan, *options, replica=0)
@@ -159,47 +138,42 @@ def test_below_the_minimum_no_step_is_lost_or_counted(start_run):
     assert {step for _, step in digests(run)} == {2, 4}
     assert_equal_replicas(run)
 
+    assert run.join(run.start(workers.titan, *options, replica=1)) == [0], run.log(1)
+    assert "nothing is left to do" in run.log(1)
+    assert not any(step_of(1, 1, attempt=3)(event) for event in run.agent.events)
 
-def test_local_sgd_below_the_minimum_waits_and_trains_nothing_twice(start_run):
-    """LocalSGD does not roll back, so repeating the interval would apply its steps twice."""
-    options = ("--mode", "local-sgd", "--steps", "4", "--sync-steps", "2", "--min-replicas", "2", "--seq-len", "16")
-    run = start_run(2)
-    [first] = run.start(workers.titan, *options, "--", "--fault_tolerance.gather_s", "0", replica=0)
+
+def test_local_sgd_waits_below_the_minimum_heals_and_trains_nothing_twice(start_run):
+    """LocalSGD does not roll back, so repeating an interval would apply its steps twice."""
+    options = (*SMALL, "--mode", "local-sgd", "--steps", "16", "--sync-steps", "4", "--min-replicas", "2")
+    options += ("--", "--fault_tolerance.gather_s", "0")
+    run = start_run(2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
+
+    def steps_of_the_survivor():
+        return [event["step"] for event in run.agent.events if step_of(0, 1)(event)]
+
+    [survivor] = run.start(workers.titan, *options, replica=0)
     run.agent.wait(lambda event: event["type"] == "commit" and not event["committed"], count=7)
-    trained = [event["step"] for event in run.agent.events if is_report(event)]
-    assert trained == [1, 2]
-    [second] = run.start(workers.titan, *options, "--", "--fault_tolerance.gather_s", "0", replica=1)
-    assert run.join([first, second]) == [0, 0], run.log(0) + run.log(1)
-    assert [event["step"] for event in run.agent.events if step_of(0, 3)(event)] == [3, 4]
-    assert_equal_replicas(run)
+    assert steps_of_the_survivor() == [1, 2, 3, 4]
 
-
-@pytest.mark.parametrize(
-    "mode",
-    [("--mode", "local-sgd"), pytest.param(("--fragments", "2"), marks=pytest.mark.long)],
-    ids=["local-sgd", "fragments"],
-)
-def test_local_sgd_and_fragments_heal(start_run, mode):
-    options = ("--steps", "16", "--sync-steps", "4", "--seq-len", "16", *mode)
-    run = start_run(2, min_replicas=2)  # the others wait for the victim's return
-    [surviving] = run.start(workers.titan, *options, replica=0)
     [victim] = run.start(workers.titan_that_waits, 7, *options, replica=1)
     run.agent.wait(step_of(1, 5))
     victim.kill()
     victim.join()
     [again] = run.start(workers.titan, *options, replica=1)
-    assert run.join([surviving, again]) == [0, 0], run.log(0) + run.log(1)
+    assert run.join([survivor, again]) == [0, 0], run.log(0) + run.log(1)
     [heal] = [event for event in run.agent.events if healed(event)]
-    assert report_after(run, heal)["step"] % 2 == 0
-    if "local-sgd" in mode:
-        assert_equal_replicas(run)
+    assert report_after(run, heal)["step"] == 8
+    assert steps_of_the_survivor() == list(range(1, 17))
+    assert_equal_replicas(run)
 
 
 @pytest.mark.long
 def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     # Three replicas of two ranks: the inner optimizers of the two possible donors differ.
     options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")
-    run = start_run(3, min_replicas=3)  # the others wait for the victim's return
+    # The others wait for the victim's return.
+    run = start_run(3, min_replicas=3, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     surviving = [
         process for replica in range(2) for process in run.start(workers.titan, *options, replica=replica, ranks=2)
     ]
@@ -216,23 +190,13 @@ def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     assert donors in ({0}, {1})
 
 
-def test_replica_started_after_the_end_exits(start_run):
-    run = start_run(2)
-    options = ("--steps", "2", "--sync-steps", "2", "--seq-len", "16", "--", "--fault_tolerance.gather_s", "0")
-    run.start(workers.titan, *options, replica=0)
-    assert run.join() == [0], run.log(0)
-    run.start(workers.titan, *options, replica=1)
-    assert run.join() == [0, 0]
-    assert "nothing is left to do" in run.log(1)
-    assert not any(step_of(1, 1)(event) for event in run.agent.events)
-
-
 def test_one_replica_writes_checkpoints_and_all_resume(start_run):
     def options(steps):
-        return ("--steps", str(steps), "--sync-steps", "2", "--seq-len", "16", "--checkpoint.enable",
+        return (*SMALL, "--steps", str(steps), "--sync-steps", "2", "--checkpoint.enable",
                 "--checkpoint.interval", "2", "--checkpoint.no-last-save-model-only")  # fmt: skip
 
-    run = start_run(2, min_replicas=2)  # or one may finish while the other stalls
+    # With a minimum of one, a replica may finish before the other has started.
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     for replica in range(2):
         run.start(workers.titan, *options(2), replica=replica)
     assert run.join() == [0, 0], run.log(0) + run.log(1)

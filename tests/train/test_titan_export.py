@@ -6,8 +6,9 @@ import shutil
 
 import export_workers as workers
 import pytest
+import replicas
 import titan_workers
-from test_titan_stock import INTERLEAVED, SECONDS, TENSOR, batches
+from test_titan_stock import INTERLEAVED, TENSOR, batches
 
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 
@@ -28,11 +29,11 @@ def model(tmp_path):
 @pytest.fixture
 def train(start_run, model):
     def run_titan(start, ranks, *options, config="export_workers:llama", save_at=2, run=None, error=""):
-        run = run or start_run(1)
+        run = run or start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
         run.environment["MODEL"] = str(model)
         initial = ("--checkpoint.enable", "--checkpoint.initial_load_path", str(start)) if start else ()
         arguments = (save_at, config, "--steps", "3", *STREAMING, *initial, *options)
-        codes = run.join(run.start(workers.titan, *arguments, replica=0, ranks=ranks), SECONDS)
+        codes = run.join(run.start(workers.titan, *arguments, replica=0, ranks=ranks))
         assert codes == [2 if error else 0] * ranks and error in run.log(0), run.log(0)
         return run
 

@@ -26,8 +26,9 @@ def assert_learned(run):
     assert 0.9 * workers.ENTROPY < loss < 0.55 * workers.WITHOUT_CONTEXT
 
 
-@pytest.mark.parametrize("config", ["tied", "untied"])
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    ("mode", "config"), [("per-step", "tied"), ("diloco", "tied"), ("streaming", "tied"), ("streaming", "untied")]
+)
 def test_each_mode_learns(start_run, language, mode, config):
     run = start_run(2, min_replicas=2)
     train(run, f"learning_workers:{config}", *language, *MODES[mode], f"--steps={STEPS}", "--lr=0.01")
@@ -37,7 +38,7 @@ def test_each_mode_learns(start_run, language, mode, config):
 @pytest.mark.long
 @pytest.mark.parametrize("parallelism", [(), TENSOR], ids=["fsdp", "tp"])
 def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, language, parallelism):
-    run = start_run(2, min_replicas=2)
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(run, TIED, *language, *MODES["streaming"], f"--steps={STEPS}", "--lr=0.01", *parallelism, ranks=2, kill_at=9)
     assert_learned(run)
 
@@ -45,7 +46,7 @@ def test_sharded_tied_weights_learn_in_fragments_despite_a_kill(start_run, langu
 @pytest.mark.long
 @only_0_3
 def test_lora_learns_in_more_fragments_than_layers_despite_a_kill(start_run, in_fork, language):
-    run = start_run(2, min_replicas=2)
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(
         run, "learning_workers:lora", *language, "--sync-steps=4", "--fragments=4", "--steps=24", "--lr=0.01", kill_at=6
     )
@@ -63,7 +64,7 @@ def test_an_outer_step_of_one_without_momentum_is_ordinary_training(start_run, i
 
 def test_a_save_with_overlapping_fragments_resumes_with_the_new_outer_rate(start_run, in_fork, language):
     arguments = (TIED, *language, *MODES["streaming"])
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     run.start(workers.titan_with_overlapping_fragments, *arguments, "--steps=4", replica=0)
     assert run.join() == [0], run.log(0)
     saved = (run.folder / "weights.0.0").rename(run.folder / "saved")

@@ -6,7 +6,6 @@ import step_workers as workers
 from titan_workers import assert_same_weights
 
 PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
-PATIENT = {"join_timeout_ms": 120_000, "heartbeat_timeout_ms": 3000}
 
 
 def events(run, kind, **equal):
@@ -25,8 +24,8 @@ def trained(run):
 
 def test_a_constant_batch_survives_nan_a_lost_replica_and_a_resume_with_fewer(start_run, in_fork):
     options = (*PER_STEP, "--constant-batch", "--steps", "6")
-    reference = start_run(3, **PATIENT)
-    run = start_run(3, **PATIENT)
+    reference = start_run(3)
+    run = start_run(3, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     assert train(reference, [{}] * 3, *options) == [0] * 3, reference.log(0)
     options += ("--checkpoint.enable", "--checkpoint.interval", "4")
     assert train(run, [{6: "kill"}, {2: "nan", 6: "kill"}, {4: "kill"}], *options) == [-9] * 3, run.log(0)
@@ -40,7 +39,7 @@ def test_a_constant_batch_survives_nan_a_lost_replica_and_a_resume_with_fewer(st
 
 
 def test_a_batch_that_is_never_finite_costs_one_update_and_blames_no_node(start_run):
-    run = start_run(2, **PATIENT)
+    run = start_run(2)
     assert train(run, [{(1, 1): "nan"}] * 2, *PER_STEP, "--constant-batch", "--steps", "3") == [0, 0], run.log(0)
     first, second, third = (event["value"] for event in events(run, "digest", replica=0))
     assert first == second != third
@@ -48,7 +47,7 @@ def test_a_batch_that_is_never_finite_costs_one_update_and_blames_no_node(start_
 
 
 def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):
-    run = start_run(3, min_replicas=2, **PATIENT)
+    run = start_run(3, min_replicas=2)
     options = ("--mode", "per-step", "--steps", "4")
     for replica in range(2):
         run.start(workers.titan_donor, 3, *options, "--fault_tolerance.gather_s", "0", replica=replica)

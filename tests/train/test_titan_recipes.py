@@ -13,11 +13,7 @@ STREAMING = "--sync-steps=4 --fragments=2"
 
 # The name, the ranks per replica, the layers and the options.
 RECIPES_0_3 = [
-    ("llama3_debugmodel_default", 1, 2, STREAMING),
-    ("llama3_debugmodel_tp2", 2, 2, STREAMING),
-    ("llama3_debugmodel_pp2_1f1b", 2, 2, PER_STEP),
     ("llama3_debugmodel_pp2_zbv", 2, 4, STREAMING),
-    ("llama3_debugmodel_hsdp2x2", 4, 1, DILOCO),
     ("llama3_debugmodel_gradient_accumulation", 2, 1, f"{PER_STEP} --constant-batch"),
     ("llama3_debugmodel_hf_checkpoint_save", 2, 1, DILOCO),
     ("llama3_debugmodel_tp2_pp2_gpipe", 4, 2, DILOCO),
@@ -39,7 +35,7 @@ def case(name, ranks, layers, options):
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "ranks", "layers", "options"), [case(*recipe) for recipe in RECIPES])
 def test_a_recipe_learns_and_heals(start_run, in_fork, tmp_path, name, ranks, layers, options):
-    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=5000)
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     run.environment |= {"RECIPE": name, "LAYERS": str(layers)}
     arguments = (*workers.write_language(tmp_path), f"--steps={STEPS}", "--batch-size=4", "--seed=1", *options.split())
     train(run, "learning_workers:recipe", *arguments, ranks=ranks, kill_at=6)

@@ -4,50 +4,52 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 import signal
-import subprocess
-import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import narrow_llama
 import pytest
 import titan_workers
 
-from slurm_ft.core.events import Event, Kind
-from tests.event_logs import logged
-from tests.waiting import STARTUP, wait_until
-
-SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
+from slurm_ft.core.events import Kind
+from tests.local.running import Run, a_run
 
 
-def start(folder: Path, *titan: str) -> subprocess.Popen[bytes]:
-    argv = [SLURM_FT, "run", "--cluster=local", f"--run-dir={folder}", "--replicas=2", "--min-replicas=2"]
-    environ = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
-    environ["PYTHONPATH"] = str(Path(__file__).parent)
-    return subprocess.Popen([*argv, "--", "titan", *titan], env=environ, stderr=subprocess.DEVNULL)
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[Run]:
+    with a_run(tmp_path) as run:
+        run.environment["PYTHONPATH"] = narrow_llama.FOLDER
+        yield run
 
 
-def events(folder: Path, kind: Kind) -> list[Event]:
-    return logged(folder / "events.jsonl", kind)
+def start(run: Run, *titan: str) -> None:
+    run.start("--replicas=2", "--min-replicas=2", command=("titan", *titan))
 
 
-def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) -> Any:
-    return wait_until(true, seconds, exited=lambda: process.poll() is not None)
+def committed_steps(run: Run, replica: int, attempt: int) -> list[int]:
+    votes = [event.data for event in run.events(Kind.COMMIT, replica)]
+    return [vote["train_step"] for vote in votes if vote["committed"] and vote["attempt"] == attempt]
 
 
-def until_commit(folder: Path, process: subprocess.Popen[bytes], step: int) -> None:
-    """Waits for a new run to commit this sync step."""
-    until(
-        lambda: [e for e in events(folder, Kind.COMMIT) if e.data["committed"] and e.data["step"] >= step],
-        process,
-        STARTUP,
-    )
+def until_both_commit(run: Run, attempt: int, count: int) -> None:
+    for replica in range(2):
+        run.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.data["attempt"] == attempt, count=count)
 
 
-def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
+def kill_both(run: Run) -> None:
+    """Kills them at the same time, so that neither heals the other."""
+    with ThreadPoolExecutor() as pool:
+        kills = [pool.submit(run.inject, replica, "kill") for replica in range(2)]
+    for kill in kills:
+        kill.result()
+
+
+def test_resume_after_a_time_limit_warning(run: Run) -> None:
     """No regular sync step is in reach, so each checkpoint needs an early one."""
-    folder = tmp_path / "run"
+    folder = run.paths.root
     titan = (
         "--config=uneven_titan:config",
         "--steps=60000",
@@ -55,17 +57,11 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
         "--fragments=2",
         "--fault_tolerance.fragment_sync_delay=1",
     )
-    first = start(folder, *titan)
-    try:
-        until(
-            lambda: [e for e in events(folder, Kind.PROGRESS) if e.replica == 1 and e.data["step"] > 2], first, STARTUP
-        )
-        first.send_signal(signal.SIGUSR2)
-        assert first.wait(60) == 75
-    finally:
-        first.kill()
-        first.wait()
-    [ended] = events(folder, Kind.SAVE_ENDED)
+    start(run, *titan)
+    run.until(Kind.PROGRESS, 1, lambda event: event.data["step"] > 2)
+    run.head.send_signal(signal.SIGUSR2)
+    assert run.ended()[0] == 75
+    [ended] = run.events(Kind.SAVE_ENDED)
     assert ended.data["complete"], ended.data
     step = ended.data["step"]
     path = Path(ended.data["path"])
@@ -73,15 +69,11 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
     assert json.loads((folder / "saved.json").read_text())["saves"][0]["step"] == step
     (folder / "titan" / "saves" / "step-9999").mkdir()  # begun and never finished: not to be taken
 
-    second = start(folder, *titan)
-    try:
-        until(lambda: len(events(folder, Kind.PROGRESSED)) == 4, second, STARTUP)
-        stop = subprocess.run([SLURM_FT, "stop", str(folder)], capture_output=True, text=True)
-        assert second.wait(60) == 143
-    finally:
-        second.kill()
-        second.wait()
-    commits = [e for e in events(folder, Kind.COMMIT) if e.data["attempt"] == 2]
+    start(run, *titan)
+    run.until(Kind.PROGRESSED, count=4)
+    stop = run.call("stop", str(folder))
+    assert run.ended()[0] == 143
+    commits = [e for e in run.events(Kind.COMMIT) if e.data["attempt"] == 2]
     assert min(e.data["train_step"] for e in commits) > step
     logs = "".join(path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log"))
     assert logs.count(f"resumed from the checkpoint of step {step}") == 2
@@ -95,56 +87,27 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
         assert (fast["step"], fast["weights"]) == (slow["step"], slow["weights"])
 
 
-def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path) -> None:
-    folder = tmp_path / "run"
-    run = start(folder, "--config=titan_workers:llama", "--steps", "60000", "--sync-steps", "6")
-    try:
-        until_commit(folder, run, 3)
-        argv = [SLURM_FT, "inject", str(folder), "--kind", "kill", "--replica"]
-        for kill in [subprocess.Popen([*argv, str(replica)], stdout=subprocess.DEVNULL) for replica in range(2)]:
-            assert kill.wait(30) == 0
-
-        def later(replica: int) -> list[int]:
-            commits = [e.data for e in events(folder, Kind.COMMIT) if e.replica == replica]
-            return [data["train_step"] for data in commits if data["committed"] and data["attempt"] == 2]
-
-        until(lambda: min(len(later(0)), len(later(1))) > 3, run)
-        (folder / "stop").touch()
-        assert run.wait(60) == 143
-    finally:
-        run.kill()
-        run.wait()
-    for steps in map(later, range(2)):
-        assert max(b - a for a, b in itertools.pairwise(steps)) <= 6, steps
-
-
-@pytest.mark.long
-def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None:
+def test_losing_all_replicas_skips_no_steps_and_resumes_once_there_is_a_checkpoint(run: Run) -> None:
     """Each replica restarts while the last quorum still lists its peer's previous attempt."""
-    folder = tmp_path / "run"
-    run = start(folder, "--steps", "60000", "--sync-steps", "6")
-    try:
-        until_commit(folder, run, 6)
-        (folder / "save").touch()
-        [saved] = until(lambda: events(folder, Kind.SAVE_ENDED), run)
-        step = saved.data["step"]
-        assert saved.data["complete"] and step > 0
-        argv = [SLURM_FT, "inject", str(folder), "--kind", "kill", "--replica"]
-        for kill in [subprocess.Popen([*argv, str(replica)], stdout=subprocess.DEVNULL) for replica in range(2)]:
-            assert kill.wait(30) == 0
+    sync_steps = 3
+    start(run, "--config=narrow_llama:paced_debugmodel", "--steps=60000", f"--sync-steps={sync_steps}")
+    until_both_commit(run, attempt=1, count=4)
+    kill_both(run)
+    until_both_commit(run, attempt=2, count=4)
+    for replica in range(2):
+        steps = committed_steps(run, replica, attempt=2)
+        assert max(b - a for a, b in itertools.pairwise(steps)) <= sync_steps, steps
 
-        def later(replica: int) -> list[Event]:
-            commits = [e for e in events(folder, Kind.COMMIT) if e.replica == replica and e.data["committed"]]
-            return [e for e in commits if e.data["attempt"] == 2 and e.data["train_step"] > step + 6]
-
-        until(lambda: later(0) and later(1), run)
-        (folder / "stop").touch()
-        assert run.wait(60) == 143
-    finally:
-        run.kill()
-        run.wait()
-    logs = [path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log")]
-    assert len(logs) == 2 and all(f"resumed from the checkpoint of step {step}" in log for log in logs), logs
+    (run.paths.root / "save").touch()
+    saved = run.until(Kind.SAVE_ENDED).data
+    assert saved["complete"]
+    kill_both(run)
+    until_both_commit(run, attempt=3, count=3)
+    (run.paths.root / "stop").touch()
+    assert run.ended()[0] == 143
+    for replica in range(2):
+        assert f"resumed from the checkpoint of step {saved['step']}" in run.log(replica, 3)
+        assert max(committed_steps(run, replica, attempt=3)) > saved["step"] + sync_steps
 
 
 def test_full_disk_raises_oserror_and_leaves_no_file(in_fork: Any, tmp_path: Path) -> None:

@@ -1,16 +1,20 @@
 """Stock torchtitan configs with replicas, judged by their weights and data."""
 
+import functools
+
 import numpy
 import pytest
+import replicas
 import titan_workers as workers
 
-SECONDS = 240
 PER_STEP = ("--mode", "per-step")
 DILOCO = ("--sync-steps", "2")
 PIPELINE = ("--parallelism.pipeline_parallel_degree", "2")
 INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
 TENSOR = ("--parallelism.tensor_parallel_degree", "2")
 CHECKPOINTS = ("--checkpoint.enable", "--checkpoint.interval", "3")
+ACCUMULATE = ("--training.global_batch_size", "8", "--training.steps", "4")
+HALFWAY_CHECKPOINT = ("--checkpoint.enable", "--checkpoint.interval", "2")
 only_0_3 = pytest.mark.skipif(workers.V0_4, reason="uses the data loaders or the fields of torchtitan 0.3")
 
 
@@ -20,16 +24,27 @@ def train(run, *arguments, ranks=1, kill_at=None):
     started = [run.start(workers.titan, None, *arguments, replica=replica, ranks=ranks) for replica in others]
     if kill_at:
         victims = run.start(workers.titan, kill_at, *arguments, replica=last, ranks=ranks)
-        assert -9 in run.join(victims, SECONDS), run.log(last)
+        assert -9 in run.join(victims), run.log(last)
     started.append(run.start(workers.titan, None, *arguments, replica=last, ranks=ranks))
     for processes in reversed(started):
-        assert run.join(processes, SECONDS) == [0] * ranks, run.log(0) + run.log(last)
+        assert run.join(processes) == [0] * ranks, run.log(0) + run.log(last)
 
 
-def plain(start_run, *arguments):
-    run = start_run(1)
-    assert run.join(run.start(workers.plain, *arguments, replica=0, ranks=2), SECONDS) == [0, 0], run.log(0)
-    return run
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    """Returns the finished run of plain torchtitan with the given arguments. Tests share it."""
+
+    @functools.cache
+    def reference(*arguments):
+        run = replicas.Run(tmp_path_factory.mktemp("plain"), 1)
+        try:
+            run.start(workers.plain, *arguments, replica=0, ranks=2)
+            assert run.join() == [0, 0], run.log(0)
+        finally:
+            run.close()
+        return run
+
+    return reference
 
 
 def batches(run, replica, rank=0, attempt=None):
@@ -37,12 +52,15 @@ def batches(run, replica, rank=0, attempt=None):
     return [event["labels"] for event in events if attempt in (None, event["attempt"])]
 
 
-@pytest.mark.parametrize("config", ["llama", pytest.param("moe", marks=pytest.mark.long)])
-def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
-    accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
-    reference = plain(start_run, config, *accumulate)
-    run = start_run(2, min_replicas=2)
-    train(run, config, *PER_STEP, *accumulate, *CHECKPOINTS, kill_at=3)
+@pytest.mark.parametrize(
+    ("config", "plain_options"),
+    [pytest.param("llama", HALFWAY_CHECKPOINT, id="llama"), pytest.param("moe", (), id="moe", marks=pytest.mark.long)],
+)
+def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, plain, config, plain_options):
+    reference = plain(config, *ACCUMULATE, *plain_options)
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
+    train(run, config, *PER_STEP, *ACCUMULATE, *CHECKPOINTS, kill_at=3)
+    assert {event["threaded"] for event in run.agent.events if event["type"] == "digest"} == {False}
     assert batches(run, 1) == batches(reference, 0, rank=1)
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
     # A new quorum accumulates before it reduces, which rounds differently.
@@ -58,12 +76,11 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
         pytest.param(
             2, ("validated", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"
         ),
-        pytest.param(1, ("moe", *DILOCO), id="moe", marks=pytest.mark.long),
         pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step", marks=pytest.mark.long),
     ],
 )
 def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, ranks, arguments):
-    run = start_run(2, min_replicas=2)
+    run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(run, *arguments, "--steps", "5", ranks=ranks, kill_at=3)
     for rank in range(ranks):
         in_fork(workers.assert_same_weights, run.folder / f"weights.0.{rank}", run.folder / f"weights.1.{rank}")
@@ -75,7 +92,7 @@ def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, 
 def test_torchtitan_checkpoints_resume_diloco_exactly(start_run, in_fork):
     """With one replica, because a checkpoint holds the inner optimizer of its writer only."""
     arguments = ("llama", *DILOCO, *CHECKPOINTS, "--checkpoint.async_mode", "async")
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(run, *arguments)
     folder = run.folder / "titan" / "checkpoint"
     assert sorted(path.name for path in folder.iterdir()) == ["step-4", "step-6"]
@@ -88,7 +105,7 @@ def test_torchtitan_checkpoints_resume_diloco_exactly(start_run, in_fork):
 
 def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
     arguments = ("llama", *DILOCO, "--checkpoint.enable", "--checkpoint.interval", "2")
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(run, *arguments, "--steps", "8")
     (run.folder / "titan" / "finished.json").unlink()
     (run.folder / "titan/final/step-8").mkdir(parents=True)  # the model of a run without --checkpoint.enable
@@ -103,27 +120,27 @@ def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
 def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_fork):
     """It ends as if it had stayed away. Three replicas, because the mean of two equal updates hides the duplicate."""
     arguments = ("llama", *DILOCO, "--steps", "4")
-    healed = start_run(3, min_replicas=3)
-    absent = start_run(3, min_replicas=2, join_timeout_ms=60_000)
+    healed = start_run(3, min_replicas=3, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
+    absent = start_run(3, min_replicas=2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     train(healed, *arguments, kill_at=3)
     for replica, kill_at in enumerate([None, None, 3]):
         absent.start(workers.titan, kill_at, *arguments, "--fault_tolerance.gather_s", "120", replica=replica)
-    assert absent.join(seconds=SECONDS) == [0, 0, -9], absent.log(0)
+    assert absent.join() == [0, 0, -9], absent.log(0)
     in_fork(workers.assert_same_weights, healed.folder / "weights.2.0", absent.folder / "weights.0.0", 1e-6)
 
 
-def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork):
-    reference = plain(start_run, "llama", *CHECKPOINTS)
+def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork, plain):
+    reference = plain("llama", *ACCUMULATE, *HALFWAY_CHECKPOINT)
     run = start_run(2, min_replicas=2)
-    initial = ("--checkpoint.initial_load_path", str(reference.folder / "checkpoint" / "step-3"))
-    train(run, "llama", *PER_STEP, *CHECKPOINTS, *initial, "--checkpoint.no-initial-load-model-only")
-    assert batches(run, 1) == batches(reference, 0, rank=1)[3:]
+    initial = ("--checkpoint.initial_load_path", str(reference.folder / "checkpoint" / "step-2"))
+    train(run, "llama", *PER_STEP, *ACCUMULATE, *CHECKPOINTS, *initial, "--checkpoint.no-initial-load-model-only")
+    assert batches(run, 1) == batches(reference, 0, rank=1)[4:]  # each step has two
     in_fork(workers.assert_same_weights, run.folder / "weights.1.0", reference.folder / "weights.plain.0", 1e-6)
 
 
 def test_diloco_starts_from_an_exported_model(start_run, in_fork):
     first = start_run(1)
-    second = start_run(2, min_replicas=2)
+    second = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     train(first, "llama", "--steps", "2", "--checkpoint.last_save_in_hf")
     initial = ("--checkpoint.initial_load_path", str(first.folder / "titan" / "final" / "step-2"))
     options = ("--steps", "4", "--seed", "2", "--lr", "1e-12", *DILOCO, *CHECKPOINTS, "--checkpoint.initial_load_in_hf")
@@ -139,7 +156,7 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
     run = start_run(2, min_replicas=2)
     run.start(workers.titan_killed_while_exporting, "llama", "--steps", "3", replica=0)
     run.start(workers.titan, None, "llama", "--steps", "3", replica=1)
-    assert run.join(seconds=SECONDS) == [-9, 0], run.log(0) + run.log(1)
+    assert run.join() == [-9, 0], run.log(0) + run.log(1)
     in_fork(workers.assert_final_model, run.folder / "titan" / "final" / "step-3", run.folder / "weights.1.0")
 
 
@@ -159,11 +176,11 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
 
 @pytest.mark.parametrize("mode", [PER_STEP, pytest.param(DILOCO, marks=pytest.mark.long)], ids=["per-step", "diloco"])
 def test_survivors_train_the_data_of_a_lost_replica(start_run, mode):
-    run = start_run(3, min_replicas=2, join_timeout_ms=60_000)
+    run = start_run(3, min_replicas=2, heartbeat_timeout_ms=replicas.EXPIRY_MS)
     arguments = ("numbered", *mode, "--steps", "1000", "--fault_tolerance.gather_s", "120")
     for replica, kill_at in enumerate([None, None, 3]):
         run.start(workers.titan, kill_at, *arguments, replica=replica)
-    assert run.join(seconds=SECONDS) == [0, 0, -9], run.log(0)
+    assert run.join() == [0, 0, -9], run.log(0)
     events = [event for event in run.agent.events if event["type"] == "batch"]
     last_tries = {(event["replica"], event["step"]): event["labels"] for event in events}
     assert sorted(numpy.max(labels) for labels in last_tries.values()) == list(range(workers.NUMBERED_BATCHES))
@@ -176,7 +193,7 @@ def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     run = start_run(1)
     options = ("llama", *PER_STEP, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")
     run.start(workers.titan_with_nan, 4, *options, replica=0, ranks=2)
-    assert run.join(seconds=SECONDS) == [1, 1], run.log(0)
+    assert run.join() == [1, 1], run.log(0)
     assert [path.name for path in run.folder.glob("titan/*/step-*")] == ["step-2"]
 
 

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import replicas
 import stamp_workers as workers
 import titan_workers
 
@@ -26,13 +27,13 @@ def outcome(run, *arguments, submission="first", work=workers.train, ranks=1):
     ("damaged", "named"), [("weight", "the weight 1.weight"), ("exp_avg", "the optimizer's 1.weight.exp_avg")]
 )
 def test_damaged_checkpoint_is_refused_even_in_a_resubmission(start_run, tmp_path, damaged, named):
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     assert outcome(run, tmp_path / "saved", 8, 0, damaged) == 1
     assert f"{named} did not match" in outcome(run, tmp_path / "saved", submission="second")
 
 
 def test_other_data_or_frozen_weights_stop_only_automatic_restarts(start_run, tmp_path):
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     folder = tmp_path / "saved"
     assert outcome(run, folder) == 1
     assert not any(file.stat().st_mode & 0o022 for file in folder.iterdir())
@@ -60,7 +61,7 @@ def test_resharding_into_another_model_is_no_mismatch(start_run, tmp_path):
     ],
 )
 def test_titan_falls_back_to_a_checkpoint_that_verifies(start_run, in_fork, ranks, parallelism):
-    run = start_run(1)
+    run = start_run(1, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     run.environment[env.SUBMISSION] = "first"
     arguments = ("llama", "--steps", "4", "--sync-steps", "2", "--checkpoint.enable", "--checkpoint.interval", "2")
 

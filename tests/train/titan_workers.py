@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import narrow_llama
 import train_workers
 from train_workers import send
 
@@ -21,10 +22,9 @@ def llama():
     from slurm_ft.train import config_registry
     from slurm_ft.train.patches.titan import upstream
 
-    config = config_registry.for_cpu(config_registry.llama3_8b_tiny(seq_len=16))
+    config = config_registry.for_cpu(narrow_llama.llama3_8b_tiny(seq_len=16))
     upstream.set_batch_size(config, 2)
     config.training.steps = 6
-    config.loss.num_chunks = 2
     if V0_4:
         config.optim.lr_scheduler.warmup_steps = 2
         config.model.local_compile_regions = []

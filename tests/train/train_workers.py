@@ -25,7 +25,7 @@ from slurm_ft.train.runtime.progress import channel
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import completion
 from slurm_ft.train.titan.save_agreement import Agreement
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 
 def send(kind: str, **fields: Any) -> None:
@@ -141,8 +141,11 @@ def _gather(count: int) -> None:
     """Waits until the Lighthouse has heartbeats from `count` replicas, so that the next quorum includes them all."""
     from slurm_ft.train.replicas import lighthouse
 
-    while not (view := lighthouse.fetch_status(lighthouse.configured_url())) or len(view.replicas) < count:
-        pass
+    def all_have_arrived() -> bool:
+        view = lighthouse.fetch_status(lighthouse.configured_url())
+        return view is not None and len(view.replicas) >= count
+
+    wait_until(all_have_arrived, STARTUP)
 
 
 def ddp(kind: str, victim: bool) -> None:

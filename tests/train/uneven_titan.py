@@ -4,7 +4,8 @@ import json
 import os
 import time
 
-from slurm_ft.train import config_registry
+import narrow_llama
+
 from slurm_ft.train.titan import save_agreement
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -34,8 +35,6 @@ def config():
     save_agreement.WAIT_FOR_SYNC = 0.0
     trace_after("_after_commit")
     trace_after("_load")
-    result = config_registry.llama3_debugmodel()
-    result.model_spec.model.layers = result.model_spec.model.layers[:2]
-    result.training.seq_len = 8
+    result = narrow_llama.debugmodel(seq_len=8)
     result.training.local_batch_size = 1
     return result

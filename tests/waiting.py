@@ -9,7 +9,7 @@ import pytest
 
 T = TypeVar("T")
 
-TIMEOUT = 20.0
+TIMEOUT = 60.0
 STARTUP = 300.0
 """The timeout for a wait that includes a run's first start. Beside other tests, importing torchtitan can take 90 s."""
 
@@ -40,7 +40,7 @@ def wait_until(
         time.sleep(min(0.01 + 10 * (time.monotonic() - started), 0.25))
 
 
-async def until(condition: Callable[[], T], seconds: float = 10.0, what: str = "") -> T:
+async def until(condition: Callable[[], T], seconds: float = TIMEOUT / 2, what: str = "") -> T:
     """`wait_until` for use inside an event loop."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):

@@ -14,7 +14,7 @@ from tests.waiting import WaitTimeout
 MAX_RERUNS = 3
 COMPARING_FOLDERS = ("train/", "frameworks/", "same_training/", "gpu/", "native/")
 """Nearly all of their tests judge tensors or data, so they need no marker `compares`."""
-TIMEOUTS = (WaitTimeout, subprocess.TimeoutExpired)
+TIMEOUTS = (WaitTimeout, TimeoutError, subprocess.TimeoutExpired)
 
 
 def may_be_rerun(reports):

@@ -19,11 +19,13 @@ from slurm_ft.launch.local import launcher as local
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.processes import die_with_parent
 from tests.processes import lives
-from tests.waiting import STARTUP, WaitTimeout, wait_until
+from tests.waiting import STARTUP, TIMEOUT, WaitTimeout, wait_until
 from tests.watched_run import WatchedRun
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
+LEFTOVER_SECONDS = 20.0
+"""For the processes that remain after a test. With a longer wait, forgotten agents would pass by their own timeout."""
 
 TRAINS = """
 import os, signal, sys, time
@@ -55,21 +57,9 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
 
 
-@contextmanager
-def as_wait_timeout() -> Iterator[None]:
-    """Reports the timeout of a subprocess like that of any other wait."""
-    try:
-        yield
-    except subprocess.TimeoutExpired as error:
-        raise WaitTimeout(str(error)) from None
-
-
 def run_command(argv: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
     """Runs a command with the common deadline, and captures its output."""
-    with as_wait_timeout():
-        return subprocess.run(
-            argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=STARTUP, **options
-        )
+    return subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=STARTUP, **options)
 
 
 class Run(WatchedRun):
@@ -127,8 +117,7 @@ class Run(WatchedRun):
 
     def completed(self, seconds: float = STARTUP) -> subprocess.CompletedProcess[str]:
         """Waits for the head to exit, and returns its exit code and both of its outputs."""
-        with as_wait_timeout():
-            stdout, stderr = self.head.communicate(timeout=seconds)
+        stdout, stderr = self.head.communicate(timeout=seconds)
         return subprocess.CompletedProcess(self.head.args, self.head.returncode, stdout, stderr)
 
     def ended(self, seconds: float = STARTUP) -> tuple[int, str]:
@@ -212,10 +201,10 @@ class Run(WatchedRun):
                 processes.append((int(name), " ".join(argv)))
         return processes
 
-    def all_gone(self) -> bool:
+    def all_gone(self, seconds: float = TIMEOUT) -> bool:
         """Waits until all processes of the run have exited, and returns True."""
         try:
-            wait_until(lambda: not self.ours(), STARTUP, "no process of the run is left")
+            wait_until(lambda: not self.ours(), seconds, "no process of the run is left")
         except WaitTimeout as failure:
             commands = subprocess.getoutput(f"ps -ww -o pid,args -p {','.join(str(pid) for pid, _ in self.ours())}")
             raise WaitTimeout(f"{failure}\n{commands}") from None
@@ -246,8 +235,7 @@ def a_run(folder: Path) -> Iterator[Run]:
     try:
         yield run
         for head in run._heads:
-            with as_wait_timeout():
-                head.communicate(timeout=STARTUP)
-        run.all_gone()
+            head.communicate(timeout=LEFTOVER_SECONDS)
+        run.all_gone(LEFTOVER_SECONDS)
     finally:
         run.close()

@@ -12,7 +12,7 @@ from multiprocessing.connection import wait
 import pytest
 
 from slurm_ft.core.events import Kind
-from tests.local.running import PYTHON, SLURM_FT, Run, as_wait_timeout
+from tests.local.running import PYTHON, SLURM_FT, Run
 from tests.waiting import STARTUP, wait_until
 
 
@@ -33,8 +33,7 @@ def test_interrupt_without_a_terminal_detaches(argv: list[str], run: Run) -> Non
     submit = subprocess.Popen(argv, env=run.environment, preexec_fn=restore_sigint, **pipes)
     wait_until(lambda: run.events(Kind.PROGRESSED), STARTUP, exited=lambda: submit.poll() is not None)
     submit.send_signal(signal.SIGINT)
-    with as_wait_timeout():
-        _, text = submit.communicate(timeout=STARTUP)
+    _, text = submit.communicate(timeout=STARTUP)
     assert submit.returncode == 130
     assert b"detached from the run; reattach with `slurm-ft status" in text
     assert not run.events(Kind.RUN_ENDED)

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from tests.waiting import WaitTimeout
+
 NEEDED = ("torch", "torchft", "torchtitan", "tokenizers")
 MISSING = [name for name in NEEDED if importlib.util.find_spec(name) is None]
 
@@ -50,7 +52,11 @@ def in_fork() -> Callable[..., None]:
         process = replicas.CONTEXT.Process(target=replicas.call_and_report, args=(sender, function, arguments))
         process.start()
         sender.close()
-        failure = receiver.recv() if receiver.poll(replicas.DEADLINE) else "no answer within the deadline"
+        if not receiver.poll(replicas.DEADLINE):
+            process.kill()
+            process.join()
+            raise WaitTimeout(f"{function.__name__} has not returned within {replicas.DEADLINE:g} s")
+        failure = receiver.recv()
         process.kill() if failure else process.join()
         process.join()
         if failure:

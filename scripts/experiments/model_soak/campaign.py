@@ -55,7 +55,7 @@ def warm_zygotes() -> Iterator[dict[str, str]]:
 
     with warm.start_server() as server:
         try:
-            yield {warm.client.VARIABLE: f"{warm.client.__file__}@{warm.ADDRESS}"}
+            yield warm.environment()
         finally:
             server.kill()
 

@@ -28,7 +28,12 @@ ENVIRON_ROOM = 100_000
 ADDRESS = f"slurm-ft-warm-{uuid.uuid4().hex}"
 
 
-def start_server(slot, log):
+def environment(slot=0):
+    """Returns the variable that leads zygotes to a server."""
+    return {client.VARIABLE: f"{client.__file__}@{ADDRESS}-{slot}"}
+
+
+def start_server(slot=0, log=None):
     with client.new_socket() as listener:
         listener.bind(f"\0{ADDRESS}-{slot}")
         listener.listen(64)
@@ -49,8 +54,7 @@ def pytest_runtest_setup(item):
     if item.get_closest_marker("cold"):
         os.environ.pop(client.VARIABLE, None)
         return
-    slot = item.config.stash.get(SLOT, 0)
-    os.environ[client.VARIABLE] = f"{client.__file__}@{ADDRESS}-{slot}"
+    os.environ.update(environment(item.config.stash.get(SLOT, 0)))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -16,6 +16,9 @@ BASIC = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 SECONDS = 300.0
 INSTALL_SECONDS = 900.0
 """Timeouts for one command, and for the installation, which downloads packages."""
+CONSTRAINTS = (ROOT / "scripts" / "constraints.txt").as_uri()
+PINNED_BUILD = {"PIP_CONSTRAINT": CONSTRAINTS, "PIP_BUILD_CONSTRAINT": CONSTRAINTS}
+"""Or pip would build with the newest setuptools. Which variable applies depends on its version."""
 
 
 def run(
@@ -37,7 +40,7 @@ def centre(tmp_path_factory: pytest.TempPathFactory) -> Path:
     moved = folder / "moved here" / "0.1"
     try:
         install = (str(ROOT / "scripts" / "install_centre"), "--prefix", str(original))
-        run(*install, folder=folder, seconds=INSTALL_SECONDS)
+        run(*install, folder=folder, seconds=INSTALL_SECONDS, **PINNED_BUILD)
     except AssertionError as error:
         if "No matching distribution" in str(error) or "ensurepip" in str(error):
             pytest.skip(f"pip cannot install here: {str(error)[-200:]}")

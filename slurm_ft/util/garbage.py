@@ -13,7 +13,7 @@ def collect_rarely() -> None:
     """Avoids the collections during imports and at exit, which find almost nothing. Call it before the imports.
 
     Objects in reference cycles are then not finalized at exit. So this is only for processes that close their files
-    explicitly, and never for one that runs the user's code.
+    explicitly. One that runs the user's code may call it only if it skips that finalization anyway.
     """
     gc.set_threshold(YOUNG_OBJECTS)
     atexit.register(gc.freeze)

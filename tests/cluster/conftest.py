@@ -16,9 +16,6 @@ from slurm_ft.errors import LaunchError
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
 
-TITAN_FILES = ("test_titan_tutorial.py", "test_diloco_templates.py")
-"""Their trainings lose nodes, so they get the impatient cluster."""
-
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
@@ -79,5 +76,5 @@ def devcluster(request: pytest.FixtureRequest) -> DevCluster:
 
     A test that kills a node must revive it, and selects its cluster with `usefixtures("impatient_cluster")`.
     """
-    loses_nodes = "impatient_cluster" in request.fixturenames or request.path.name in TITAN_FILES
+    loses_nodes = "impatient_cluster" in request.fixturenames
     return request.getfixturevalue("impatient_cluster" if loses_nodes else "patient_cluster")

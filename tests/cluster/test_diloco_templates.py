@@ -96,6 +96,7 @@ class Training:
 
 @pytest.mark.long
 @pytest.mark.compares
+@pytest.mark.usefixtures("impatient_cluster")
 def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=3, processes=2)
     with training.started("mesh_diloco.py"):
@@ -122,6 +123,7 @@ def test_mesh_survives_a_process_and_a_node(devcluster, tmp_path):
 
 
 @pytest.mark.compares
+@pytest.mark.usefixtures("impatient_cluster")
 def test_detached_mesh_survives_a_process_its_head_node_and_a_time_limit(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=2, processes=1)
 
@@ -156,6 +158,7 @@ def test_mesh_template_refuses_a_wrong_path_before_the_queue(devcluster, tmp_pat
 
 @pytest.mark.long
 @pytest.mark.compares
+@pytest.mark.usefixtures("impatient_cluster")
 def test_monarch_survives_a_process_and_a_node(devcluster, tmp_path):
     training = Training(devcluster, tmp_path, replicas=2, processes=2)
     with training.started("monarch_diloco.py"):

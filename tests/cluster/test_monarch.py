@@ -22,6 +22,7 @@ pytestmark = pytest.mark.skipif(
 
 
 @pytest.mark.usefixtures("impatient_cluster")
+@pytest.mark.compares
 def test_a_dead_hosts_worker_loop_is_replaced_on_a_spare_of_the_same_job(
     devcluster: DevCluster, tmp_path: Path
 ) -> None:
@@ -42,7 +43,12 @@ def test_a_dead_hosts_worker_loop_is_replaced_on_a_spare_of_the_same_job(
         )
         dead = _text(out).partition("kill the host ")[2].split()[0]
         devcluster.kill_host(dead)
-        wait_until(lambda: _text(out).count("all placed [") == 2, STARTUP, "the program runs on all nodes again")
+        wait_until(
+            lambda: _text(out).count("all placed [") == 2,
+            STARTUP,
+            "the program runs on all nodes again",
+            exited=lambda: not _running(devcluster, job),
+        )
         wait_until(lambda: not _running(devcluster, job), 60, "the job has ended")
     finally:
         subprocess.run(["scancel", job], env=environ, timeout=30)

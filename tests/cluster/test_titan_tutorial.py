@@ -35,6 +35,7 @@ def committed(job, attempt, replica=1):
 
 
 @pytest.mark.compares
+@pytest.mark.usefixtures("impatient_cluster")
 def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp_path):  # noqa: F811
     tokenizer = tmp_path / "tokenizer"
     tokenizer.symlink_to(ASSETS)

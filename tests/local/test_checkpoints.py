@@ -159,6 +159,7 @@ def test_diverged_run_keeps_its_good_checkpoint_and_fails(run, mode):
 
 
 @pytest.mark.parametrize("killed", [False, True])
+@pytest.mark.compares
 def test_final_writer_outlives_its_peers_and_decides_the_exit_code(run, killed):
     (run.folder / "hold").touch()
     run.start_with(Policy(finish_grace=1e-6), replicas=2, command=(*PROGRAM, "trainer", "3"))

@@ -5,6 +5,8 @@ import os
 import signal
 import sys
 
+import pytest
+
 from tests.local.test_failover import head_processes
 
 PROGRAM = """
@@ -20,6 +22,7 @@ if first_attempt:
 """
 
 
+@pytest.mark.compares
 def test_output_survives_a_restart_and_a_huge_exception_is_bounded(run):
     run.program.write_text(PROGRAM)
     head = run.start(command=(sys.executable, str(run.program))).completed()

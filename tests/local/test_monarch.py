@@ -34,6 +34,7 @@ def run(folder: Path, *arguments: str) -> str:
     return out.stdout
 
 
+@pytest.mark.compares
 def test_a_monarch_program_runs_unchanged_and_a_lost_worker_loop_is_replaced(tmp_path: Path) -> None:
     assert run(tmp_path).startswith("[(0, ")
     out = run(tmp_path, "2", "1")

@@ -36,7 +36,13 @@ def test_neither_restarted_nor_late_replicas_repeat_a_step(run):
     # A replica that a stall drops from the quorum could not heal from those that wait for it at step 10.
     options = ("--replicas=3", "--save-every=6", "--timeout=heartbeat=4s")
     replicated.start(run, *options, steps=30, hooks=TWO_RESTART_AND_ONE_IS_LATE)
-    assert run.wait_until(lambda: run.events(Kind.HELD_BACK, 2))[0].data["replicas"] == [0, 1]
+
+    def commits_after_a_restart():
+        return [vote for vote in run.events(Kind.COMMIT) if vote.data["committed"] and vote.data["attempt"] == 2]
+
+    run.wait_until(lambda: run.events(Kind.HELD_BACK, 2) or commits_after_a_restart())
+    assert commits_after_a_restart() == []
+    assert run.events(Kind.HELD_BACK, 2)[0].data["replicas"] == [0, 1]
     (run.folder / "evaluated").touch()
     assert run.ended()[0] == 0
     results = {

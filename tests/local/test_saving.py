@@ -82,6 +82,7 @@ def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> 
     assert f"starts at {ended.data['parts']['1'][0]}\n" in run.log(1, 2)  # its own checkpoint
 
 
+@pytest.mark.compares
 def test_stop_waits_for_a_checkpoint_beyond_the_grace_period(run: Run) -> None:
     policy = Policy(stop_grace=0.3, save_within=60.0)
     run.start_with(policy, command=program(run, SAVES, "1.0"))

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core.events import Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.util.files import write_json
 from tests.local.running import Run
+from tests.waiting import WaitTimeout
 
 pytestmark = pytest.mark.compares
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
@@ -33,6 +34,14 @@ def assert_equal_weights_after(run: Run, step: int) -> None:
     assert run.events(Kind.WEIGHTS) == []
 
 
+def verdict(run: Run, count: int = 1) -> Event:
+    """Waits for a divergence or its end. Silence means wrong weights, so it gets no rerun."""
+    try:
+        return run.until(Kind.WEIGHTS, count=count)
+    except WaitTimeout as timeout:
+        pytest.fail(str(timeout))
+
+
 def corrupt_weights(run: Run) -> None:
     """Triggers the corruption after the weights have compared equal once."""
     assert_equal_weights_after(run, step=0)
@@ -44,7 +53,7 @@ def test_outlier_among_three_replicas_is_reported_with_its_node(run: Run) -> Non
     """The script uses only torchft's classes."""
     train(run, "--stock", "--sick=2-0", options=("--replicas=3",))
     corrupt_weights(run)
-    event = run.until(Kind.WEIGHTS)
+    event = verdict(run)
     run.finish()
     assert run.ended()[0] == 0
     assert (event.data["odd"], event.data["clear"]) == ([[2, 0]], True)
@@ -97,7 +106,7 @@ def test_diverged_shard_is_detected(run: Run) -> None:
     """Each FSDP rank is compared with the ranks of other replicas that hold the same shard."""
     train(run, "--way=fsdp", "--sick=1-1", options=("--replicas=2", "--ranks-per-node=2"))
     corrupt_weights(run)
-    event = run.until(Kind.WEIGHTS)
+    event = verdict(run)
     assert (event.data["odd"], event.data["clear"], event.data["within"]) == ([[0, 1], [1, 1]], False, False)
     run.call("stop", str(run.paths.root))
     assert run.ended()[0] == 143
@@ -107,7 +116,7 @@ def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
     options = ("--replicas=3", "--on-divergence=heal")
     train(run, "--sick=2-0", options=options)
     corrupt_weights(run)
-    run.until(Kind.WEIGHTS, count=2)
+    verdict(run, count=2)
     run.finish()
     assert run.ended()[0] == 0
     diverged, equal = run.events(Kind.WEIGHTS)
@@ -119,6 +128,7 @@ def test_on_divergence_heal_restarts_the_outlier(run: Run) -> None:
 def test_on_divergence_stop_ends_the_run(run: Run) -> None:
     train(run, "--sick=0-0", options=("--replicas=2", "--on-divergence=stop"))
     corrupt_weights(run)
+    verdict(run)
     assert run.ended()[0] == 93
     assert "have different weights" in run.call("report", str(run.paths.root)).stdout
 

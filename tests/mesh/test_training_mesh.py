@@ -273,6 +273,7 @@ def test_the_run_ends_when_its_folder_and_its_program_are_gone(start):
     wait_until(lambda: not lives(head), TIMEOUT)
 
 
+@pytest.mark.compares
 def test_the_run_saves_when_its_program_dies(start):
     with killed_program():
         refuse_stop_file()

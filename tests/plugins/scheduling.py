@@ -16,6 +16,9 @@ GROUPS = {
         "cluster/test_keeper_copies.py",
         "cluster/test_rehearsal.py",
         "cluster/test_front_ends.py",
+        "cluster/test_fast_links.py",
+        "cluster/test_site_check.py",
+        "train/test_cards.py",
     ),
     # These share a build or an installation.
     "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
@@ -23,7 +26,6 @@ GROUPS = {
     # These share a forkserver, which takes 15 s to import torchtitan. Each of their ranks is a new process.
     "titan": ("train/test_titan",),
     "replicas": (
-        "train/test_cards.py",
         "train/test_exchange.py",
         "train/test_ft.py",
         "train/test_jit_trigger.py",

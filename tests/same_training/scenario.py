@@ -41,7 +41,7 @@ LONG_SCENARIOS = (
     "front=lightning,scope=rank,rank=1,extra_state",
     "front=lightning,ranks=1,scope=job,fault=stop,callback=backbone",
 )
-"""The values and combinations that CI lacks."""
+"""The values and combinations that `scripts/test --all` lacks."""
 FIRST_SEED_OF_EXTENSIONS = 1_000_000
 
 

@@ -8,6 +8,7 @@ import stamp_workers as workers
 import titan_workers
 
 from slurm_ft import env
+from tests.waiting import STARTUP, wait_until
 
 
 def outcome(run, *arguments, submission="first", work=workers.train, ranks=1):
@@ -80,7 +81,12 @@ def test_titan_falls_back_to_a_checkpoint_that_verifies(start_run, in_fork, rank
     assert "unverified" not in run.log(0)
     in_fork(titan_workers.assert_same_weights, weights, undisturbed)
 
-    start("--lr", "0.125")  # step 4 was written again, and verifies
-    [refused] = run.agent.wait(lambda event: event["type"] == "refused")
+    processes = start("--lr", "0.125")  # step 4 was written again, and verifies
+
+    def refusals():
+        run.agent.catch_up()
+        return [event for event in run.agent.events if event["type"] == "refused"]
+
+    [refused] = wait_until(refusals, STARTUP, "a refusal", lambda: not any(rank.is_alive() for rank in processes))
     assert "step-4: the optimizer's initial_lr was" in refused["what"]
     assert run.log(0).count("resumed from the checkpoint of step") == ranks  # in the second attempt only

@@ -48,10 +48,13 @@ def short_folder(slurm_programs: None) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def four_nodes(slurm_root: str, node_timeout: int) -> Iterator[DevCluster]:
+def four_nodes(slurm_root: str, node_timeout: int, first_job: int) -> Iterator[DevCluster]:
+    """Clusters of one process need different job IDs, because submitit remembers which jobs have finished."""
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     shape: dict[str, Any] = {"hosts": 4, "gpus": 4, "node_timeout": node_timeout, "slurm_root": slurm_root}
-    with DevCluster(folder=parent / "c", die_with=os.getpid(), **shape) as cluster:
+    with DevCluster(
+        folder=parent / "c", die_with=os.getpid(), extra_conf=f"FirstJobId={first_job}", **shape
+    ) as cluster:
         yield cluster
     shutil.rmtree(parent)
 
@@ -59,14 +62,14 @@ def four_nodes(slurm_root: str, node_timeout: int) -> Iterator[DevCluster]:
 @pytest.fixture(scope="session")
 def patient_cluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
     """A loaded machine does not make it lose a node or a message."""
-    with four_nodes(slurm_root, node_timeout=60) as cluster:
+    with four_nodes(slurm_root, node_timeout=60, first_job=1) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def impatient_cluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
     """It notices a dead node within about 10 s, but also gives up on any message after 2 s."""
-    with four_nodes(slurm_root, node_timeout=5) as cluster:
+    with four_nodes(slurm_root, node_timeout=5, first_job=1001) as cluster:
         yield cluster
 
 

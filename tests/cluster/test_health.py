@@ -102,36 +102,33 @@ def samples(folder: Path) -> Path:
     return share
 
 
-def test_sample_prolog_and_epilog_log_problems_and_kill_leftovers(devcluster: DevCluster, tmp_path: Path) -> None:
-    conf = devcluster.folder / "slurm.conf"
-    before = conf.read_text()
+def test_sample_prolog_and_epilog_log_problems_and_kill_leftovers(
+    short_folder: Path, slurm_root: str, tmp_path: Path
+) -> None:
     share = samples(tmp_path)
-    environ = {**devcluster.environ, "SFT_TEST": str(tmp_path)}
-    run = partial(subprocess.run, env=environ, capture_output=True, text=True, timeout=60)
+    conf = f"Prolog={share}/prolog.sh\nEpilog={share}/epilog.sh\n"
     log = tmp_path / "log"
     log.touch()
     left_over = f"setsid sleep 600 </dev/null >/dev/null 2>&1 & echo $! >{tmp_path}/pid; disown"
-    try:
-        conf.write_text(f"{before}Prolog={share}/prolog.sh\nEpilog={share}/epilog.sh\n")
-        run(["scontrol", "reconfigure"], check=True)
+    shape = {"hosts": 1, "gpus": 4, "node_timeout": 60, "extra_conf": conf, "slurm_root": slurm_root}
+    with DevCluster(folder=short_folder, **shape) as cluster:
+        environ = {**cluster.environ, "SFT_TEST": str(tmp_path)}
+        run = partial(subprocess.run, env=environ, capture_output=True, text=True, timeout=STARTUP)
         srun = ["srun", "-N1", "-w", "node1", "--gres=gpu:3", "bash", "-c"]
         assert run([*srun, left_over]).returncode == 0
-        wait_until(lambda: "has left process" in log.read_text(), 20, "the epilog has seen the process")
+        wait_until(lambda: "has left process" in log.read_text(), STARTUP, "the epilog has seen the process")
         assert log.read_text().split("process ")[1].split(";")[0] == (tmp_path / "pid").read_text().strip()
-        wait_until(lambda: not lives(int((tmp_path / "pid").read_text())), 10, "the process is gone")
-        wait_until(lambda: len((tmp_path / "calls").read_text().splitlines()) == 2, 20, "the epilog is over")
+        wait_until(lambda: not lives(int((tmp_path / "pid").read_text())), STARTUP, "the process is gone")
+        wait_until(lambda: len((tmp_path / "calls").read_text().splitlines()) == 2, STARTUP, "the epilog is over")
         assert (tmp_path / "calls").read_text() == "check --node --gpus 3\ncheck --node\n"
         log.write_text("")
 
         (tmp_path / "ill").touch()
         assert run([*srun, "true"]).returncode == 0
-        wait_until(lambda: len(log.read_text().splitlines()) == 4, 20, "the prolog and epilog have logged")
+        wait_until(lambda: len(log.read_text().splitlines()) == 4, STARTUP, "the prolog and epilog have logged")
         drain = "to drain: scontrol update NodeName=node1 State=DRAIN Reason='slurm-ft: 3 of 4 GPUs were found'"
         assert log.read_text().splitlines()[1::2] == [drain, drain]
         prolog = share / "prolog.sh"
         prolog.write_text(prolog.read_text().replace("\nrefuse=no\n", "\nrefuse=yes\n"))
         assert subprocess.run([prolog], env={"SLURM_JOB_GPUS": "0,1"}, timeout=30).returncode == 1
         assert "drain" not in run(["sinfo", "-h", "-o", "%T"]).stdout
-    finally:
-        conf.write_text(before)
-        run(["scontrol", "reconfigure"], check=True)

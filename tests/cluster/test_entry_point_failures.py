@@ -35,7 +35,7 @@ CASES = [
     pytest.param("run", "kill", marks=LONG),
     pytest.param("run", "time limit", marks=LONG),
     pytest.param("submit", "exception", marks=LONG),
-    pytest.param("cluster", "kill", marks=LONG),
+    pytest.param("cluster", "kill"),
     pytest.param("cluster", "time limit", marks=LONG),
     pytest.param("submitit", "kill"),
     pytest.param("submitit", "exception"),

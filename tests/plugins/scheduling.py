@@ -23,6 +23,10 @@ GROUPS = {
     # These share a build or an installation.
     "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
     "centre": ("centre/",),
+    # The long tests of each file share a slow fixture or import.
+    "oracle": ("same_training/test_search.py",),
+    "partial checkpoints": ("frameworks/test_partial_checkpoints.py",),
+    "restored mesh": ("mesh/test_restore.py",),
     # These share a forkserver, which takes 15 s to import torchtitan. Each of their ranks is a new process.
     "titan": ("train/test_titan",),
     "replicas": (
@@ -40,7 +44,7 @@ GROUPS = {
         "train/test_watchdog.py",
     ),
 }
-"""Files that form one batch. Any other file is a batch by itself."""
+"""Files that form one batch. Any other file, or long test, is a batch by itself."""
 
 
 class Stage(enum.Enum):

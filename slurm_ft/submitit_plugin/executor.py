@@ -11,8 +11,9 @@ from __future__ import annotations
 import copy
 import json
 import shlex
+import sys
 import uuid
-from functools import cached_property
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any
 
 from submitit.core.utils import DelayedSubmission, JobPaths
@@ -113,11 +114,20 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         return str(text).replace("export SUBMITIT_EXECUTOR=slurm\n", "")
 
     def _internal_process_submissions(self, delayed_submissions: list[DelayedSubmission]) -> list[Any]:
-        """Submits several functions as one job array. The base implementation hard-codes submitit's own classes."""
-        from slurm_ft.submitit_plugin.parameters import default_minutes
+        from slurm_ft.submitit_plugin.parameters import default_minutes, describe_defaults
 
+        if defaults := describe_defaults(self.parameters, self._settings):
+            _say_once(defaults)
         if minutes := default_minutes(self.parameters, self._settings):
             self.parameters["time"] = minutes  # submitit tells a timeout from a preemption by this parameter
+        try:
+            return self._submit_functions(delayed_submissions)
+        finally:
+            if minutes:  # the next submission would take it for the user's
+                del self.parameters["time"]
+
+    def _submit_functions(self, delayed_submissions: list[DelayedSubmission]) -> list[Any]:
+        """Submits several functions as one job array. The base implementation hard-codes submitit's own classes."""
         if len(delayed_submissions) == 1:
             return list(super()._internal_process_submissions(delayed_submissions))
         folder = JobPaths.get_first_id_independent_folder(self.folder)
@@ -135,6 +145,12 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         for job, pickle in zip(jobs, pickles, strict=True):
             job.paths.move_temporary_file(pickle, "submitted_pickle")
         return jobs
+
+
+@cache
+def _say_once(message: str) -> None:
+    """Once per process, because a sweep may create an executor for each job."""
+    print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
 
 
 def _forward_signals(command: str, teardown: list[str]) -> str:

@@ -20,9 +20,10 @@ from slurm_ft.core.spec import Budget, HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
 from slurm_ft.settings.defaults import with_settings
+from slurm_ft.slurm.sbatch_syntax import names
 from slurm_ft.slurm.units import parse_time
-from slurm_ft.submit.job_settings import JobSettings, job_settings
-from slurm_ft.submit.scripts.sbatch_lines import parse_options
+from slurm_ft.submit.job_settings import JobSettings, job_settings, parse_arguments
+from slurm_ft.submit.scripts.sbatch_lines import options_from_environ, parse_options
 from slurm_ft.submit.time_limit import WARNING_SECONDS
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, SlurmFTJobEnvironment
 
@@ -54,6 +55,15 @@ POLICY_PARAMETERS = ("hang_after", "save_every", "keep_saves", "outage_timeout",
 """The parameters that set the field of `Policy` with the same name."""
 IGNORED_SETTINGS = ("image",)
 """A pickled function needs the Python that has submitted it."""
+SIZE_SETTINGS = ("gpus_per_node", "cpus_per_node", "mem")
+_SIZES = names(
+    "gpus gpus-per-node gpus-per-task gpus-per-socket gres tres-per-task cpus-per-task cpus-per-gpu mincpus "
+    "mem mem-per-gpu"
+)
+OWN_REQUESTS = _SIZES | names("partition mem-per-cpu")
+"""The options with which a job takes charge of its size. Numbers of nodes and tasks only divide what it gets."""
+WHOLE_NODE_OPTIONS = _SIZES | names("exclusive ntasks-per-node")
+"""The options in `sbatch_args` and `srun_args` that such a job does not get."""
 
 
 def signal_delay(parameters: Mapping[str, Any], settings: config.Settings) -> int:
@@ -67,11 +77,48 @@ def signal_delay(parameters: Mapping[str, Any], settings: config.Settings) -> in
 
 def settings_for_job(parameters: Mapping[str, Any], settings: config.Settings) -> JobSettings:
     """Returns what the settings add to the job of an executor's parameters."""
+    return job_settings(_applicable(parameters, settings), _own_options(parameters), os.environ)
+
+
+def describe_defaults(parameters: Mapping[str, Any], settings: config.Settings) -> str:
+    """Says which sbatch options the settings add to the job and which they leave out, or returns '' if neither."""
+    applied = settings_for_job(parameters, settings).options()
+    offered = job_settings(settings, _own_options(parameters), os.environ).options()
+    left_out = {name: value for name, value in offered.items() if name not in applied}
+    parts = []
+    if applied:
+        parts.append(f"applied {_format_options(applied)}")
+    if left_out:
+        parts.append(f"left out {_format_options(left_out)}, because the job names its own partition or resources")
+    return f"defaults from `slurm-ft config`: {'; '.join(parts)}" if parts else ""
+
+
+def _format_options(options: Mapping[str, str]) -> str:
+    return shlex.join(f"--{name}={value}" if value else f"--{name}" for name, value in options.items())
+
+
+def _applicable(parameters: Mapping[str, Any], settings: config.Settings) -> config.Settings:
+    """Removes the sizes of a whole node if the job names its own partition or resources.
+
+    They describe the nodes of the default partition, and each small job of a sweep would occupy one.
+    """
+    own = _own_options(parameters) | options_from_environ(os.environ)
+    if not any(own.get(name) for name in OWN_REQUESTS):
+        return settings
+    lists = dict(settings.lists)
+    for name in ("sbatch_args", "srun_args"):  # a job step cannot request more than its job has
+        lists[name] = tuple(
+            item for item in lists[name] if WHOLE_NODE_OPTIONS.isdisjoint(parse_arguments([item.value]))
+        )
+    return replace(settings.without(SIZE_SETTINGS), lists=lists)
+
+
+def _own_options(parameters: Mapping[str, Any]) -> dict[str, str]:
     given = {**parameters, **(parameters.get("additional_parameters") or {})}
     if "num_gpus" in given:  # submitit's older name
         given["gpus_per_node"] = given["num_gpus"]
     arguments = [f"--{name.replace('_', '-')}={value}" for name, value in given.items() if value is not None]
-    return job_settings(settings, parse_options(arguments), os.environ)
+    return parse_options(arguments)
 
 
 def default_minutes(parameters: Mapping[str, Any], settings: config.Settings) -> int | None:
@@ -98,7 +145,7 @@ def build_spec(
     parameters: Mapping[str, Any], python: str, folder: str | Path, settings: config.Settings | None = None
 ) -> RunSpec:
     """Returns the RunSpec for an executor's parameters and the settings, which default to those of this process."""
-    settings = (settings or config.load()).without(IGNORED_SETTINGS)
+    settings = _applicable(parameters, settings or config.load()).without(IGNORED_SETTINGS)
     given = {name for name in POLICY_PARAMETERS if name in parameters}
     if not _has_replica_layout(parameters):
         given.add("hang_after")

@@ -27,7 +27,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.settings import config
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
-from slurm_ft.submitit_plugin.executor import SlurmFTExecutor
+from slurm_ft.submitit_plugin.executor import SlurmFTExecutor, _say_once
 from slurm_ft.util.files import read_json
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "localhost", "SLURM_JOB_NUM_NODES": "1", env.ADDRESS: "127.0.0.1"}
@@ -155,9 +155,9 @@ def executor(**parameters: Any) -> None:
     auto.submit(abs, -1)
 
 
-def hydra() -> None:
+def hydra(**parameters: Any) -> None:
     node = ConfigStore.instance().load("hydra/launcher/slurm_ft.yaml").node
-    launcher = instantiate(node, submitit_folder="logs", name="sweep")
+    launcher = instantiate(node, submitit_folder="logs", name="sweep", **parameters)
     sweep = SimpleNamespace(hydra=SimpleNamespace(sweep=SimpleNamespace(dir="sweep")))
     launcher.setup(hydra_context=None, task_function=abs, config=sweep)
     launcher.launch([["a=1"], ["a=2"]], 0)
@@ -367,6 +367,46 @@ def test_job_options_win_in_any_form(entry_point):
         started = start(entry_point, "--partition=own", "--sbatch-arg=--gres=gpu:2")
     assert (started.options["partition"], started.options["gres"]) == ("own", "gpu:2")
     assert "gpus-per-node" not in started.options
+
+
+@pytest.mark.parametrize(
+    ("entry_point", "own", "requested"),
+    [
+        (executor, {"slurm_partition": "small"}, {}),
+        (executor, {"gpus_per_node": 0}, {"gpus-per-node": "0"}),
+        (executor, {"cpus_per_task": 2}, {"cpus-per-task": "2"}),
+        (executor, {"mem_gb": 2}, {"mem": "2GB"}),
+        (executor, {"slurm_gres": "gpu:1"}, {}),
+        (executor, {"slurm_mem_per_cpu": "1G"}, {}),
+        (executor, {"slurm_additional_parameters": {"gpus_per_task": 1}}, {}),
+        (hydra, {"partition": "small"}, {}),
+        (hydra, {"additional_parameters": {"gpus": 1}}, {}),
+    ],
+)
+def test_small_submitit_job_gets_no_whole_node(entry_point, own, requested):
+    Path("slurm-ft.toml").write_text('sbatch_args = ["--exclusive"]\nsrun_args = ["-c56"]')
+    started = start(entry_point, **own)
+    sizes = ("gpus-per-node", "cpus-per-task", "mem", "exclusive")
+    assert {name: value for name, value in started.options.items() if name in sizes} == requested
+    assert (started.options["account"], started.options["network"]) == ("project", "job_vni")
+    assert started.spec.host.srun_args == ("--mpi=none",)
+
+
+def test_variable_of_sbatch_names_the_partition_of_a_submitit_job():
+    os.environ["SBATCH_PARTITION"] = "small"
+    assert "gpus-per-node" not in start(executor).options
+
+
+def test_sweep_names_its_defaults_once(capsys):
+    _say_once.cache_clear()
+    for cpus in (1, 2):
+        auto = submitit.AutoExecutor("logs", cluster="slurm_ft")
+        auto.update_parameters(cpus_per_task=cpus)
+        start(auto.submit, abs, -1)
+        start(auto.map_array, abs, [-1, -2])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "applied --network=job_vni --time=08:00:00 --partition=gpu" in line
+    assert "left out --gpus-per-node=4 --mem=1536M," in line
 
 
 def test_cluster_can_turn_a_setting_off():

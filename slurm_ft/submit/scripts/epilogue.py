@@ -5,19 +5,26 @@ A requeue kills the script. It cannot wait until the script has ended, because t
 
 from __future__ import annotations
 
+import re
 import signal
+from collections.abc import Iterator
 from pathlib import PurePath
 
 from slurm_ft.slurm.job_signals import parse_signal
 from slurm_ft.slurm.sbatch_syntax import names
 from slurm_ft.submit.scripts import run_line, shell
-from slurm_ft.submit.scripts.prologue import INERT
+from slurm_ft.submit.scripts.prologue import INERT, QUERIES
 from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.scripts.shell import Command
 
 FORWARDING = INERT | names("kill pkill scancel touch slurm-ft wait return exit")
 """The commands of a trap that only passes its signal on."""
+LOGGING = names("logger systemd-cat ts")
+TESTING = names("test [ [[ false grep pgrep ps jobs squeue type which shift break continue")
+FILTERING = QUERIES | names("head tail cut tr wc")
+"""The further commands whose output a message or a test may use."""
 COPYING = names("cp mv rsync scp tar rclone sgather")
+FILE_INPUT = re.compile(r"(?<!<)<(?![<(])")
 
 
 def handles_time_limit(script: Script) -> bool:
@@ -39,7 +46,7 @@ def requeue_warning(script: Script) -> str:
 
 
 def _time_limit_trap(script: Script) -> Command | None:
-    """Returns the script's trap for its --signal, if that does more than forward it."""
+    """Returns the script's trap for its --signal, if that does more than forward it and log."""
     job_signal = parse_signal(script.options.get("signal", ""))
     if job_signal is None or not job_signal.batch or not run_line.shell_outlives_run(script.text):
         return None
@@ -47,7 +54,7 @@ def _time_limit_trap(script: Script) -> Command | None:
     spellings = {name, name.removeprefix("SIG"), str(int(job_signal.number))}
     for command in shell.commands(script.text):
         is_trapped = not spellings.isdisjoint(word.upper() for word in command.argv[2:])
-        if is_trapped and not _programs_in_trap(command, script) <= FORWARDING:
+        if is_trapped and not _only_forwards(command, script):
             return command
     return None
 
@@ -58,7 +65,7 @@ def _final_copy(script: Script) -> Command | None:
         return None
     run = run_line.run_commands(script.text)[-1]
     for command in shell.commands(script.text):
-        if _programs_in_trap(command, script) & COPYING:
+        if any(_program(each) in COPYING for each in _commands_in_trap(command, script)):
             return command
         if command.span <= run.span:
             continue
@@ -69,14 +76,50 @@ def _final_copy(script: Script) -> Command | None:
     return None
 
 
-def _programs_in_trap(command: Command, script: Script) -> set[str]:
-    """Returns the programs that a `trap` command calls, directly or in a function, and nothing for other commands."""
-    match [word for word in command.argv if word != "--"]:
+def _only_forwards(trap: Command, script: Script) -> bool:
+    """Returns whether a trap does nothing that a requeue must not interrupt."""
+    statements = list(_commands_in_trap(trap, script))
+    if all(_program(command) in FORWARDING for command in statements):  # any program may supply the PID
+        return True
+    if not all(map(_is_harmless, statements)):
+        return False
+    # What is logged or tested may be the real work, as in `logger "$(sbatch job)"`.
+    commands = _commands_in_trap(trap, script, with_substitutions=True)
+    return all(_is_harmless(command) or _is_query(command) for command in commands)
+
+
+def _is_harmless(command: Command) -> bool:
+    program = _program(command)
+    if program in ("cat", "tee"):  # either can copy a file
+        names_input = program == "cat" and len(command.argv) > 1
+        return not names_input and not FILE_INPUT.search(command.source)
+    return program in FORWARDING | LOGGING | TESTING or command.argv[:2] == ("command", "-v")
+
+
+def _is_query(command: Command) -> bool:
+    may_change_job = _program(command) == "scontrol" and "show" not in command.argv
+    return _program(command) in FILTERING and not may_change_job
+
+
+def _commands_in_trap(trap: Command, script: Script, with_substitutions: bool = False) -> Iterator[Command]:
+    """Yields what a `trap` command runs, directly or through functions, and nothing for other commands."""
+    match [word for word in trap.argv if word != "--"]:
         case ["trap", action, _, *_] if action != "-":
-            functions = shell.functions(script.text)
-            bodies = (functions.get(name, name) for name in map(_program, shell.commands(action)))
-            return {_program(each) for body in bodies for each in shell.commands(body)}
-    return set()
+            pending = [action]
+        case _:
+            return
+    functions = shell.functions(script.text)
+    called = set()
+    while pending:
+        text = pending.pop()
+        parts = [text, *shell.substitutions(text)] if with_substitutions else [text]
+        for command in (each for part in parts for each in shell.commands(part)):
+            name = command.argv[0]
+            if name not in functions or "command" in command.prefixes:
+                yield command
+            elif name not in called:
+                called.add(name)
+                pending.append(functions[name])
 
 
 def _program(command: Command) -> str:

@@ -24,7 +24,8 @@ MAX_VALUE_LENGTH = 100_000
 _PREFIXES = frozenset({"time", "exec", "nohup", "eval", "env", "command"})
 _LOOPS = frozenset({"for_statement", "c_style_for_statement", "while_statement"})
 _BRANCHES = frozenset({"if_statement", "case_statement", "function_definition"})
-_NOT_STATEMENTS = frozenset({"command_substitution", "process_substitution", "heredoc_body"})
+_SUBSTITUTIONS = frozenset({"command_substitution", "process_substitution"})
+_NOT_STATEMENTS = _SUBSTITUTIONS | {"heredoc_body"}
 _SUBSHELLS = frozenset({"subshell", "pipeline"})
 _LINE_END = re.compile(rb"(?<!\\)\n")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?:\[[@*]\])?(?::?[-=]([^$`]*))?\})")
@@ -167,6 +168,16 @@ def functions(text: str) -> dict[str, str]:
     statements = _parse(text.encode(errors="replace")).children
     definitions = (node.named_children for node in statements if node.type == "function_definition")
     return {_text(name): " ".join(map(_text, body)) for name, *body in definitions}
+
+
+def substitutions(text: str) -> Iterator[str]:
+    """Yields the statements in a script's command and process substitutions, also in nested ones."""
+    pending = [_parse(text.encode(errors="replace"))]
+    while pending:
+        node = pending.pop()
+        pending += node.named_children
+        if node.type in _SUBSTITUTIONS:
+            yield from map(_text, node.named_children)
 
 
 def _children(node: Node, place: _Place) -> Iterator[tuple[Node, _Place]]:

@@ -37,3 +37,43 @@ def test_work_after_the_run_is_found(lines, warned_line, is_handled):
     places = [warning.partition(":")[0] for warning in script_warnings(script, 120) if "requeue" in warning]
     assert places == ([f"job, line {warned_line}"] if warned_line else [])
     assert handles_time_limit(script) == is_handled
+
+
+@pytest.mark.parametrize(
+    ("action", "is_requeued"),
+    [
+        ("echo warned | tee -a log", True),
+        ('/usr/bin/logger -t job "$(date) $(cat pid | head -1) $(<pid)"', True),
+        ('test -n "$pid" && [ -d /proc/$pid ] && [[ -e a ]] || false', True),
+        ("if ps -p $pid | grep -q python; then log alive; fi", True),
+        ("command -v logger && logger warned", True),
+        ("log warned > >(tee log)", True),
+        ("cat >>log <<END\nwarned\nEND", True),
+        ("kill $(find_pid)", True),
+        ("forward", True),
+        ("./save | tee log", False),
+        ("test -e a && save", False),
+        ('log "$(sbatch job)"', False),
+        ("logger `scontrol requeue 7`", False),
+        ('test -n "$(echo $(save))"', False),
+        ("echo a | tee >(upload)", False),
+        ("cat /tmp/model > model", False),
+        ("tee model < /tmp/model", False),
+        ("rsync a b", False),
+    ],
+)
+def test_trap_may_log_and_test(action, is_requeued):
+    text = f"""#!/bin/bash
+#SBATCH --signal=B:USR1@120
+log() {{ local now=$(date); echo "$now $*" | tee -a log; }}
+save() {{ log saving; cp a b; }}
+rsync() {{ command rsync -a "$@"; }}
+forward() {{
+{action}
+kill -USR1 $pid
+}}
+slurm-ft run -- python train.py &
+trap forward USR1
+wait
+"""
+    assert handles_time_limit(parse(text, Path("job"))) != is_requeued

@@ -231,6 +231,10 @@ def test_configs_that_cannot_run_are_refused(in_fork, arguments, message):
     in_fork(workers.refused, arguments, message)
 
 
+def test_validation_on_all_data_gets_a_warning_with_several_ranks(in_fork):
+    in_fork(workers.warns_of_uneven_validation)
+
+
 def test_options_reach_the_config(in_fork):
     in_fork(workers.options_reach_the_config)
 

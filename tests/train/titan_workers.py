@@ -357,6 +357,24 @@ def options_reach_the_config():
     assert checkpoint.exclude_from_loading == ["dataloader", "lr_scheduler"]
 
 
+def validated_on_all_data():
+    config = validated()
+    config.validator.steps = -1
+    return config
+
+
+def warns_of_uneven_validation():
+    from slurm_ft.train import notices
+
+    warnings = {}
+    notices.forward_warnings(warnings.__setitem__)
+    _config("--config", "titan_workers:validated", replicas=3, ranks=2)
+    _config("--config", "titan_workers:validated_on_all_data", replicas=3, ranks=1)
+    assert "validator.steps" not in warnings
+    _config("--config", "titan_workers:validated_on_all_data", replicas=3, ranks=2)
+    assert "validator.steps" in warnings
+
+
 def refused(arguments, message):
     import pytest
 

@@ -22,6 +22,7 @@ from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 from torchtitan.trainer import Trainer as StockTrainer
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train import notices
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.runtime.rank_info import RankInfo
@@ -274,6 +275,13 @@ def _check(config: Any, info: RankInfo) -> None:
     if upstream.validates(config) and _schedule(config) in V_SCHEDULES:
         hint = "use Interleaved1F1B or InterleavedZeroBubble, or pass --validator.no-enable"
         raise UsageError(f"torch cannot validate with the {parallelism.pipeline_parallel_schedule} schedule", hint)
+    validates_all_data = upstream.validates(config) and config.validator.steps == -1
+    if validates_all_data and dims.dp_replicate * dims.dp_shard > 1:
+        notices.warn(
+            "validator.steps",
+            "with validator.steps=-1, validation hangs or crashes unless all data-parallel ranks get the same number "
+            "of batches: set validator.steps to a positive number",
+        )
     replicas = info.replicas if tolerance.enable and not tolerance.constant_batch else 1
     batch = upstream.local_batch(config) * dims.dp_replicate * dims.dp_shard * replicas
     size = getattr(training, upstream.GLOBAL_BATCH)

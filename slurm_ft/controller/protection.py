@@ -15,7 +15,7 @@ from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.wire.protocol import Packet
@@ -120,7 +120,7 @@ class ProtectionTracker:
             takes_requests=bool(defaults),
             save_every=spec.policy.save_every or str(defaults.get("every", "")),
             jit_dir=spec.replica.jit_dir,
-            is_submitit="slurm_ft.submitit_plugin.task" in spec.replica.command,
+            is_submitit=is_submitit(spec.replica),
         )
 
     def _ranks(self, replica: int) -> int:

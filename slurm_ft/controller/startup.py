@@ -31,7 +31,7 @@ from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core import notes
 from slurm_ft.core.events import Kind
 from slurm_ft.core.relaunch import REASONS, describe
-from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.errors import RunFolderError
 from slurm_ft.launch.node_assignment import assign
@@ -165,6 +165,7 @@ class Startup:
         slurm_job = os.environ.get("SLURM_JOB_ID", job_id)  # a local run has an ID of its own, even in a job
         outer_job: dict[str, Any] = {"outer_job_id": slurm_job} if slurm_job != job_id else {}
         roles: dict[str, Any] = {"roles": list(spec.roles)} if spec.roles else {}
+        submitit: dict[str, Any] = {"submitit": True} if is_submitit(spec.replica) else {}
         self.supervisor.record(
             Kind.RUN_STARTED,
             session=self.session,
@@ -176,6 +177,7 @@ class Startup:
             head_host=host,
             replicas=[list(names) for names in layout.replicas],
             **roles,
+            **submitit,
             spares=list(layout.spares),
             ranks_per_host=spec.replica.ranks_per_host,
             min_replicas=spec.policy.min_replicas,

@@ -447,6 +447,11 @@ class ReplicaSpec:
         )  # fmt: skip
 
 
+def is_submitit(replica: ReplicaSpec) -> bool:
+    """Returns whether the program is a function of submitit or Hydra."""
+    return "slurm_ft.submitit_plugin.task" in replica.command
+
+
 @dataclass(frozen=True)
 class RunSpec:
     """The complete specification of a run.

@@ -29,7 +29,7 @@ def exchanges():
     import torch
     import torch.distributed as dist
 
-    from slurm_ft.train.runtime.exchange import ByteExchange
+    from slurm_ft.train.runtime.exchange import HEADER, ByteExchange
 
     rank = join()
     held = [rank % 2, rank % 2 + 2, rank % 2 + 4]
@@ -47,7 +47,7 @@ def exchanges():
 
     # A payload that has arrived only in part counts as missing.
     sender = exchange.senders[0]
-    exchange._rows.of[sender].memory[24] ^= 1
+    exchange._rows.of[sender].memory[HEADER.size] ^= 1
     assert exchange.retained()[7].keys() == set(held) - {sender}
     dist.barrier()
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from slurm_ft.train.notices import warn
-from slurm_ft.train.patches import deepspeed
+from slurm_ft.train.patches import deepspeed, object_collectives
 from slurm_ft.train.patches.wrapping import assign, collecting_errors, mismatch, require, wrap, wrapped
 from slurm_ft.util import private
 
@@ -114,7 +114,8 @@ def observing_saves(pl: Any, trainer: Any, adapter: Any) -> contextlib.AbstractC
 
     def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
         # Ranks may name different files, such as in directories with the time. Rank 0's is the one that is written.
-        path = trainer.strategy.broadcast(str(filepath))
+        with object_collectives.signed():
+            path = trainer.strategy.broadcast(str(filepath))
         weights_only = args[0] if args else kwargs.get("weights_only")
         is_resume_point = not weights_only and adapter.saves_whole_model()
         if not is_resume_point:

@@ -127,6 +127,11 @@ PATCHES = {
         reason="Has rank 0 serve the store at MASTER_PORT once the ranks need it, in place of torchrun's agent.",
         without="a torchft Manager finds no store",
     ),
+    "signed_objects": _torch(
+        target="_pickler and _unpickler of distributed_c10d",
+        reason="Signs the object collectives that slurm-ft starts, as for a checkpoint, and all those of `titan`.",
+        without="ranks unpickle unsigned values from their process group",
+    ),
     "ddp_teardown": _torch(
         target="DistributedDataParallel.__init__",
         reason="Releases the process group after the reducer.",

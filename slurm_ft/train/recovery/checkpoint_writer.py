@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
+from slurm_ft.train import signing
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.util import durable, secrets
@@ -101,7 +102,8 @@ class DeferredWriter(ReplacingWriter):
         self._staged.data.clear()
         results = [result]
         if self._rank:
-            self._shared_results.set(self._keys[self._rank], pickle.dumps(result))
+            key = self._keys[self._rank]
+            self._shared_results.set(key, signing.sign(key, pickle.dumps(result)))
         else:
             results += map(self._receive, self._keys[1:])
         if errors := [result for result in results if isinstance(result, str)]:
@@ -112,6 +114,6 @@ class DeferredWriter(ReplacingWriter):
     def _receive(self, key: str) -> Any:
         while not self._shared_results.check([key]):  # a blocking get() would lock the store for the training thread
             time.sleep(POLL_INTERVAL)
-        result = pickle.loads(self._shared_results.get(key))
+        result = pickle.loads(signing.verify(key, self._shared_results.get(key)))
         self._shared_results.delete_key(key)
         return result

@@ -99,10 +99,14 @@ def _same_in_all_ranks(newest: LastSave | None) -> LastSave | None:
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
         return newest
+    from slurm_ft.train import signing  # a script without ranks need not load OpenSSL
+
     with suppress_logged("the ranks may choose different checkpoints", RuntimeError):
         store = default_store()
         key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
-        agreed = json.loads(store.compare_set(key, "", json.dumps(newest and astuple(newest))))
+        # Whoever chooses the path chooses what the ranks unpickle.
+        own = signing.sign(key, json.dumps(newest and astuple(newest)).encode())
+        agreed = json.loads(signing.verify(key, store.compare_set(key, "", own)))
         return LastSave(*agreed) if agreed else None
     return newest
 

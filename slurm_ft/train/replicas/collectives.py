@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+from slurm_ft.train import signing
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.runtime.collectives import ReplicaGroup
@@ -85,12 +86,22 @@ def gather_rows(manager: Manager, row: Sequence[float], device: torch.device) ->
 
 
 def gather_bytes(manager: Manager, own: bytes, index: int, sizes: Sequence[int], device: torch.device) -> list[bytes]:
-    """Returns parts of the given `sizes`, which must be equal in all members. This one supplies the part `index`."""
+    """Returns parts of the given `sizes`, which must be equal in all members. This one supplies the part `index`.
+
+    The parts hold pickled positions of loaders. Unless all are signed, the sync step fails, and none is returned.
+    """
+    name = "data position"
+    sizes = [size + signing.SIGNATURE_BYTES if size else 0 for size in sizes]
     joined = torch.zeros(sum(sizes), dtype=torch.uint8)
     if sizes[index]:
-        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(own), dtype=torch.uint8))
+        joined.split(sizes)[index].copy_(torch.frombuffer(bytearray(signing.sign(name, own)), dtype=torch.uint8))
     joined = sum_across(manager, joined.to(device)).cpu()
-    return [part.numpy().tobytes() for part in joined.split(sizes)]
+    try:
+        return [signing.verify(name, part.numpy().tobytes()) if len(part) else b"" for part in joined.split(sizes)]
+    except signing.NotSigned as error:
+        if not has_failed(manager):  # otherwise this is the garbage of a failed collective
+            manager.report_error(error)
+        return []
 
 
 def broadcast_across(

@@ -11,26 +11,20 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import hmac
 import itertools
-import os
 import pickle
 import struct
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from slurm_ft import env
-from slurm_ft.errors import UsageError
-from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train import signing
 from slurm_ft.train.patches.torch_internals import default_store, default_timeout
 from slurm_ft.train.runtime import gpu
-from slurm_ft.wire.peer_stream import derived_key
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -39,7 +33,6 @@ PART_BYTES = 4 << 20
 """A TCPStore closes the connection that sends a value of more than 8 MiB."""
 HEADER = struct.Struct("<I32s")
 """Begins a message: the number of its parts, and its signature."""
-PURPOSE = b"slurm-ft values between ranks, version 1"
 LONG_WAIT = timedelta(days=1)
 """For a rank whose work may take any time. Hang detection ends a run that is stuck."""
 
@@ -140,29 +133,12 @@ class ReplicaGroup:
         number = client.add(f"{prefix}/groups/{self.rank}", 1)
         return dist.PrefixStore(f"{prefix}/{number}", client)
 
-    @functools.cached_property
-    def _key(self) -> bytes:
-        """Signs the messages, which are pickles: anyone who can reach the store can write to it."""
-        secret = os.environ.get(env.TRANSPORT_KEY)
-        run = os.environ.get(env.RUN)
-        with contextlib.suppress(UsageError):  # a file system without modes cannot keep a secret
-            if secret:
-                return derived_key(Path(secret), PURPOSE)
-            if run:
-                return derived_key(RunPaths(run).transport_secret, PURPOSE)
-        return b""
-
-    def _sign(self, name: str, data: bytes) -> bytes:
-        signature = hmac.new(self._key, f"{name}\n".encode(), "sha256")
-        signature.update(data)
-        return signature.digest()
-
     def _send(self, name: str, value: Any) -> list[str]:
         """Returns the keys that it has written."""
         data = pickle.dumps(value)
         starts = range(0, len(data), PART_BYTES)
         keys = _keys_of(name, len(starts))
-        header = HEADER.pack(len(starts), self._sign(name, data))
+        header = HEADER.pack(len(starts), signing.signature_of(name, data))
         self._store.set(name, header + data[:PART_BYTES])
         for key, start in zip(keys[1:], starts[1:], strict=True):
             self._store.set(key, data[start : start + PART_BYTES])
@@ -174,8 +150,7 @@ class ReplicaGroup:
             parts, signature = HEADER.unpack_from(first)
             others = map(self._store.get, _keys_of(name, parts)[1:])
             data = b"".join([first[HEADER.size :], *others])
-            if not hmac.compare_digest(signature, self._sign(name, data)):
-                raise RuntimeError("a value in the ranks' store is not signed with this run's key")
+            signing.require(name, data, signature)
             values.append(pickle.loads(data))
         return values
 

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import contextlib
 import struct
-import zlib
 
 import torch
 import torch.distributed as dist
 
+from slurm_ft.train import signing
 from slurm_ft.train.runtime import collectives
 
 PARTNERS = 2
@@ -30,8 +30,8 @@ TAG = 0x5F7
 PAGE = 4096
 TOKEN = struct.Struct("<qq")
 """The number of the round, and whether the payload was too long for its row. Summed over the ranks."""
-HEADER = struct.Struct("<qqq")
-"""Begins a row: the number of the exchange, and the length and checksum of the payload."""
+HEADER = struct.Struct("<qq32s")
+"""Begins a row: the number of the exchange, and the length and signature of the payload, which is a pickle."""
 
 Payloads = dict[int, bytes]
 """By rank."""
@@ -161,19 +161,22 @@ class _Rows:
     def write(self, rank: int, exchange: int, payload: bytes) -> bool:
         """Returns False if only the header fits."""
         memory = self.of[rank].memory
-        HEADER.pack_into(memory, 0, exchange, len(payload), zlib.crc32(payload, exchange))
+        HEADER.pack_into(memory, 0, exchange, len(payload), signing.signature_of(f"exchange {exchange}", payload))
         fits = len(payload) <= self._capacities[rank]
         if fits:
             memory[HEADER.size : HEADER.size + len(payload)] = payload
         return fits
 
     def payloads(self, exchange: int) -> Payloads:
-        """Returns those of `exchange` that are complete."""
+        """Returns those of `exchange` that are complete and signed."""
         complete = {}
         for rank, row in self.of.items():
-            number, length, checksum = HEADER.unpack_from(row.memory)
+            number, length, signature = HEADER.unpack_from(row.memory)
+            if number != exchange:
+                continue
             payload = bytes(row.memory[HEADER.size :][:length])
-            if (number, length, checksum) == (exchange, len(payload), zlib.crc32(payload, exchange)):
+            with contextlib.suppress(signing.NotSigned):
+                signing.require(f"exchange {exchange}", payload, signature)
                 complete[rank] = payload
         return complete
 

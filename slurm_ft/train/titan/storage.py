@@ -23,6 +23,7 @@ from torch.distributed.checkpoint import CheckpointException
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.recovery import resume, stamp
 from slurm_ft.train.recovery.candidate import DISK, Candidate
@@ -70,6 +71,7 @@ class Storage:
     """The checkpoints of one rank. All ranks of a replica call each method together."""
 
     def __init__(self, trainer: Replica) -> None:
+        object_collectives.sign_all()  # torchtitan also saves from threads of its own
         self._trainer = trainer
         self._config = trainer.config.checkpoint
         self._info = trainer.info

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import json
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -12,14 +11,11 @@ import torch
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
 from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across, unflatten
-from slurm_ft.train.replicas.healing.transport.wire import transport_key
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.data import ReplicaLoader
 from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
-
-SIGNATURE_BYTES = 32
 
 
 class Contribution(NamedTuple):
@@ -66,7 +62,6 @@ class SyncManager(ft.Manager):
         self._device = device
         self._contribution = contribution
         self._training_step = training_step
-        self._key = transport_key()
         self.register_state_dict_fn("data", loader.load_state_dict, loader.state_dict)
 
     def on_healed(self) -> None:
@@ -98,26 +93,14 @@ class SyncManager(ft.Manager):
         return True
 
     def _gather(self, message: bytes) -> dict[int, bytes]:
-        """Returns the message of each replica in the quorum.
-
-        Messages are signed, because the process group is not authenticated, and no safe codec could protect them:
-        the state of torchtitan's loaders is itself a pickle, which they load.
-        """
-        signed = self._sign(message) + message
+        """Returns the message of each replica in the quorum."""
         lengths = torch.zeros(self.replicas, dtype=torch.int64, device=self._device)
-        lengths[self.replica] = len(signed)
+        lengths[self.replica] = len(message)
         sizes = sum_across(self, lengths).tolist()
         if has_failed(self):
             return {}
-        parts = gather_bytes(self, signed, self.replica, sizes, self._device)
-        messages = {replica: part[SIGNATURE_BYTES:] for replica, part in enumerate(parts) if part}
-        for replica, received in messages.items():
-            if not self.errored() and not hmac.compare_digest(parts[replica][:SIGNATURE_BYTES], self._sign(received)):
-                self.report_error(RuntimeError(f"the data position of replica {replica} has an invalid signature"))
-        return messages
-
-    def _sign(self, message: bytes) -> bytes:
-        return hmac.digest(self._key, b"data position" + message, "sha256")
+        parts = gather_bytes(self, message, self.replica, sizes, self._device)
+        return {replica: part for replica, part in enumerate(parts) if part}
 
 
 def _flatten(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from slurm_ft.train import signing
 from slurm_ft.train.runtime import collectives
 from slurm_ft.train.runtime.exchange import PARTNERS, ByteExchange, Payloads
 from slurm_ft.train.runtime.rendezvous import replica_store
@@ -50,7 +51,7 @@ class PayloadRequests:
         return None if store is None else dist.PrefixStore(self._prefix, store)
 
     def of_all_ranks(self, exchange: int) -> list[bytes] | None:
-        """Called in rank 0, for its last exchange. Returns None if a rank does not answer."""
+        """Called in rank 0, for its last exchange. Returns None if a rank gives no signed answer."""
         held = self._exchange.retained()[exchange] | self._answers.get(exchange, {})
         if missing := [rank for rank in range(self._size) if rank not in held]:
             if self._store is None:
@@ -59,8 +60,8 @@ class PayloadRequests:
             try:
                 self._store.multi_set([f"request/{rank}" for rank in missing], [str(exchange)] * len(missing))
                 self._store.wait(keys, ANSWER_TIMEOUT)
-                held |= dict(zip(missing, self._store.multi_get(keys), strict=True))
-                for key in keys:
+                for rank, key, signed in zip(missing, keys, self._store.multi_get(keys), strict=True):
+                    held[rank] = signing.verify(f"{self._prefix}/{key}", signed)
                     self._store.delete_key(key)
             except RuntimeError:
                 return None
@@ -78,7 +79,8 @@ class PayloadRequests:
 
     def _answer(self, store: Any, exchange: int) -> None:
         if payloads := self._exchange.retained().get(exchange):
-            store.set(f"{exchange}/{self._rank}", payloads[self._rank])
+            key = f"{exchange}/{self._rank}"
+            store.set(key, signing.sign(f"{self._prefix}/{key}", payloads[self._rank]))
 
     def close(self) -> None:
         """Answers in advance for the last exchange, because rank 0 may have yet to save its last step."""

@@ -18,6 +18,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from slurm_ft.train.patches import object_collectives
 from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkpoint_metadata
 from slurm_ft.train.recovery import stamp
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter, ReplacingWriter
@@ -81,6 +82,7 @@ class OptimizerCheckpoints:
         optimizers = {f"{type(own).__name__}{index}": [own] for index, own in enumerate(self._state.optimizers)}
         return stamp.named_tensors(names, optimizers)
 
+    @object_collectives.signed()
     def write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
         if self._background is not None:
             self._background.join()  # at most one copy of the state is in memory
@@ -110,6 +112,7 @@ class OptimizerCheckpoints:
         finite = finite and all_finite([list(state.model.buffers()), averages], allow_inf=True)
         return collectives.replica().all(finite)
 
+    @object_collectives.signed()
     def load(self, path: str) -> None:
         state = self._state
         collectives.replica().broadcast(lambda: _check_writers(path))

@@ -22,13 +22,12 @@ import os
 import socket
 import struct
 from collections.abc import Mapping
-from pathlib import Path
 
 import xxhash
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.signing import secret_file
 from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS as HANDSHAKE_SECONDS
 from slurm_ft.wire.peer_stream import Connection as Connection
 from slurm_ft.wire.peer_stream import PeerGone as PeerGone
@@ -47,11 +46,8 @@ def transport_key(environ: Mapping[str, str] = os.environ) -> bytes:
     The key is derived from the file in SLURM_FT_TRANSPORT_KEY, or else from the run folder's private `secret/`
     directory.
     """
-    key_file = environ.get(env.TRANSPORT_KEY)
-    if key_file:
-        return derived_key(Path(key_file), PURPOSE)
-    if environ.get(env.RUN):
-        return derived_key(RunPaths(environ[env.RUN]).transport_secret, PURPOSE)
+    if secret := secret_file(environ):
+        return derived_key(secret, PURPOSE)
     raise UsageError(
         "the checkpoint transport has no secret: this rank was not started by slurm-ft",
         f"set {env.TRANSPORT_KEY} to a file of mode 0600 with 32 random bytes, the same for all replicas",

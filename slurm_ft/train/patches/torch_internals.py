@@ -56,6 +56,16 @@ def innermost_tensor(tensor: Any) -> Any:
     return tensor
 
 
+def untyped_storage(storage: Any) -> Any:
+    """Returns the memory of a storage that a tensor gives to pickle. `untyped()` would warn of a deprecation."""
+    return getattr(storage, "_untyped_storage", storage)
+
+
+def typed_storage(storage: Any, dtype: Any) -> Any:
+    """Returns what a pickled tensor is rebuilt from."""
+    return sys.modules["torch"].TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
+
+
 def file_offset(tensor: Any) -> int:
     """Returns where a tensor's storage begins in the file that `torch.load` has mapped to the meta device."""
     return int(tensor.untyped_storage()._checkpoint_offset)

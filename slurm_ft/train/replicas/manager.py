@@ -25,6 +25,7 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import log_warning
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
@@ -67,19 +68,29 @@ class TornStateError(RuntimeError):
     """A transfer has partly overwritten this rank's state, and no peer is left to complete it."""
 
 
+def _default_transport() -> PeerTransport[Any] | None:
+    """Returns what stands in for torchft's unauthenticated transport, or None without a key.
+
+    All replicas must make the same choice, so it depends only on the secret, which they share.
+    """
+    try:
+        transport = PeerTransport[Any](NO_TIMEOUT, host=state_address(os.environ))
+    except UsageError:  # the run's secret is not visible here
+        return None
+    transport.trusted = True
+    transport.pickles_state = True
+    return transport
+
+
 def _open_directory(transport: Any) -> Directory | None:
-    """Returns the directory of this rank's peers, or None outside a run. `transport` is the program's choice."""
+    """Returns the directory of this rank's peers, or None outside a run. `transport` is the Manager's."""
     global _has_directory
     if _has_directory or env.SOCKET not in os.environ or not os.environ.get(env.RUN):
         return None
     _has_directory = True
     if not isinstance(transport, PeerTransport):
-        try:
-            transport = PeerTransport(NO_TIMEOUT, host=state_address(os.environ))
-        except UsageError:  # the run's secret is not visible here
-            return None
-        transport.trusted = True  # it may stand in for torchft's default transport, which loads any pickle
-    return Directory(transport, os.environ)
+        transport = _default_transport()
+    return Directory(transport, os.environ) if transport else None
 
 
 def _replica_id_seed(environ: Mapping[str, str]) -> str:
@@ -132,6 +143,8 @@ class Manager(ManagerBase):
     A replica that starts while its peers train stays unknown to the Lighthouse until it has completed a training step,
     so nobody waits for its compilation. If the loop requests the quorum first, that step is a warm-up that does not
     commit. The process group's timeout counts only the time without progress.
+
+    Without a `checkpoint_transport`, it heals through a `PeerTransport` if it can read the run's key.
 
     Args:
         *args: Passed to `torchft.Manager`.
@@ -190,15 +203,19 @@ class Manager(ManagerBase):
         if seed:
             # torchft defaults to the hostname, which peers may be unable to resolve.
             kwargs.setdefault("hostname", url_host(own_address(os.environ)))
-        given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs).arguments
-        self._default_transport = given.get("checkpoint_transport") is None
-        directory = _open_directory(given.get("checkpoint_transport"))
+        given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs)
+        if given.arguments.get("checkpoint_transport") is None:
+            given.arguments["checkpoint_transport"] = _default_transport()
+        transport = given.arguments["checkpoint_transport"]
+        if transport is None and os.environ.get(env.RUN):
+            log_warning("the run's key is unusable here, so heals are not authenticated: see `slurm-ft docs security`")
+        directory = _open_directory(transport)
         self._directory = directory
         self._server = DeferredServer()
         with torchft_patches.stable_replica_id(seed), contextlib.ExitStack() as stack:
             if directory is not None:
                 stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
-            super().__init__(*args, **kwargs)
+            super().__init__(*given.args, **given.kwargs)
         view = self._view
         # With a reused ID, the Lighthouse sees no change in membership, and peers would keep the process group that
         # contains the dead process. Reporting a failed commit forces a new quorum ID.
@@ -349,9 +366,7 @@ class Manager(ManagerBase):
         if self._directory is not None:
             transport = self._directory.transport
             transport.local_tensors = interval.local_tensors
-            if self._default_transport and self._view.transport is not transport:  # HTTP cannot prefetch
-                self._view.transport.shutdown(wait=False)
-                self._view.transport = transport
+            transport.pickles_state = False  # a prefetch needs the tensors in place
 
     @contextlib.contextmanager
     def local_step(self) -> Iterator[None]:

@@ -77,7 +77,7 @@ class HealBarrier:
 
     def _is_needed(self, quorum: Any) -> bool:
         blocks_the_gpu = torch.accelerator.is_available() and not survivors.is_gloo(self._view.process_group)
-        copies_on_demand = isinstance(self._view.transport, PeerTransport)
+        copies_on_demand = isinstance(self._view.transport, PeerTransport) and not self._view.transport.pickles_state
         return blocks_the_gpu and copies_on_demand and quorum.replica_world_size > 1 and is_healing(quorum)
 
     def _start_meeting(self, quorum: Any) -> futures.Future[Exception | None]:

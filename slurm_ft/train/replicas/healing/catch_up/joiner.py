@@ -101,6 +101,8 @@ class Joiner:
         """
         if self._view.transport is not self._transport:  # the program has chosen another one
             return False
+        if self._transport.pickles_state:  # each offer would stop the donors for a copy
+            return False
         if self._view.ranks_per_replica == 1:
             return True
         return self._ranks.all(not runs_collective(self._view.full_state_dict))

@@ -18,6 +18,7 @@ from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.node.interfaces import Interface, usable_interfaces
 from slurm_ft.train import notices
+from slurm_ft.train.replicas.healing.transport import pickled
 from slurm_ft.train.replicas.healing.transport.cards import Peer, allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
@@ -74,6 +75,8 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
         has_local_state: Whether this rank already has those, so that a heal leaves them out.
         trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
+        pickles_state: Whether heals send a pickled copy of the state, like torchft's transport. Nothing is then
+            read or written in place.
         before_receive: A function that the next `recv_checkpoint` calls first.
         is_aborted: A function that returns whether the quorum has failed, which ends the wait for a donor's state.
         overlap: Seconds for which the peers compute after a quorum, before they wait for this rank's transfer.
@@ -115,6 +118,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.local_tensors: Callable[[], list[Any]] = list
         self.has_local_state = False
         self.trusted = False
+        self.pickles_state = False
         self.before_receive: Callable[[], None] | None = None
         self.is_aborted: Callable[[], bool] = lambda: False
         self.overlap = 0.0
@@ -148,7 +152,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         if self.torn:
             self.asked_while_torn = True
             raise TransportError("cannot send this rank's state: a failed transfer has partly overwritten it")
-        served = self._serve(step, state_dict, [])
+        served = self._serve(step, pickled.pack(state_dict) if self.pickles_state else state_dict, [])
         if local := self.local_tensors():
             served.shared = self._serve(step, state_dict, local)
         self._donor.allow(served)
@@ -183,13 +187,14 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.before_receive = None
         if first is not None:
             first()
-        own = self.into() if self.into is not None else None
+        own = self.into() if self.into is not None and not self.pickles_state else None
         request = {"step": step, "shared": self.has_local_state}
-        state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
+        received = self._fetch([metadata], request, timeout.total_seconds(), own)
         self.torn = False
         self.asked_while_torn = False
         self._partial = None
         self._report(max(time.monotonic() - began - self.overlap, 0.0))
+        state: T = pickled.unpack(received) if self.pickles_state else received
         return state
 
     def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:

@@ -226,6 +226,8 @@ class ReportAggregator:
             self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
         elif kind == "batches" and rank == 0:
             self.send(cast(Batches, {**_select(packet, "type", "trained", "skipped", "taken_over"), **origin}))
+        elif kind == "batch_digest":
+            self.send({"type": "batch_digest", **origin, "digest": str(packet.get("digest"))})
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":

@@ -161,6 +161,8 @@ class Dispatcher:
             training.on_member(replica, report)
         elif report["type"] == "warning":
             training.on_warning(report)
+        elif report["type"] == "batch_digest":
+            training.on_batch_digest(replica, report)
         elif report["type"] == "unfinished":
             self.stopper.on_unfinished(replica, report["attempt"], report["why"])
         elif report["type"] == "quorum":

@@ -21,6 +21,8 @@ from slurm_ft.wire import protocol
 
 MIN_COMMIT_INTERVAL = 0.25
 """Seconds between COMMITS events after an incident. The interval grows while the run is in a steady state."""
+SAME_BATCHES = "same_batches"
+"""The key of a warning."""
 
 
 class TrainingTracker:
@@ -37,6 +39,7 @@ class TrainingTracker:
         self._flushed_at = 0.0
         self._sampled_at = 0.0
         self._launcher_warnings: set[str] = set()
+        self._digests: dict[str, tuple[int, int]] = {}  # the replica and attempt that last trained these batches
         self._restored: dict[int, int] = {}  # the last attempt of each replica that has named the source of its state
 
     def observe(self, event: Event) -> None:
@@ -112,6 +115,20 @@ class TrainingTracker:
         is_repetition = report["key"] in self.progress.warnings  # by another rank or attempt
         if not is_repetition or report["key"].startswith(STARTED_OVER):  # that one names new files each time
             self._supervisor.record(Kind.NOTE, **notes.rank_warning(report["key"], report["text"]))
+
+    def on_batch_digest(self, replica: int, report: protocol.BatchDigest) -> None:
+        """Warns once if two replicas train the same batches. Those of an earlier attempt may have been lost."""
+        own = replica, report["attempt"]
+        other, attempt = self._digests.get(report["digest"], own)
+        self._digests[report["digest"]] = own
+        is_duplicate = other != replica and self._is_current(other, attempt)
+        if is_duplicate and SAME_BATCHES not in self.progress.warnings:
+            text = (
+                f"replicas {min(other, replica)} and {max(other, replica)} train the same batches, which wastes their "
+                "work: RANK, WORLD_SIZE and DistributedSampler cover only one replica. Use GlobalBatchLoader, or "
+                "divide and seed the data by REPLICA_GROUP_ID * WORLD_SIZE + RANK; see `slurm-ft docs replicas data`"
+            )
+            self._supervisor.record(Kind.NOTE, **notes.rank_warning(SAME_BATCHES, text))
 
     def on_quorum(self, replica: int, report: protocol.Quorum) -> None:
         if self._is_current(replica, report["attempt"]):

@@ -248,6 +248,8 @@ class History:
                 training.on_stepped(number, report)
             case "warning":
                 training.on_warning(report)
+            case "batch_digest":
+                training.on_batch_digest(number, report)
             case "weights":
                 self._weights.add(number, report, now)
             case "rank_done":

@@ -144,8 +144,8 @@ class Store:
         self._put(key, str(total))
         return total
 
-    def compare_set(self, key: str, expected: str, value: str) -> bytes:
-        return self._request().setdefault(self._prefix + key, value.encode())
+    def compare_set(self, key: str, expected: str, value: str | bytes) -> bytes:
+        return self._request().setdefault(self._prefix + key, value.encode() if isinstance(value, str) else value)
 
     def get(self, key: str) -> bytes:
         return self._request(self._prefix + key)[self._prefix + key]

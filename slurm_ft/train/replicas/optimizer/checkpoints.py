@@ -130,7 +130,7 @@ class OptimizerCheckpoints:
             dcp.load(contents, checkpoint_id=path, planner=planner)
             if unread := sorted(key for key in stored if key.startswith("extra.") and key not in planner.state_dict):
                 hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
-                warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=3)
+                warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=4)
             # A parameter that never had a gradient has no state in the checkpoint, and must get none.
             moments = optimizer.get("state", {})
             expected = any(moments.values())
@@ -145,7 +145,7 @@ class OptimizerCheckpoints:
                 del own.state[parameter]
         loop = json.loads(contents.get("loop", "{}"))
         if expected and not any(moments.values()) and not loop.get("stateless"):
-            warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=3)
+            warnings.warn(f"{path} has no optimizer state: the optimizer starts anew", stacklevel=4)
         # Before `extra`, whose hooks may change the weights on purpose, as by swapping in an average.
         self._verify(Stamp.from_json(contents.get(stamp.KEY, ""), path), stored, path)
         state.load_extra_state(contents["extra"])

@@ -500,7 +500,9 @@ class Agent:
             self._link.send({"type": "pong", "round": message["round"], "told": self._link.outbox.last})
         elif message["type"] == "confirmed":
             self._spawn(self._confirm(message))
-        elif message["type"] == "sync_advice" or message["type"] == "final_turn":
+        elif (
+            message["type"] == "sync_advice" or message["type"] == "final_turn" or message["type"] == "load_final_model"
+        ):
             self._socket.broadcast(message)
         elif message["type"] == "who":  # the controller has restarted or missed a message
             self._send_hello()

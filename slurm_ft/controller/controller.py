@@ -401,6 +401,7 @@ class Controller:
         self.write_behind.check()
         self.memory_release.check()
         self.checkpoints.request_if_due()
+        self.dispatcher.final_saves.remind_late_replica()
         self.save_deadline.check()
         self.protection.check()
 

@@ -63,7 +63,7 @@ class SaveAndStop:
 
 @dataclass(frozen=True)
 class LowerQuorum:
-    """Let fewer than `min_replicas` form a quorum: ranks cannot save while they wait for one."""
+    """Let fewer than `min_replicas` form a quorum: ranks cannot save or finish while they wait for one."""
 
 
 @dataclass(frozen=True)

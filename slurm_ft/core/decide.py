@@ -123,7 +123,7 @@ def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> Dec
         return [stop], {replica.id: replica.why or why for replica in state.replicas}
 
     actions: list[Action] = []
-    if _quorum_blocks_save(state, policy):
+    if _quorum_blocks_save(state, policy) or _quorum_blocks_finish(state, policy):
         actions.append(LowerQuorum())
     if state.save and not _save_is_open(now, state, state.save, policy):
         actions.append(_close_save(now, state, state.save))
@@ -212,6 +212,12 @@ def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
     is_training = any(replica.state is State.TRAINING for replica in present)
     was_healed = any(state.replicas[number].healed_steps for number in state.running)
     return len(present) < policy.min_replicas and (is_training or was_healed)
+
+
+def _quorum_blocks_finish(state: RunState, policy: Policy) -> bool:
+    """Returns whether a late replica 0 cannot form the quorum in which it learns that the training has ended."""
+    is_late = holders.final_model_for(state.replicas[0], state) is not None
+    return is_late and policy.min_replicas > 1 and not state.quorum_lowered
 
 
 # --- One replica -----------------------------------------------------------------------------------------------------

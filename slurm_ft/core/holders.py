@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.state import RANKS_RUN, FinalModel, Replica, RunState, State
 
 
 @dataclass(frozen=True)
@@ -66,6 +66,19 @@ def outdated_for_good(state: RunState) -> set[int]:
         return {replica.id for replica in behind}
     far_behind = (replica for replica in behind if replica.sync_steps + 1 < final_steps)
     return {replica.id for replica in far_behind if not _may_train_again(replica, state)}
+
+
+def final_model_for(replica: Replica, state: RunState) -> FinalModel | None:
+    """Returns the model that the replica must load to run the rest of its script, now that its peers have finished.
+
+    Only replica 0 does so, because scripts write their own files there. It commits nothing, so the history stays one.
+    """
+    model = state.final_model
+    if model is None or replica.id != 0 or replica.state not in RANKS_RUN or state.stop:
+        return None
+    is_behind = max(replica.sync_steps, replica.healed_steps) < model.sync_steps
+    peers_trained_on = any(peer.sync_steps > model.sync_steps for peer in state.replicas)
+    return model if state.training_is_finished and is_behind and not peers_trained_on else None
 
 
 def has_missed_checkpoint(proposal: Proposal, state: RunState) -> bool:

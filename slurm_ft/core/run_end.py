@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 
-from slurm_ft.core import blame, missing_nodes
+from slurm_ft.core import blame, holders, missing_nodes
 from slurm_ft.core.actions import EndRun
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -17,6 +17,7 @@ from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, EXIT_TRY_AGAIN
 
 PEERS_FINISHED = "other replicas finished the training"
+FIRST_UNFINISHED = "warning: replica 0 has not finished, so files that only it writes after the training may be missing"
 MAX_NAMED_NODES = 4
 
 
@@ -56,6 +57,13 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
         return PEERS_FINISHED
 
+    ago = now - state.first_done
+    if holders.final_model_for(replica, state):
+        limit = max(policy.outage_timeout, policy.finish_grace)
+        return "" if ago < limit else f"{PEERS_FINISHED} {limit:g} s ago; --outage-timeout sets this limit"
+    if _has_loaded_final_model(replica, state):
+        return ""
+
     has_committed = replica.committed is not None
     missed = _missed_steps(replica, state)
     is_near_end = has_committed and missed <= 1
@@ -65,7 +73,6 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
     if has_final_weights or (may_write_result and not state.writes.final_ids):
         return ""
 
-    ago = now - state.first_done
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
     is_still_healing = replica.attempt > 1 and not is_near_end
     if is_still_healing and (not has_committed or ago > 1.0 + message_delay):
@@ -168,6 +175,8 @@ def _describe_finished(state: RunState, done: list[Replica]) -> str:
     for replica in behind:
         step = f"{replica.committed} of {_finished_step(state)}"
         why += f"; replica {replica.id} exited at sync step {step} with different weights"
+    if state.final_model and state.replicas[0].state is not State.DONE:
+        why += f"; {FIRST_UNFINISHED}"
     return why
 
 
@@ -196,6 +205,13 @@ def _finished_step(state: RunState) -> int:
     return max((replica.committed or 0 for replica in state.replicas if replica.has_finished), default=0)
 
 
+def _has_loaded_final_model(replica: Replica, state: RunState) -> bool:
+    model = state.final_model
+    return model is not None and replica.healed_steps >= max(model.sync_steps, _finished_step(state) + 1)
+
+
 def _missed_steps(replica: Replica, state: RunState) -> int:
     """Returns how many sync steps the replica is behind the finished replicas, or 0 if it has committed none."""
-    return 0 if replica.committed is None else _finished_step(state) - replica.committed
+    if replica.committed is None or _has_loaded_final_model(replica, state):
+        return 0
+    return _finished_step(state) - replica.committed

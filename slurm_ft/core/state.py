@@ -144,6 +144,15 @@ class SavedState:
 
 
 @dataclass(frozen=True)
+class FinalModel:
+    """The final saves that ReplicatedOptimizer has completed after `sync_steps` sync steps, in their order."""
+
+    paths: tuple[str, ...]
+    sync_steps: int
+    writer: int
+
+
+@dataclass(frozen=True)
 class Replica:
     """The state of one replica.
 
@@ -432,6 +441,7 @@ class RunState:
         held_writers: A quorum with replica 0 that waits for a newer state. Should its holders exit without a final
             checkpoint, these replicas finish the training themselves, because the result may be left to replica 0.
         saved_state: The last checkpoint that a torchft replica has completed in this job.
+        final_model: What a late replica 0 can load in place of the last sync steps.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -474,6 +484,7 @@ class RunState:
     cut_off: frozenset[int] = frozenset()
     held_writers: frozenset[int] = frozenset()
     saved_state: SavedState | None = None
+    final_model: FinalModel | None = None
     roles: tuple[str, ...] = ()
 
     @property

@@ -39,7 +39,7 @@ from slurm_ft.core.replica_transitions import (
     ranks_taken_over,
     stopped_serving,
 )
-from slurm_ft.core.state import RANKS_RUN, Divergence, Replica, RunState, SavedState, State
+from slurm_ft.core.state import RANKS_RUN, Divergence, FinalModel, Replica, RunState, SavedState, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_SIGTERM = 143
@@ -131,7 +131,16 @@ def _checkpoint(state: RunState, event: Event) -> RunState:
         if state.uses_torchft and (writer := state.replica_of(event)):
             # A writer may have trained on during a background write, and a sync step may span many training steps.
             state = replace(state, saved_state=SavedState(min(step, writer.held_steps), state.running))
+            if event.data.get("final") and event.data.get("format") == "dcp":
+                state = _final_model(state, writer, step, event.data.get("model", ""))
     return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
+
+
+def _final_model(state: RunState, writer: Replica, step: int, path: str) -> RunState:
+    sync_steps = max(step, writer.held_steps)  # the script may have loaded its best checkpoint
+    before = state.final_model
+    earlier_paths = before.paths if before and before.sync_steps == sync_steps else ()
+    return replace(state, final_model=FinalModel((*earlier_paths, path), sync_steps, writer.id))
 
 
 def _jit(state: RunState, event: Event) -> RunState:

@@ -702,6 +702,15 @@ class FinalTurn(_Message):
     turn: Turn
 
 
+class LoadFinalModel(_Message):
+    """Tells replica 0 that its peers have finished the training. See `core.state.FinalModel`."""
+
+    type: Literal["load_final_model"]
+    paths: list[str]
+    sync_steps: int
+    writer: str  # its ID in torchft
+
+
 class LinkTest(TypedDict):
     """An all-reduce between two replicas, which meet at `store`. `index` is 0 for one of them and 1 for the other."""
 
@@ -753,6 +762,7 @@ Command = (
     | Ping
     | Confirmed
     | FinalTurn
+    | LoadFinalModel
     | SyncAdvice
     | Assign
     | WriteJit
@@ -827,6 +837,7 @@ RankCommand = (
     | RankSave
     | RankConfirmed
     | FinalTurn
+    | LoadFinalModel
     | SyncAdvice
     | RankFault
     | RankKeeper

@@ -1,10 +1,15 @@
 """Real replicas keep the newest state, and write one final model. tests/virtual searches the variants."""
 
+import runpy
+from pathlib import Path
+
 import pytest
 
 from slurm_ft.core.events import Kind
 from tests.local import replicated
+from tests.local.running import PYTHON
 
+torch = pytest.importorskip("torch")
 pytest.importorskip("torchft")
 pytestmark = pytest.mark.compares
 
@@ -51,6 +56,17 @@ def test_neither_restarted_nor_late_replicas_repeat_a_step(run):
     assert sorted(step for step, _ in results) == list(range(30))
     assert len([event for event in run.events(Kind.CHECKPOINT_STARTED) if event.data.get("final")]) == 1
     replicated.assert_trained(run.folder / "final", 30)
+
+
+def test_a_late_replica_0_exports_the_final_weights(run):
+    program = str(Path(__file__).with_name("programs") / "late_export.py")
+    run.start("--replicas=3", "--min-replicas=2", "--ranks-per-node=2", command=(PYTHON, program))
+    code, log = run.ended()
+    assert code == 0 and "3 of 3 replicas finished" in log
+    assert [event.replica for event in run.events(Kind.CHECKPOINT_STARTED)] in ([1], [2])
+    expected = runpy.run_path(program)["expected"]()
+    torch.testing.assert_close(torch.load(run.folder / "before.pt"), expected["weight"])
+    torch.testing.assert_close(torch.load(run.folder / "after.pt"), expected)
 
 
 def test_the_next_replica_writes_the_model_when_a_rank_of_the_writer_is_killed(run):

@@ -80,6 +80,32 @@ def test_a_replica_that_is_late_for_the_last_step_does_not_repeat_it():
     assert writers(cluster) == [1]
 
 
+@pytest.mark.parametrize("min_replicas", [1, 2])
+@pytest.mark.parametrize("delay", [Delay(0, STEPS - 1, 7.0), Delay(0, STEPS - 5, OUTAGE_TIMEOUT, "eval")])
+def test_a_late_replica_0_runs_the_rest_of_its_script_with_the_final_weights(delay, min_replicas):
+    cluster = finishes(delays=(delay,), min_replicas=min_replicas, nodes=2)
+    training = cluster.training
+    assert writers(cluster) == [1]
+    assert training.exported == training.disk[training.final_path]
+    assert cluster.events(Kind.RUN_ENDED)[0].data["why"] == "3 of 3 replicas finished"
+
+
+def test_a_replica_0_whose_loop_ends_during_the_final_write_gets_the_final_weights():
+    training = finishes(delays=(Delay(0, STEPS - 2, 10.0, ends_loop=True),), write_seconds=10.0).training
+    assert training.exported == training.disk[training.final_path]
+
+
+def test_the_wait_for_a_late_replica_0_ends_with_a_warning():
+    cluster = finishes(delays=(Delay(0, STEPS - 1, FOR_GOOD, "eval"),))
+    assert "--outage-timeout sets this limit" in cluster.events(Kind.STEP_ENDING, 0)[0].data["why"]
+    assert "warning: replica 0 has not finished" in cluster.events(Kind.RUN_ENDED)[0].data["why"]
+
+
+def test_other_late_replicas_are_not_waited_for():
+    cluster = finishes(delays=(Delay(1, STEPS - 1, OUTAGE_TIMEOUT, "eval"),))
+    assert cluster.events(Kind.RUN_ENDED)[0].data["why"] == "2 of 3 replicas finished"
+
+
 @pytest.mark.parametrize("kind", ["kill rank", "kill node", "freeze rank"])
 def test_the_next_replica_replaces_a_lost_writer(kind):
     # The request for its stacks wakes a frozen rank, which must not complete its write before it is killed.

@@ -12,11 +12,13 @@ from dataclasses import dataclass
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import holders
+from slurm_ft.core.checkpoints import HANDOVER_PREFIX
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import GRACE_FACTOR, HangDetector
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
-from slurm_ft.wire.protocol import FinalSave, Turn
+from slurm_ft.wire.protocol import FinalSave, LoadFinalModel, Turn
 
 REPORT_LAG = 10.0
 """Seconds within which the last commits of a replica arrive."""
@@ -53,6 +55,7 @@ class FinalSaves:
         self._outage_timeout = policy.outage_timeout
         self._chosen: _Writer | None = None
         self._first_asked: dict[str, float] = {}  # by the ID of the save
+        self._ending_steps = 0  # the most sync steps with which a replica has asked
 
     @property
     def _state(self) -> RunState:
@@ -78,6 +81,18 @@ class FinalSaves:
         is_under_way = self._state.is_writing(writing) and is_connected
         return "leave" if self._state.stop and is_under_way else "wait"
 
+    def remind_late_replica(self) -> None:
+        """Names the final model to a replica 0 that lacks it. This is repeated, since its ranks may still start."""
+        first = self._state.replicas[0]
+        if model := holders.final_model_for(first, self._state):
+            command = LoadFinalModel(
+                type="load_final_model",
+                paths=list(model.paths),
+                sync_steps=model.sync_steps,
+                writer=self._training.progress.of(model.writer).member or f"replica_{model.writer}",
+            )
+            self._peers.send_to_replica(first, command)
+
     def _has_ended(self, id: str) -> bool:
         ended = self._state.writes.final_ids
         return id in ended if id else bool(ended)
@@ -102,12 +117,15 @@ class FinalSaves:
         live = [other for other in state.replicas if other.state in RANKS_RUN]
         is_superseded = any(other.sync_steps > own_steps for other in live)
         has_newer_model = state.writes.final_writer and any(other.sync_steps > own_steps for other in state.replicas)
+        self._ending_steps = max(self._ending_steps, own_steps)
         if is_superseded and replica.committed is None:
             return "wait"  # it has resumed at the end, and can still stand in for those that have trained
         if is_superseded or has_newer_model:
+            if self._will_get_final_model(replica, request) and self._waited(request) < self._outage_timeout:
+                return "wait"
             return "leave"  # its loop has ended early, and its heartbeat would delay the quorums of the others
 
-        waited = self._clock() - self._first_asked.setdefault(request["id"], self._clock())
+        waited = self._waited(request)
         first_may_come = any(self._is_awaited(other, replica, request, waited) for other in live)
         if first_may_come and not request["is_first"] and not state.stop:
             return "wait"
@@ -115,6 +133,17 @@ class FinalSaves:
             self._supervisor.note(f"replica {replica.id} writes the final model for replica {self._chosen.replica}")
         self._chosen = _Writer(replica.id, replica.attempt, request["id"], self._clock())
         return "write"
+
+    def _waited(self, request: FinalSave) -> float:
+        return self._clock() - self._first_asked.setdefault(request["id"], self._clock())
+
+    def _will_get_final_model(self, replica: Replica, request: FinalSave) -> bool:
+        """Returns whether a replica whose loop has ended early is about to hear from `remind_late_replica`."""
+        state = self._state
+        can_load = replica.id == 0 and request["id"].startswith(HANDOVER_PREFIX)
+        peers_are_ending = all(other.sync_steps <= self._ending_steps for other in state.replicas)
+        was_reminded = state.first_done is not None and self._clock() - state.first_done > REPORT_LAG
+        return can_load and peers_are_ending and not was_reminded and not state.stop
 
     def _is_awaited(self, other: Replica, replica: Replica, request: FinalSave, waited: float) -> bool:
         """Returns whether the turn is kept for `other`. A script may prepare the model in its first replica alone, for

@@ -193,7 +193,7 @@ class GlobalBatchLoader:
             buffers.assign(buffers.before)
 
     def _commit(self) -> Generator[Any, None, bool]:
-        """Retries the step until it commits. Gives up only if the scripts of all members are at another step."""
+        """Retries the step until it commits. Gives up if all members are at another step, or the training is over."""
         sync = self._sync
         culprit = False
         while True:
@@ -209,7 +209,7 @@ class GlobalBatchLoader:
             buffers = {} if skipped or sync.failed else self._reduce()
             if sync.vote():
                 break
-            if not possible:
+            if not possible or sync.missed_end.is_known:
                 return False
             progress.report_retry()
             self._rejections += sync.nonfinite >= NonFinite.IN_QUORUM

@@ -15,6 +15,7 @@ from slurm_ft.train.replicas.local_sgd import MAX_TRIES, DiLoCo, LocalSGD
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer
+from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
@@ -67,7 +68,7 @@ def test_a_failed_step_rolls_back_a_weight_average_but_not_a_counter(model, comm
 
 @pytest.mark.parametrize(("error", "attachments"), [(None, [b"position"]), (RuntimeError("lost a peer"), [])])
 def test_attachments_are_exchanged_unless_the_step_has_failed(manager, model, error, attachments):
-    step = SyncStep(manager, ReplicatedState(model, [sgd(model)], {}))
+    step = SyncStep(manager, ReplicatedState(model, [sgd(model)], {}), MissedEnd(manager, pytest.fail))
     manager.errored.return_value = error
 
     step.reduce(batches=1, attachment=len(b"position"))

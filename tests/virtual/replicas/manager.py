@@ -88,6 +88,7 @@ class Manager:
         self.state = UNTRAINED
         self.writers = None
         self.failed_writes = None  # those of its optimizer
+        self.missed_end = None
         self._failure_counts = {}
         self.has_left = False
         self.last_quorum = None
@@ -125,6 +126,12 @@ class Manager:
     def current_step(self):
         return self.state.step
 
+    def state_dict(self):
+        return {"step": self.state.step}
+
+    def load_state_dict(self, state):
+        assert state == self.state_dict()
+
     def errored(self):
         return self._error
 
@@ -135,14 +142,21 @@ class Manager:
     def step(self):
         """Runs one sync step, and returns whether it has committed."""
         quorum = self._join()
+        is_steady = not self._commit_failures and quorum.quorum_id == self.lineage
         self._try(self._heal)
         self._may_heal = True
         self._check_step()
+        if not is_steady:
+            self.missed_end.check()
+        if self.missed_end.is_known and not self._error:
+            self._error = RuntimeError("the other replicas have finished the training")
+            self._failed_syncs.on_error(self._error, True)
         result = self._try(self._all_reduce)
         pause(f"votes on step {self.state.step + 1}")
         committed = self._vote(result)
         self.writers = quorum.current if committed else None
         self.link_failed = not committed and self._consult_controller()
+        self.missed_end.skip_to_end([])
         return committed
 
     def _join(self):

@@ -22,6 +22,7 @@ from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.on_save import on_save
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
+from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime import ending, progress
@@ -42,6 +43,7 @@ HANG_AFTER = 25.0
 OUTAGE_TIMEOUT = 30.0
 MODULES = (
     *(f"replicas.{name}" for name in ("failed_syncs", "fencing", "final_save", "optimizer.replicated", "survivors")),
+    "replicas.optimizer.missed_end",
     *(f"recovery.{name}" for name in ("last_save", "pending_checkpoint", "saver")),
     "notices",
     "patches.observer",
@@ -51,12 +53,14 @@ MODULES = (
 
 
 class Delay(NamedTuple):
-    """A replica spends `seconds` after a step, once. With a `phase`, it says so."""
+    """A replica spends `seconds` after a step, once. With a `phase`, it says so. Its loop may then find that its time
+    is up."""
 
     replica: int
     step: int
     seconds: float
     phase: str = ""
+    ends_loop: bool = False
 
 
 @dataclass(frozen=True)
@@ -113,8 +117,9 @@ class Sync:
     active_preview = nothing
     state = SimpleNamespace(roll_back=nothing)
 
-    def __init__(self, manager):
+    def __init__(self, manager, load=nothing):
         self.manager = manager
+        self.missed_end = manager.missed_end = MissedEnd(manager, load)
         self.current_step = manager.current_step
         self.failed_writes = manager.failed_writes = FailedWrites()
         self._view = SimpleNamespace(replica_id=manager.name)
@@ -135,6 +140,7 @@ class Training:
         self.lighthouses = {}  # by address
         self.commits = defaultdict(list)  # the steps on which each process has voted, by PID
         self.disk = {}
+        self.exported = None  # the state of replica 0 after its final save
         self._folder = cluster.paths.root.parent
         self.final_path = str(self._folder / "final")
         self.writes_fail = False
@@ -203,11 +209,13 @@ class Training:
             committed = manager.step()
             if committed or script.reports_failed_steps:
                 progress.report(step=manager.current_step())
-            if committed:
-                self._delay(manager.current_step())
+            if committed and any(delay.ends_loop for delay in self._delay(manager.current_step())):
+                break
         pause("has trained")
         if not script.has_own_manager:
             optimizer.save(self.final_path, final=True)
+            if replica_of(this_process()) == 0:
+                self.exported = manager.state
             return
         manager.shutdown()
         if replica_of(this_process()) == 0:
@@ -218,15 +226,20 @@ class Training:
             self._write(manager, folder)
             written.set_result(True)
 
+        def load(folder):
+            manager.state = self.disk[folder]
+
         optimizer = object.__new__(ReplicatedOptimizer)  # its constructor needs a model
         optimizer.manager = manager
-        optimizer.sync = Sync(manager)
+        optimizer.sync = Sync(manager, load)
         optimizer._checkpoints = SimpleNamespace(write=write)
         if not self.script.has_own_manager:
             manager.announce_handover()
         return optimizer
 
     def _delay(self, step):
+        """Returns the delays that this rank has taken."""
+        taken = []
         for delay in self.script.delays:
             is_due = (delay.replica, delay.step) == (replica_of(this_process()), step)
             if is_due and self._delayed.setdefault(delay, self._ranks()) is self._ranks():
@@ -237,6 +250,8 @@ class Training:
                 sleep(delay.seconds)
                 if delay.phase:
                     progress.report_phase("train")
+                taken.append(delay)
+        return taken
 
     def _write(self, manager, folder):
         """Like torch.distributed.checkpoint, rank 0 completes the checkpoint when all ranks have written."""

@@ -38,6 +38,7 @@ from slurm_ft.train.replicas import final_save
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import OptimizerCheckpoints
+from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
@@ -91,8 +92,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             manager.receive_in_place()
         super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
         self.model = model
-        self.sync = SyncStep(manager, state)
         self._checkpoints = OptimizerCheckpoints(manager, state)
+        self.sync = SyncStep(manager, state, MissedEnd(manager, self._checkpoints.load))
         managers.replicated_optimizers.add(self)
         observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
@@ -210,7 +211,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             path: The checkpoint's directory or URL.
             blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
             final: Whether the checkpoint is the final result of the training. With `blocking`, all replicas then wait
-                until the write has ended, and another one takes over if the writer is lost.
+                until the write has ended, and another one takes over if the writer is lost. If replica 0 has
+                missed the last steps, it returns with the state that its peers have written.
 
         Returns:
             The absolute path of the checkpoint.
@@ -221,13 +223,19 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         id = self._handover_id() if final and blocking else ""
         saver = local_saver()
         self.sync.failed_writes.track(folder, written, is_requested=bool(saver and saver.is_answering))
-        if not (self._wait_for_turn(id, folder) if id else self._is_writer(folder, final)):
+        has_turn = self._wait_for_turn(id, folder) if id else self._is_writer(folder, final)
+        missed_end = self.sync.missed_end
+        if final:
+            missed_end.check()
+        if not has_turn or missed_end.is_final_model(folder):
             written.set_result(False)
         elif id:  # the phase ends before the report, or a kill between the two would count as a torn model
             written.add_done_callback(lambda _: report_phase("train"))
         if saver:
             saver.track(self.current_step(), folder, written, final, id)
         if written.done():
+            if final:
+                missed_end.load_final_model(folder)
             return folder
         report_phase("checkpoint")
         try:

@@ -33,6 +33,7 @@ from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite,
 from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
+from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import progress
@@ -115,8 +116,9 @@ class SyncStep:
         stream: The StreamLoader, if there is one.
     """
 
-    def __init__(self, manager: Manager, state: ReplicatedState) -> None:
+    def __init__(self, manager: Manager, state: ReplicatedState, missed_end: MissedEnd) -> None:
         self.manager = manager
+        self.missed_end = missed_end
         self.state = state
         self._view = ManagerView(manager)
         self.ddp = DataParallelRanks(state.model)
@@ -275,6 +277,9 @@ class SyncStep:
 
     def _enter_new_quorum(self) -> bool:
         """Returns whether the gradients still belong to the weights and the step."""
+        self.missed_end.check()
+        if self.missed_end.is_known:
+            self.manager.reject("the other replicas have finished the training")
         # torchft would load a peer's state only at the vote, but a GlobalBatchLoader computes with it before.
         if (pending := self._view.pending_state_dict) is not None:
             self._load_peer_state(pending["user"][KEY])
@@ -462,6 +467,7 @@ class SyncStep:
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""
         self.phase = Phase.COMMITTED if committed else Phase.FAILED
+        self.missed_end.skip_to_end(self.state.extra.values())
         self.state.end_step(committed)
         if not self.applies:  # a GradScaler needs gradients, and must find no overflow in them
             self.clear_gradients()

@@ -1,0 +1,76 @@
+"""Gives the final weights to a replica 0 that was late for the last step, so that it runs the rest of its script.
+
+Scripts write their files in replica 0, such as an export after the final save. Its peers do not wait for it: they write
+the final model and exit. The controller then names that model (core/holders.py, `final_model_for`), and the replica
+loads it twice:
+
+1. In its next step, which fails. That ends the script's loop, and gives the code after the loop the trained weights.
+2. In its own final save. The code before that call may have changed the state again, as by swapping in an average.
+
+From then on it commits no step, and never writes to a path of the final model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from slurm_ft.train.runtime import collectives, progress
+from slurm_ft.train.runtime.rank_info import RankInfo
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.manager import Manager
+    from slurm_ft.wire.protocol import LoadFinalModel
+
+_command: LoadFinalModel | None = None
+
+
+def _on_command(command: Any) -> None:
+    global _command
+    _command = command
+
+
+class MissedEnd:
+    """All ranks of the replica call each method together. `load` reads the checkpoint at a path."""
+
+    def __init__(self, manager: Manager, load: Callable[[str], None]) -> None:
+        self._manager = manager
+        self._load = load
+        self._final: LoadFinalModel | None = None  # equal in all ranks, which `_command` reaches at different times
+        progress.COMMANDS["load_final_model"] = _on_command
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `check` has found that the peers have finished the training without this replica."""
+        return self._final is not None
+
+    def check(self) -> None:
+        info = RankInfo.from_environ()
+        if info.replica == 0 and info.replicas > 1:
+            ranks = collectives.replica()
+            with ranks.patiently():
+                self._final = ranks.broadcast(lambda: _command)
+
+    def is_final_model(self, folder: str) -> bool:
+        return self._final is not None and folder in self._final["paths"]
+
+    def skip_to_end(self, extra: Iterable[Any]) -> None:
+        """Takes the place of the remaining steps. `extra` are the script's other objects in the checkpoint."""
+        if self._final is None or self._manager.current_step() >= self._final["sync_steps"]:
+            return
+        # The script may advance its schedulers even after a failed step, and OneCycleLR raises beyond its last one.
+        schedulers = [(part, part.state_dict()) for part in extra if isinstance(part, LRScheduler)]
+        self._load(self._final["paths"][0])
+        for scheduler, state in schedulers:
+            scheduler.load_state_dict(state)
+        # The final model has an earlier step if the peers have gone back to their best checkpoint.
+        self._manager.load_state_dict(self._manager.state_dict() | {"step": self._final["sync_steps"]})
+
+    def load_final_model(self, folder: str) -> None:
+        """Takes the place of the final save to `folder`. The report ends the controller's time limit."""
+        if self._final is None:
+            return
+        self._load(folder if self.is_final_model(folder) else self._final["paths"][0])
+        progress.report_phase("healed", source="peer", step=self._final["sync_steps"], donor=self._final["writer"])

@@ -56,6 +56,16 @@ def available_memory(root: Path = Path("/")) -> int:
     return max(0, available)
 
 
+def memory_ceiling(root: Path = Path("/")) -> int:
+    """Returns the bytes that this process could add if it were alone, with all swap. More than that cannot fit."""
+    meminfo = root / "proc/meminfo"
+    limits = [KIB * memory_cgroups.read_number(meminfo, r"^MemTotal:\s*(\d+) kB")]
+    limits += map(memory_cgroups.limit, memory_cgroups.enclosing(root))
+    swap = KIB * memory_cgroups.read_number(meminfo, r"^SwapTotal:\s*(\d+) kB")
+    held = KIB * memory_cgroups.read_number(root / "proc/self/status", r"^RssAnon:\s*(\d+) kB")
+    return max(0, min(filter(None, limits), default=UNKNOWN) + swap - held)
+
+
 def _available_in_devices(root: Path) -> int:
     """Returns the share of MemAvailable in NUMA nodes without CPUs. On a GH200, that is the GPU's memory."""
     kib = 0

@@ -10,6 +10,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from slurm_ft.errors import UsageError  # noqa: E402
+from slurm_ft.train.data import shuffle  # noqa: E402
+from slurm_ft.train.data.micro_batches import Order  # noqa: E402
 from slurm_ft.train.data.sampler import StepSampler  # noqa: E402
 
 DATA = range(100)
@@ -51,3 +53,23 @@ def test_healed_rank_catches_up(workers: int) -> None:
 def test_too_small_dataset_is_rejected() -> None:
     with pytest.raises(UsageError, match="100 examples are too few for a step: 6 ranks with batches of 17 need 102"):
         StepSampler(DATA, 17, sampler()[1], environ=RANKS[0])
+
+
+@pytest.mark.parametrize(
+    "first_batch",
+    [
+        lambda examples: Order(examples, 5, shuffle=True).indices(0, 4),
+        lambda examples: StepSampler(range(examples), 4, None, seed=5, environ={}).batch(0),
+    ],
+    ids=["GlobalBatchLoader", "StepSampler"],
+)
+def test_only_a_shuffle_that_cannot_fit_is_refused(monkeypatch, first_batch) -> None:
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    monkeypatch.setattr(shuffle, "UNCHECKED_BYTES", 0)
+    monkeypatch.setattr(shuffle, "memory_ceiling", lambda: 16_000)
+    assert first_batch(1000) == torch.randperm(1000, generator=torch.Generator().manual_seed(5))[:4].tolist()
+    with pytest.raises(UsageError, match="shuffling 1,001 examples"):
+        first_batch(1001)
+    monkeypatch.setattr(shuffle, "memory_ceiling", lambda: 2**62)
+    with pytest.raises(UsageError, match="more than this process may allocate"):
+        first_batch(2**56)

@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, default_collate
 
+from slurm_ft.train.data.shuffle import permutation
+
 
 def seed_all(*key: object, device: torch.device | None = None) -> None:
     """Seeds the generators of Python, numpy, torch's CPU and the current accelerator from `key`."""
@@ -46,8 +48,7 @@ class Order:
     def _permutation(self, epoch: int) -> torch.Tensor:
         if epoch not in self._epochs:
             self._epochs = {other: order for other, order in self._epochs.items() if abs(other - epoch) == 1}
-            generator = torch.Generator().manual_seed(self._seed + epoch)
-            self._epochs[epoch] = torch.randperm(self._examples, generator=generator, device="cpu")
+            self._epochs[epoch] = permutation(self._examples, self._seed + epoch)
         return self._epochs[epoch]
 
 

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.data.shuffle import permutation
 from slurm_ft.train.patches.training_loop import route_loaders
 from slurm_ft.train.runtime.rank_info import RankInfo
 
@@ -135,9 +136,9 @@ class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
         """Returns the dataset indices of this rank's batch number `step`. Without accumulation, that is its step."""
         epoch, number = divmod(step, self._steps)
         if epoch != self._epoch:
-            generator = torch.Generator().manual_seed(self._seed + epoch)
+            self._order = torch.empty(0, dtype=torch.long)  # two orders may not fit
+            self._order = permutation(self._examples, self._seed + epoch)
             self._epoch = epoch
-            self._order = torch.randperm(self._examples, generator=generator)
         first = (number * self._global_ranks + self._global_rank) * self._batch_size
         batch: list[int] = self._order[first : first + self._batch_size].tolist()
         return batch

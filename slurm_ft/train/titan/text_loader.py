@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import torch
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.data.shuffle import permutation
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.state.shards import State
 from slurm_ft.util.text_files import read_text_file
@@ -65,9 +66,8 @@ class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
     def _window(self, sample: int) -> int:
         epoch, index = divmod(sample, len(self._inputs))
         if epoch != self._epoch:
-            generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
             self._epoch = epoch
-            self._order = torch.randperm(len(self._inputs), generator=generator)
+            self._order = permutation(len(self._inputs), self._seed * 1_000_003 + epoch)
         return int(self._order[index])
 
     def batch(self, number: int) -> Any:

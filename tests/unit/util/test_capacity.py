@@ -105,6 +105,13 @@ def test_available_memory_respects_the_cgroup_and_ignores_its_page_cache(tmp_pat
     assert capacity.available_memory(tmp_path) == 2048
 
 
+@pytest.mark.parametrize(("cgroups", "limit"), [(V1, 9000), (V2, 9000), ({}, 100 << 10)])
+def test_memory_ceiling_counts_swap_and_what_others_may_free(tmp_path, cgroups, limit):
+    meminfo = "MemTotal: 100 kB\nMemAvailable: 1 kB\nSwapTotal: 3 kB\n"
+    write(tmp_path, cgroups | {"proc/meminfo": meminfo, "proc/self/status": "RssAnon:\t 1 kB\nRssFile:\t 5 kB\n"})
+    assert capacity.memory_ceiling(tmp_path) == limit + 2048
+
+
 def test_available_memory_leaves_out_a_gpu_that_is_a_numa_node(tmp_path):
     fields = {"MemTotal": 96, "MemFree": 60, "Active(anon)": 6, "Active(file)": 20, "Inactive(file)": 10}
     for number, cpus in enumerate(["0-71\n", "\n"]):

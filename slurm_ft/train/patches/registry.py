@@ -217,6 +217,11 @@ PATCHES = {
         reason="Discards the batches that workers prefetched from a StepSampler before a heal.",
         without="a restarted replica trains batches of earlier steps",
     ),
+    "model_inputs": _torch(
+        target="Module.__call__ and _BaseDataLoaderIter.__next__",
+        reason="With several replicas, observes the batches of a few steps. It is removed before each forward pass.",
+        without="replicas that train the same batches get no warning",
+    ),
     "subclasses": _torchft(
         target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",
         reason="Replaces them with the subclasses in slurm_ft.train.ft and slurm_ft.train.local_sgd.",

@@ -38,6 +38,7 @@ class SyncManager(ft.Manager):
     """A Manager whose commits also cover the model's buffers and the data positions. Call `attach` before training."""
 
     checks_gradients = False  # the trainer does
+    compares_batches = False
 
     replica = 0
     replicas = 1

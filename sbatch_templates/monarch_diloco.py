@@ -3,7 +3,7 @@
 #
 #     python monarch_diloco.py --gpus 8 --partition gpu    # from a login node; without Slurm, on this machine
 #
-# It needs the extra `monarch`. Other arguments go to `titan`, such as --config llama3_8b.
+# It needs the extra `monarch`. Other arguments go to `titan`, such as --config llama3_8b --seq-len 8192.
 
 import argparse
 import os

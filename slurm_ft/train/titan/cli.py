@@ -45,7 +45,7 @@ EPILOG = """
 \b
 Examples:
   titan --steps 200 --sync-steps 20
-  titan --config llama3_8b --sync-steps 20 -- --checkpoint.last_save_in_hf
+  titan --config llama3_8b --seq-len 8192 --sync-steps 20 -- --checkpoint.last_save_in_hf
   titan --steps 60 --mode per-step -- --training.max_norm 0.5 --metrics.log_freq 5
 """
 

@@ -27,7 +27,7 @@ from slurm_ft.submit.job_settings import SBATCH_OPTIONS, sbatch_value
 from slurm_ft.submit.scripts.sbatch_lines import parse_options
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
-from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
 if TYPE_CHECKING:
     import submitit
@@ -108,9 +108,11 @@ class Cluster:
         announce(spec, self._runs, folder)
         since = log_size(RunPaths(folder).events) if folder and naming.is_fixed(folder) else 0
         if self.kind == "local":
+            check_titan_versions(spec.replica, {})
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
             request = self._job_request(spec, folder, settings)
+            check_titan_versions(spec.replica, slurm_job.options_of(request), request.setup)
             self._check_shared(Path(request.run_dir), spec.hosts)
             submitted = slurm_job.submit_run(request, shared=True)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)

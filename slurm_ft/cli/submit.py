@@ -50,7 +50,7 @@ from slurm_ft.submit.slurm_job import (
 )
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
-from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
 EPILOG = """\b
 Examples:
@@ -252,6 +252,7 @@ def _check_sbatch(dry_run: bool) -> None:
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     warn(*check_here(spec.replica))
     check_launcher(spec.replica)
+    check_titan_versions(spec.replica, {})
     check_titan(spec.replica, spec.replicas)
     if options["tail"]:
         raise UsageError("--tail needs a job log, which local runs do not have", "use `slurm-ft logs 0/0 -f`")
@@ -265,8 +266,6 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
-    check_titan(spec.replica, spec.replicas, "\n".join(options["setup"]))
-
     named = typed_sbatch_options(options)
     runs = Path(options["runs"])
     extra = options["sbatch_args"]
@@ -277,6 +276,8 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         verbose=options["verbose"],
     )
     job_options = slurm_job.options_of(request)
+    check_titan_versions(spec.replica, job_options, request.setup)
+    check_titan(spec.replica, spec.replicas, "\n".join(setup))
     warn(short_limit_warning(job_options.get("time"), warning_seconds(spec.policy)))
     if not spec.replica.image:
         surroundings = prologue.of_job(job_options, has_setup=bool(request.setup))

@@ -6,7 +6,9 @@ import itertools
 import os
 import re
 import shlex
-from collections.abc import Sequence
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -43,7 +45,7 @@ from slurm_ft.submit.scripts.script_checks import check_launch, script_warnings,
 from slurm_ft.submit.scripts.wrappers import find_launcher, requested_nodes
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import warning_seconds
-from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.submit.titan_check import check_titan, check_titan_versions
 
 IGNORED_SETTINGS = ("setup", "sbatch_args")
 """A script has its own."""
@@ -108,10 +110,11 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
     if program and ranks:
         check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
-        _check_titan_in_script(script, program, options["command"][1:], ranks, effective)
     job_options = {"signal": f"{NO_SIGNAL}@{warning}", **scripts.options_with(script, arguments)}
     warnings = script_warnings(replace(script, options=job_options), warning) + submission_warnings(effective_script)
     warnings += _check_run_line(effective_script, effective, may_refuse=not options["dry_run"])
+    if program and ranks:
+        _check_titan_in_script(script, program, options["command"][1:], ranks, effective)
     name = effective.get("name") or folder_name(script.name)
     run_dir = _plain_run_dir(effective_script, effective, options, name)
     if run_dir and (effective.get("run_dir") or effective.get("runs")):
@@ -152,8 +155,11 @@ def _plain_run_dir(script: Script, effective: dict[str, Any], options: dict[str,
 
 
 def _surroundings(script: Script, line: run_line.RunLine) -> prologue.Surroundings:
-    earlier = itertools.takewhile(lambda command: command != line.command, shell.commands(script.text))
-    return prologue.of_run(script.options, earlier, line.command)
+    return prologue.of_run(script.options, _commands_before(script, line.command), line.command)
+
+
+def _commands_before(script: Script, last: shell.Command) -> Iterator[shell.Command]:
+    return itertools.takewhile(lambda command: command != last, shell.commands(script.text))
 
 
 def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> list[str]:
@@ -176,7 +182,21 @@ def _check_run_line(script: Script, given: dict[str, Any], may_refuse: bool) -> 
     # A variable may have been assigned in a branch that the job does not take.
     is_literal = script_of(program) in (word.strip("\"'") for word in line.program)
     has_unknown_options = "" in given or "SLURM_FT_" in surroundings.mentioned
+    may_have_other_variables = has_unknown_options or "export" in (srun or ())
+    is_known_titan = program[:1] == ("titan",) and not may_have_other_variables
+    if is_known_titan and _has_these_packages(script, line.command, given.get("environment", ())):
+        check_titan_versions(ReplicaSpec(program), script.options)
     return check_before_queue(program, surroundings, may_refuse and is_literal and not has_unknown_options)
+
+
+def _has_these_packages(script: Script, command: shell.Command, variables: Sequence[str] | None) -> bool:
+    """Whether a `run` command certainly has this process's Python and packages. `variables` are its `--env`."""
+    found = shutil.which(command.argv[0])
+    is_this_installation = found is not None and os.path.realpath(found) == os.path.realpath(sys.argv[0])
+    if not is_this_installation or command.conditional or variables is None:
+        return False
+    text = " ".join((command.preceding_text, command.before, *variables))
+    return prologue.keeps_packages(script.options, _commands_before(script, command), text)
 
 
 def _certain_nodes(script: Script) -> int | None:

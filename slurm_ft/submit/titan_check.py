@@ -6,11 +6,14 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Mapping, Sequence
 
 from slurm_ft import env
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import EXIT_USAGE, UsageError
 from slurm_ft.node.rank_command import expand_titan
+from slurm_ft.submit.scripts import prologue
+from slurm_ft.submit.scripts.shell import commands
 from slurm_ft.train import titan
 from slurm_ft.train.patches.versions import titan_conflict
 from slurm_ft.train.titan.options import MissingData, UnavailableHere
@@ -22,6 +25,17 @@ PROVIDES_NO_DATA = re.compile(
 )
 """A shell command that is not expected to create files or to change the directory."""
 MISSING_DATA_HINT = "correct the path. If only compute nodes have it, add `test -e PATH` to --setup or to the script"
+
+
+def check_titan_versions(replica: ReplicaSpec, sbatch_options: Mapping[str, str], setup: Sequence[str] = ()) -> None:
+    """Raises UsageError if `titan` cannot run on this Python's torch, and nothing in the job can select another."""
+    has_own_packages = replica.image or any(map(prologue.SEARCH_PATHS.match, replica.environment))
+    if replica.command[:1] != ("titan",) or has_own_packages:
+        return
+    conflict = titan_conflict()
+    text = "\n".join(setup)
+    if conflict and prologue.keeps_packages(sbatch_options, commands(text), text):
+        raise UsageError(*conflict)
 
 
 def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
@@ -42,7 +56,7 @@ def check_titan(replica: ReplicaSpec, replicas: int, shell: str = "") -> None:
             _warn_unchecked(failure.message)
     if replica.image:
         return
-    if conflict := titan_conflict():  # not an error, because the job may load another torch
+    if conflict := titan_conflict():  # the job may load another torch; see check_titan_versions
         print(f"warning: {'; '.join(conflict)}", file=sys.stderr)
     if conflict or not needs_check:
         return

@@ -61,6 +61,7 @@ def test_titan_names_the_torchtitan_that_fits(run):
     install(run, "torch", "2.13.0")
     install(run, "torchtitan", "0.4.0")
     result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan")
+    assert result.returncode == 2
     assert "torchtitan 0.4.0 needs torch 2.15" in result.stderr and "torchtitan==0.3.*" in result.stderr
 
 

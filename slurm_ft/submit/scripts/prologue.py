@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +21,8 @@ QUERIES = INERT | names("scontrol squeue nproc dirname basename realpath which c
 SUBSTITUTION = re.compile(r"\$\((?!\()\s*([^\s)]*)|`\s*([^\s`]*)[^`]*`")
 ENVIRONMENT_MANAGERS = names("module ml conda mamba micromamba spack")
 ACTIVATION = re.compile(r"/(activate|conda\.sh)$")
+SEARCH_PATHS = re.compile(r"\b(PATH|PYTHON(PATH|HOME|USERBASE|NOUSERSITE))\b")
+COMPUTED_EXPORT = re.compile(r'\bexport\s+"?[$`]')
 KNOWN_DIRECTORY = re.compile(r"\$\{?(HOME|SLURM_SUBMIT_DIR)\b\}?")
 
 
@@ -69,12 +72,39 @@ def of_run(options: Mapping[str, str], earlier: Iterable[Command], run: Command)
     return Surroundings(directory, has_same_files, has_same_environment, mentioned)
 
 
+def keeps_packages(options: Mapping[str, str], earlier: Iterable[Command], text: str) -> bool:
+    """Returns whether this Python is certain to have its packages in a job, after the `earlier` commands of `text`."""
+    start = of_job(options)
+    has_container = any("container" in name for name in options)
+    sets_paths = SEARCH_PATHS.search(f"{text} {options.get('export', '')}") or COMPUTED_EXPORT.search(text)
+    if has_container or sets_paths or not start.has_same_environment:
+        return False
+    directory = start.directory
+    for command in earlier:
+        if command.argv[0] == "cd":
+            directory = _after_cd(directory, command)
+        if command.argv[0] not in INERT and not _activates_this_python(directory, command):
+            return False
+    return True
+
+
+def _activates_this_python(directory: Path | None, command: Command) -> bool:
+    if command.argv[0] not in ("source", ".") or directory is None:
+        return False
+    script = directory / _expanded(command.argv[-1])
+    return os.path.realpath(script) == os.path.realpath(Path(sys.prefix, "bin", "activate"))
+
+
+def _expanded(path: str) -> str:
+    known = {"HOME": str(Path.home()), "SLURM_SUBMIT_DIR": str(Path.cwd())}
+    return os.path.expanduser(KNOWN_DIRECTORY.sub(lambda variable: known[variable[1]], path))
+
+
 def _after_cd(directory: Path | None, command: Command) -> Path | None:
     may_have_no_effect = command.conditional or command.after_operator or command.in_subshell
     if command.argv[0] != "cd" or len(command.argv) != 2 or may_have_no_effect:
         return None
-    known = {"HOME": str(Path.home()), "SLURM_SUBMIT_DIR": str(Path.cwd())}
-    target = os.path.expanduser(KNOWN_DIRECTORY.sub(lambda variable: known[variable[1]], command.argv[1]))
+    target = _expanded(command.argv[1])
     if "$" in target or (directory is None and not os.path.isabs(target)):
         return None
     return _existing((directory or Path("/")) / target)

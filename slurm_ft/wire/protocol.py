@@ -158,6 +158,13 @@ class PatchWarning(_RankReport):
     text: str
 
 
+class BatchDigest(_RankReport):
+    """Identifies the data of a few consecutive steps; see train/replicas/batch_digests.py."""
+
+    type: Literal["batch_digest"]
+    digest: str
+
+
 class Note(_RankReport):
     type: Literal["note"]
     text: str
@@ -342,7 +349,7 @@ class JitReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | MemberLeft | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | Note | Unfinished | NonFiniteGradient | Batches | DataMode | JitReport | Positions
+    | PatchWarning | Note | Unfinished | NonFiniteGradient | Batches | DataMode | JitReport | Positions | BatchDigest
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

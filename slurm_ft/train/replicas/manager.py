@@ -32,6 +32,7 @@ from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, Ma
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import fencing, lighthouse, survivors
+from slurm_ft.train.replicas.batch_digests import BatchDigests
 from slurm_ft.train.replicas.failed_syncs import FailedSyncs
 from slurm_ft.train.replicas.healing.barrier import HealBarrier, is_healing
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory
@@ -186,6 +187,7 @@ class Manager(ManagerBase):
     interval: Interval | None = None
     contributes = True
     checks_gradients = True
+    compares_batches = True  # not where slurm-ft divides the data
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if not automatic.has_hooks():
@@ -197,6 +199,7 @@ class Manager(ManagerBase):
         self._aborted_groups: list[object] = []
         self._may_heal = True
         self._gradients = GradientGuard()
+        self._digests = BatchDigests()
         self._votes_before_save = 0
         self._timer = utilization.WorkTimer(_timestamp, _elapsed)
         seed = _replica_id_seed(os.environ)
@@ -417,6 +420,7 @@ class Manager(ManagerBase):
         """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""
         if watched := survivors.watched(self):
             watched.is_shut_down = True
+        self._digests.stop()
         super().shutdown(wait)
         if self._directory is not None:
             self._directory.transport.shutdown(wait)
@@ -589,6 +593,8 @@ class Manager(ManagerBase):
             self.committed = bool(super().should_commit(timeout=timeout or (self._watchdog and NO_TIMEOUT)))
         self.syncs += 1
         self._after_vote()
+        if self.committed and self.compares_batches:
+            self._digests.on_commit(len(self.members))
         self.link_failed = not self.committed and self._consult_controller()
         self._report_utilization(typical=self.committed and self.heals == heals)
         return self.committed

@@ -180,6 +180,7 @@ class SyncStep:
     def announce(self, global_batch: bool) -> None:
         """Records who runs this step, and tells the agent whether a failure can change the examples trained."""
         self.global_batch = global_batch
+        self.manager.compares_batches = not global_batch
         exact = global_batch or self.stream is not None
         if exact != self._exact:
             self._exact = exact

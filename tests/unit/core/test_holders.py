@@ -6,8 +6,9 @@ import pytest
 
 from slurm_ft.core.checkpoints import SHARED, Index, Writes
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.holders import Proposal, has_missed_checkpoint, newer_holders, outdated_for_good
-from slurm_ft.core.state import Failure, Replica, RunState, SavedState, State
+from slurm_ft.core.holders import Proposal, final_model_for, has_missed_checkpoint, newer_holders, outdated_for_good
+from slurm_ft.core.state import Failure, FinalModel, Replica, RunState, SavedState, State
+from slurm_ft.core.transitions import observe
 
 KILLED = Failure(0.0, "SIGKILL")
 FINAL_MODEL = Writes(final_ids=frozenset({"final"}))
@@ -105,3 +106,28 @@ def test_a_late_answer_to_a_request_does_not_become_the_newest_checkpoint(second
     first = Event(1, Kind.CHECKPOINT_ENDED, 1, complete | {"id": "stop", "step": 100})
     second = Event(2, Kind.CHECKPOINT_ENDED, 0, complete | {"id": second_id, "step": 6})
     assert Index([first, second]).newest(SHARED).step == newest
+
+
+@pytest.mark.parametrize(
+    ("saves", "paths"),
+    [
+        ([("model", 10, "dcp", 10)], ("model",)),
+        ([("model", 10, "dcp", 10), ("average", 10, "dcp", 10)], ("model", "average")),
+        ([("best", 4, "dcp", 10)], ("best",)),
+        ([("stage-1", 7, "dcp", 7), ("stage-2", 10, "dcp", 10)], ("stage-2",)),
+        ([("stage-1", 7, "dcp", 7)], None),
+        ([("own-format", 10, "", 10)], None),
+    ],
+)
+def test_a_late_replica_0_gets_only_a_model_that_it_can_load_and_that_ends_the_training(saves, paths):
+    late = Replica(0, ("node",), state=State.TRAINING, committed=2)
+    peer = replace(late, id=1)
+    state = RunState((late, peer), uses_torchft=True)
+    for path, step, format, sync_steps in saves:
+        data = {"id": path, "step": step, "model": path, "format": format, "final": True, "complete": True}
+        state = state.with_replica(replace(peer, committed=sync_steps - 1))
+        state = observe(state, Event(t=0.0, kind=Kind.CHECKPOINT_ENDED, replica=1, data=data))
+    state = state.with_replica(replace(peer, committed=9))
+
+    assert final_model_for(late, state) is None  # the peer may still train on, and heal it
+    assert final_model_for(late, replace(state, first_done=0.0)) == (paths and FinalModel(paths, 10, 1))

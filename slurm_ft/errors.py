@@ -5,6 +5,8 @@ A rank or run that is killed by signal n exits with 128 + n, as in a shell.
 
 from __future__ import annotations
 
+import re
+import sys
 from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -46,10 +48,22 @@ EXIT_PERMANENT = 93
 EXIT_LAUNCH = 97
 STOP_CODES = frozenset({129, 130, 143})
 """The exit codes of a run that was stopped, by request or by SIGHUP, SIGINT or SIGTERM."""
+HAS_NOTES = sys.version_info >= (3, 11)
+"""Whether tracebacks show the notes of an exception. Ranks may run Python 3.10."""
+
+
+def without_hints(traceback: str) -> str:
+    """Returns a traceback whose last line is its exception, and not the hint of that."""
+    return re.sub(r"\n *(\[rank\d+\]: )?hint: .*", "", traceback)
+
+
+def _blank_error(kind: type[BaseException]) -> BaseException:
+    """The results of jobs are pickled with this name."""
+    return kind.__new__(kind)
 
 
 class SlurmFTError(ClickException):
-    """Base class of slurm-ft's exceptions.
+    """Base class of slurm-ft's exceptions. They show their hint in a traceback, and can be pickled.
 
     Attributes:
         message: What went wrong.
@@ -62,6 +76,17 @@ class SlurmFTError(ClickException):
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
         self.hint = hint
+        if hint and HAS_NOTES:
+            self.add_note(f"hint: {hint}")
+
+    def __str__(self) -> str:
+        if self.hint and not HAS_NOTES:
+            return f"{self.message}\nhint: {self.hint}"
+        return self.message
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Bypasses the constructor, which in many subclasses takes other arguments than `args` holds."""
+        return _blank_error, (type(self),), {**vars(self), "args": self.args}
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Prints the message and the hint.

@@ -7,6 +7,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from slurm_ft.errors import without_hints
+
 GPU = "gpu"
 STORAGE = "storage"
 NETWORK = "network"
@@ -116,4 +118,4 @@ def _error_text(failure: Mapping[str, Any]) -> str:
     # The text may be the tail of a log. Earlier tracebacks in it were handled, and indented lines are source code.
     last = UNCHAINED_TRACEBACK.split(RANK_PREFIX.sub("", str(failure.get("traceback", ""))))[-1]
     messages = [line for line in last.splitlines() if not line.startswith("    ")]
-    return "\n".join([str(failure.get("what", "")), *messages])
+    return without_hints("\n".join([str(failure.get("what", "")), *messages]))

@@ -16,6 +16,7 @@ from typing import Any
 
 from slurm_ft.core.known_errors import TRANSIENT
 from slurm_ft.core.spec import Budget
+from slurm_ft.errors import without_hints
 
 FRAME = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
@@ -51,7 +52,7 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         return "hang"
     if data.get("oom"):
         return "out of memory"
-    traceback = str(data.get("traceback", ""))
+    traceback = without_hints(str(data.get("traceback", "")))
     frames = FRAME.findall(traceback)
     if frames:
         lines = [line for line in traceback.splitlines() if line.strip()]

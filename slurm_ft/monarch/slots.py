@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from slurm_ft.errors import LaunchError, RunFailed, SlurmFTError, UsageError
+from slurm_ft.errors import LaunchError, RunFailed, SlurmFTError, UsageError, without_hints
 from slurm_ft.mesh.errors import SupervisionError
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.process_mesh import ProcessMesh
@@ -153,7 +153,7 @@ class Slot:
 
 def cause_of(error: BaseException | str) -> str:
     """Returns one line about a failed call. Monarch's messages have the cause at their end."""
-    lines = str(error).strip().splitlines() or [type(error).__name__]
+    lines = without_hints(str(error)).strip().splitlines() or [type(error).__name__]
     return re.sub(r"\s+", " ", lines[-1].strip())[-MAX_CAUSE_LENGTH:]
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from slurm_ft import env
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.errors import RunFailed
+from slurm_ft.errors import RunFailed, without_hints
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.own_python import own_python
@@ -144,7 +144,7 @@ def _cause(events: Sequence[Event], log: Path) -> str:
 def _describe_crash(failure: Mapping[str, Any]) -> str:
     """Without hooks, only the log has the exception."""
     what = str(failure["what"])
-    last_line = str(failure.get("traceback") or "").strip().rpartition("\n")[2]
+    last_line = without_hints(str(failure.get("traceback") or "")).strip().rpartition("\n")[2]
     exception = re.sub(r"^\[rank\d+\]: ", "", last_line)
     return what if exception[:40] in what else f"{what}: {exception}"
 

@@ -58,6 +58,9 @@ class UnsafeImport(Exception):
         super().__init__(reason)
         self.index = index
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.index, str(self)), vars(self)
+
 
 def preload(steps: Sequence[str], rejected: Sequence[int]) -> None:
     """Runs the steps, or raises UnsafeImport. `rejected` has the indexes that raised it in earlier tries."""

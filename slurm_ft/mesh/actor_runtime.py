@@ -95,6 +95,7 @@ class ActorRuntime(Runtime):
                 try:
                     self.loop.run(self._stop(grace))
                 finally:
+                    code, why = self.outcome
                     self._end_run(code, why or "the program has stopped the mesh")
                     self._stop_at_exit(False)
                     paths = self.mesh_state.paths
@@ -111,6 +112,10 @@ class ActorRuntime(Runtime):
         self._files.close(self.loop.run(end()), code)
 
     async def _stop(self, grace: float) -> None:
+        may_be_unfinished = self.outcome[0] == EXIT_DONE and not self.supervisor.finished_replicas
+        if may_be_unfinished and self._unhandled_failure():
+            await self.supervisor.await_handlers(grace)
+            self._fail_if_cut_short()
         self.mesh_state.stopping = True
         await self.supervisor.stop(grace)
         self.router.fail_all()

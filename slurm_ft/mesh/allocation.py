@@ -33,7 +33,7 @@ from slurm_ft.mesh.ignored import USED_FIELDS, used_policy, valid_settings, warn
 from slurm_ft.mesh.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.run_files import RunFiles
-from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, get_loop, outcome_of
+from slurm_ft.mesh.runtime import Runtime, get_loop, outcome_of
 from slurm_ft.mesh.state import Handler, MeshState, run_name
 from slurm_ft.mesh.training_run import TrainingRun
 from slurm_ft.mesh.training_runtime import TrainingRuntime
@@ -195,7 +195,11 @@ class Allocation:
         return {part.name: part for part in self._parts}
 
     def release(self) -> None:
-        """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it, except in a part."""
+        """Stops the meshes on these nodes. Ends the job if `Cluster.allocate` has submitted it, except in a part.
+
+        Raises:
+            UsageError: A failure has left a training unfinished, and the program has not looked at its call's errors.
+        """
         self.__exit__()
 
     def check_job(self) -> None:
@@ -217,7 +221,7 @@ class Allocation:
         for part in self._parts:
             part._close(code, why)
         for runtime in list(self._meshes):
-            runtime.stop(STOP_GRACE, code, why)
+            runtime.close(code, why)
 
     def __enter__(self) -> Self:
         return self
@@ -227,6 +231,8 @@ class Allocation:
             return
         with self.resources:
             self._close(*outcome_of(error))
+            for runtime in self._meshes:
+                self.resources.callback(runtime.check_training)  # also if that of another mesh raises
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Allocation, tuple(getattr(self, each.name) for each in fields(self) if each.init)
@@ -362,7 +368,8 @@ class Allocation:
     def _add_mesh(self, runtime: Runtime, started: Call) -> ProcessMesh:
         if self.environ and not self.runs:  # the job of a Cluster has its holders already
             runtime.tether.guard_script(self.job_hosts or self.hosts, self.environ, runtime.mesh_state.paths.root)
-        self._meshes[:] = [*(each for each in self._meshes if not each.stopped), runtime]
+        needed = [each for each in self._meshes if not each.stopped or each.has_unnoticed_failure]
+        self._meshes[:] = [*needed, runtime]
         return ProcessMesh(runtime, runtime.mesh_state.extent.region, started)
 
     def _new_actor_runtime(

@@ -13,7 +13,7 @@ from typing import Any
 
 from slurm_ft.mesh.errors import ActorError, MeshError, MeshFailure, ResultError
 from slurm_ft.mesh.extent import Point, Region
-from slurm_ft.mesh.values import ValueMesh
+from slurm_ft.mesh.values import Receipt, ValueMesh
 
 
 @dataclass(frozen=True)
@@ -76,6 +76,7 @@ class Call:
         self.waiting = set(self.indices)
         self.raw: concurrent.futures.Future[Responses] = concurrent.futures.Future()
         self.cancelled = False
+        self.receipt = Receipt()
         self.lost: dict[int, MeshFailure] = {}
         self.cancel_timer: Callable[[], None] | None = None
         self._responses: Responses = {}
@@ -126,7 +127,9 @@ def to_value_mesh(call: Call, raw: Responses) -> ValueMesh[Any]:
         except MeshError as error:
             # The local traceback would keep the callers' frames alive, and only the remote one is useful.
             errors[rank] = error.with_traceback(None)
-    return ValueMesh(call.region.extent, values, errors, call.description)
+    results = ValueMesh(call.region.extent, values, errors, call.description)
+    results._receipt = call.receipt
+    return results
 
 
 def to_single_value(call: Call, raw: Responses) -> Any:
@@ -135,5 +138,7 @@ def to_single_value(call: Call, raw: Responses) -> Any:
     Raises KeyError if the process was removed from the mesh.
     """
     for index, response in raw.items():
+        if response.error or response.remote_error:
+            call.receipt.is_checked = True
         return response.value(call.description, call.point(index))
     raise KeyError(f"{call.region.extent} was removed from the mesh")

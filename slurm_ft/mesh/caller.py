@@ -187,6 +187,7 @@ class MeshBase:
         if failed:
             for index in self._region:
                 if index in failed:
+                    self._runtime.router.interruptions.clear()
                     raise failed[index]
         actor = self._restorable
         if actor and (error := actor.error) and not actor.unrestored.isdisjoint(self._region):

@@ -266,7 +266,8 @@ class ProcessMesh(MeshBase):
                 training mesh lets an unfinished training save first.
 
         Raises:
-            UsageError: The run of a training mesh has failed or was interrupted, and no call has raised that yet.
+            UsageError: The run of a training mesh has failed or was interrupted, and no call has raised that yet. Or a
+                failure has left a training unfinished, and the program has not looked at the errors of its call.
         """
         self._runtime.stop(grace)
         self._runtime.check_end()
@@ -275,9 +276,11 @@ class ProcessMesh(MeshBase):
         return self
 
     def __exit__(self, kind: object = None, error: BaseException | None = None, trace: object = None) -> None:
-        self._runtime.stop(STOP_GRACE, *outcome_of(error))
+        self._runtime.close(*outcome_of(error))
         if error is None:
             self._runtime.check_end()
+        else:  # it may be `sys.exit(0)`
+            self._runtime.check_training()
 
     async def __aenter__(self) -> Self:
         return self

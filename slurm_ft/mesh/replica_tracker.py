@@ -96,14 +96,18 @@ class ReplicaTracker:
                 self._from_worker(slot, result, payload)
 
     def _from_worker(self, slot: MeshSlot, header: Header, payload: bytes) -> None:
-        index = self._mesh.process_at(slot, header["local"]).index
+        process = self._mesh.process_at(slot, header["local"])
+        index = process.index
         absences = self._absences[self._mesh.replica_of_slot(slot)]
         if header["k"] == "entered":
             self.unfinished.add(index)
+            if self._mesh.replica_of_slot(slot) in self._serving:  # the news of its failure can be faster
+                self._router.interruptions.on_entered(process, header["i"])
             absences.on_entered(index, header["i"])
             self._fail_absent_rank(absences)
         elif header["k"] == "left":
             self.unfinished.discard(index)
+            self._router.interruptions.on_left(index)
             absences.on_left(index)
         else:
             if "error" in header:
@@ -160,6 +164,7 @@ class ReplicaTracker:
         if first.state is ProcessState.UP:
             self._mesh.send([first.index], {"k": "restart"})
             self._lose(number, self._failure(number, "restarted on request"))
+            self._router.interruptions.dismiss(self._mesh.processes_of_replica(number))
 
     def _is_ending(self) -> bool:
         """Calls then raise the run's exit code instead of the failure of one replica."""

@@ -17,6 +17,7 @@ from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.gate import Gate, HookRun, Request, Restorable
+from slurm_ft.mesh.interruptions import Interruptions
 from slurm_ft.mesh.state import TERMINAL_STATES, LossError, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
 
@@ -60,6 +61,7 @@ class CallRouter:
         self._rendezvous: dict[str, Rendezvous] = {}
         self._startup_waiters: list[Call] = []
         self.gate = Gate(mesh_state, self._send_request)
+        self.interruptions = Interruptions()
 
     def submit(
         self,
@@ -177,6 +179,7 @@ class CallRouter:
 
     def on_lost(self, process: MeshProcess, failure: MeshFailure, error: LossError = SupervisionError) -> None:
         """Fails the calls in flight to a failed process. Queued calls wait for its replacement."""
+        self.interruptions.on_lost(process, failure.cause)
         self.gate.on_lost(process)
         sent = process.sent
         process.sent = {}
@@ -207,6 +210,10 @@ class CallRouter:
                 log.error("mesh %s: cannot create %s: %s", self._state.name, what, remote_error["error"])
             record.failed.add(index)
         if call is not None:
+            if remote_error is None:
+                self.interruptions.on_success(index)
+            else:
+                self.interruptions.on_error(index, call, remote_error["error"])
             call.add_response(index, Response(payload, remote_error, slot.host))
         elif remote_error is not None and remote_error.get("quiet"):
             log.error("mesh %s: at %s: %s", self._state.name, self._state.extent.point(index), remote_error["error"])
@@ -223,6 +230,7 @@ class CallRouter:
         for index in list(call.waiting):
             host = mesh_state.slot_of(mesh_state.processes[index]).host
             failure = MeshFailure(mesh_state.name, (mesh_state.extent.point(index),), host, "the mesh was stopped")
+            self.interruptions.on_error(index, call, failure.cause)
             call.fail(index, SupervisionError(call.point(index), failure))
 
     # Helpers.
@@ -271,10 +279,13 @@ class CallRouter:
             return
         failure = process.failure
         assert failure is not None
+        self.interruptions.on_error(index, call, failure.cause)
         call.fail(index, process.error(call.point(index), failure))
 
     def _on_timeout(self, call: Call, seconds: float) -> None:
         waiting = list(call.waiting)
+        for index in waiting:
+            self.interruptions.on_error(index, call, f"{call.description} timed out after {seconds:g} s")
         self._cancel_remote(call, waiting)
         for index in waiting:
             call.fail(index, CallTimeout(call.description, call.point(index), seconds))
@@ -286,6 +297,7 @@ class CallRouter:
             process.queue = [item for item in process.queue if item[0] is not call]
             if process.sent.pop(call.number, None) is not None:
                 sent.append(index)
+                self.interruptions.on_cancelled(index, call)
         self._state.send(sent, {"k": "cancel", "i": call.number})
 
     # Rendezvous. On the wire, "meet" joins a rendezvous and "met" carries its result.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import atexit
+import ctypes
 import os
 import signal
 import sys
@@ -18,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
-from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, UsageError
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, STOP_CODES, UsageError
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.router import CallRouter
@@ -61,6 +62,10 @@ def get_loop() -> LoopThread:
 
 STOP_GRACE = 2.0
 """Seconds that a busy process has to finish when its mesh is stopped."""
+UNCHECKED_HINT = (
+    "`call(...).get()` returns its errors: add `.check()` before the mesh closes, "
+    "and call again after a SupervisionError; see `slurm-ft docs meshes`"
+)
 _running: set[Runtime] = set()
 """Meshes to stop at exit. The references are strong because workers outlive the user's handle to the mesh."""
 
@@ -75,6 +80,7 @@ class Runtime(abc.ABC):
         self.router = CallRouter(mesh_state)
         self.handlers: list[Handler] = []
         self._has_unreported_end = False
+        self._end_hint = ""
         self.loop = get_loop()
         self._stop_lock = threading.Lock()
         self.stopped = False
@@ -94,6 +100,37 @@ class Runtime(abc.ABC):
     def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
         """Stops all workers: idle ones immediately, busy ones after `grace` seconds. `code` is the run's exit code."""
 
+    def _unhandled_failure(self) -> str:
+        return self.router.interruptions.unhandled(has_handlers=bool(self.handlers))
+
+    def _fail_if_cut_short(self) -> bool:
+        """Sets the outcome of a mesh that its program closes without an exception. Returns whether it has failed."""
+        cause = self._unhandled_failure()
+        stops_on_purpose = self.router.interruptions.is_training
+        if not cause or stops_on_purpose:
+            return False
+        self.outcome = EXIT_FAILED, f"the program has left its training unfinished after a failure: {cause}"
+        self._end_hint = UNCHECKED_HINT
+        self._has_unreported_end = True
+        return True
+
+    @property
+    def has_unnoticed_failure(self) -> bool:
+        """Whether the mesh has ended with an unfinished training, and its program does not know."""
+        has_failed = self._has_unreported_end and self.outcome[0] not in STOP_CODES
+        return has_failed and bool(self._unhandled_failure())
+
+    def check_training(self) -> None:
+        """The part of `check_end` that also applies where the program does not close the mesh itself."""
+        if self.has_unnoticed_failure:
+            self.check()
+
+    def close(self, code: int, why: str) -> None:
+        """Stops the mesh at the end of a block or of the program. The arguments are from `outcome_of`."""
+        self.stop(STOP_GRACE, code, why)
+        if code != EXIT_DONE:
+            self.router.interruptions.clear()
+
     def check_end(self) -> None:
         """Keeps a program from taking a failed or interrupted run for a finished one."""
         if self._has_unreported_end:
@@ -109,7 +146,7 @@ class Runtime(abc.ABC):
         stopped = f"the mesh {self.mesh_state.name} was stopped"
         if not why:
             raise UsageError(stopped, "create a new one with `Allocation.processes`")
-        error = UsageError(f"{stopped}, because {why}")
+        error = UsageError(f"{stopped}, because {why}", self._end_hint)
         error.exit_code = code  # type: ignore[misc]  # so that a program can exit as its run has
         raise error
 
@@ -121,7 +158,7 @@ class Runtime(abc.ABC):
             )
 
     def _stop_at_exit(self, is_needed: bool) -> None:
-        if is_needed:
+        if is_needed or self.has_unnoticed_failure:
             _running.add(self)
         else:
             _running.discard(self)
@@ -149,11 +186,26 @@ def _stop_all() -> None:
     outcome = outcome_of(None if is_interactive else getattr(sys, "last_value", None))
     for runtime in list(_running):
         try:
-            runtime.stop(STOP_GRACE, *outcome)
+            runtime.close(*outcome)
+            if not is_interactive:
+                _check_at_exit(runtime)
         except UsageError:
             pass
         except Exception:  # threads may be gone at exit; still stop the other meshes
             log.exception("failed to stop a mesh at exit")
+
+
+def _check_at_exit(runtime: Runtime) -> None:
+    """Python ignores the exceptions of exit handlers, and `os._exit` would skip the others and lose buffered files.
+
+    So the C library replaces the exit code, once Python has shut down.
+    """
+    try:
+        runtime.check_training()
+    except UsageError as error:
+        libc = ctypes.CDLL(None)
+        libc.__cxa_atexit(libc._exit, ctypes.c_void_p(error.exit_code), None)
+        error.show()
 
 
 atexit.register(_stop_all)

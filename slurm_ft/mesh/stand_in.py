@@ -36,7 +36,7 @@ def imitated_rank(members: range, lighthouse: str, timeout: float) -> Iterator[N
     current = context()
     rank = current.rank.index - members.start
     reporter = _reporter()
-    reporter.send({"type": "rank_started", "lighthouse": lighthouse})
+    reporter.send({"type": "rank_started", "lighthouse": lighthouse, "call": current.call})
     offer = f"{current.address} {free_port()} {current.incarnation + 1}" if rank == 0 else None
     address, port, attempt = meet(members, offer, timeout).split()
     config = link().config

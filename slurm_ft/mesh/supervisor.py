@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.run_end import PEERS_FINISHED
+from slurm_ft.errors import without_hints
 from slurm_ft.launch.base import Ended, Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError, TrainingFinished
@@ -46,6 +47,7 @@ PAUSE_THRESHOLD = 2.0
 LOGGED_LINES = 3
 HANDLER_TIMEOUT = 60.0
 """Seconds after which recovery continues without a failure handler's result."""
+HANDLER_POLL_INTERVAL = 0.02
 STATE_AFTER = {
     Action.LEAVE: ProcessState.HANDLED,
     Action.PROPAGATE: ProcessState.FAILED,
@@ -76,7 +78,10 @@ class Supervisor:
         self._owner = owner
         self._fault_hook = fault_hook
         self._killed_at_stop: list[str] = []
+        self._recoveries = 0  # in progress
         self.handlers: list[Handler] = []
+        self.finished_replicas: set[int] = set()
+        """Those whose last `as_rank` block has finished a torchft training."""
         self.job: OwnJob | None = None
         self.stops_if_job_ends: Callable[[], Awaitable[bool]]
         """Asks Slurm. If the job is ending, it starts to stop the mesh and returns True."""
@@ -95,6 +100,12 @@ class Supervisor:
 
     def _heartbeat_timeout(self, slot: MeshSlot) -> float | None:
         return self._state.policy.agent_timeout if slot.state is ProcessState.UP else None
+
+    async def await_handlers(self, timeout: float) -> None:
+        """A call fails before the handlers have run, and one of them may still accept the loss of its training."""
+        deadline = time.monotonic() + timeout
+        while self._recoveries and time.monotonic() < deadline:
+            await asyncio.sleep(HANDLER_POLL_INTERVAL)
 
     async def stop(self, grace: float) -> None:
         """Stops all host processes and cancels any recovery in progress."""
@@ -156,13 +167,23 @@ class Supervisor:
             self._state.send([process.index], {"k": "confirmed", "id": report["id"], "refusal": refusal})
         elif report["type"] == "rank_started":
             self._state.coupled.add(replica)
+            self.finished_replicas.discard(replica)
+            self._router.interruptions.on_entered(process, report["call"])
             self._trainings.entered(replica, report["lighthouse"])
             if replica in self._trainings.unfinished():
                 self._stop_training(replica, PEERS_FINISHED)
-        elif report["type"] == "rank_done" and self._history.has_finished(replica):
-            self._state.coupled.discard(replica)
-            self._trainings.finished(replica, self._history.has_committed(replica), time.monotonic())
-            self._steps.spawn(self._stop_replicas_left_behind())
+        elif report["type"] == "rank_done":
+            self._router.interruptions.on_left(process.index)
+            if self._history.has_finished(replica):
+                self._on_finished(replica)
+
+    def _on_finished(self, replica: int) -> None:
+        has_committed = self._history.has_committed(replica)
+        if has_committed:
+            self.finished_replicas.add(replica)
+        self._state.coupled.discard(replica)
+        self._trainings.finished(replica, has_committed, time.monotonic())
+        self._steps.spawn(self._stop_replicas_left_behind())
 
     async def _stop_replicas_left_behind(self) -> None:
         while not self._state.stopping and (unfinished := self._trainings.unfinished()):
@@ -178,6 +199,7 @@ class Supervisor:
             return
         log.warning("mesh %s: replica %d is stopped: %s", self._state.name, replica, why)
         self._mark_lost(ranks[:1], why, "process", error=TrainingFinished)
+        self._router.interruptions.dismiss(ranks)
         self._kill_and_restart(ranks[0])
         self._state.coupled.discard(replica)
         self._history.left_behind(replica, why)
@@ -277,7 +299,9 @@ class Supervisor:
             except Exception:
                 log.exception("mesh %s: recovery failed with an internal slurm-ft error", self._state.name)
                 self._give_up(loss, Action.PROPAGATE)
+            self._recoveries -= 1
 
+        self._recoveries += 1
         self._steps.spawn(guarded())
 
     async def _supervise(self, loss: Loss, failure: MeshFailure, output: str = "") -> None:
@@ -392,8 +416,14 @@ class Supervisor:
             failure = affected[0].failure
             assert failure is not None
             self._steps.spawn(run_handler(self._fault_hook, failure))
+        else:  # only a handler chooses the other actions
+            self._dismiss_interruption(self._state.slots[loss.slot])
         if loss.index is None:
             self._release_host(self._state.slots[loss.slot], state)
+
+    def _dismiss_interruption(self, slot: MeshSlot) -> None:
+        replica = self._state.replica_of_slot(slot)
+        self._router.interruptions.dismiss(self._state.processes_of_replica(replica))
 
     def _release_host(self, slot: MeshSlot, state: ProcessState) -> None:
         slot.state = state
@@ -419,6 +449,7 @@ class Supervisor:
             elif slot.state is ProcessState.UP and process.state is ProcessState.UP:
                 # Mark the process as lost before it exits, so that new calls wait for its replacement.
                 self._mark_lost([process], "restarted on request", "process")
+                self._dismiss_interruption(slot)
                 self._kill_and_restart(process)
             elif slot.state is ProcessState.UP and process.state in TERMINAL_STATES:
                 self._revive([process])
@@ -523,5 +554,5 @@ async def run_handler(handler: Handler, failure: MeshFailure) -> object:
 
 def _last_line(file: Path) -> str:
     """Returns the last line of a host process's log, which usually explains its exit, as a message suffix."""
-    lines = read_log(file, 0).strip().splitlines()
+    lines = without_hints(read_log(file, 0)).strip().splitlines()
     return f": {lines[-1][:300]}" if lines else ""

@@ -61,6 +61,7 @@ class TrainingRuntime(Runtime):
         super().__init__(mesh_state)
         self._resources = contextlib.ExitStack()
         self.run = run
+        self.router.interruptions.expects_training = not run.spec.roles
         self._fault_hook = fault_hook
         self._why_job_ends = why_job_ends
         self._news = asyncio.Event()
@@ -219,6 +220,8 @@ class TrainingRuntime(Runtime):
             if has_work_left and mesh.failed:
                 code = EXIT_FAILED
                 why = f"a replica was given up: {next(iter(mesh.failed.values())).cause}"
+            elif not (mesh.stopping or tracker.run.training_is_finished) and self._fail_if_cut_short():
+                code, why = self.outcome
             elif has_work_left or any(process.sent for process in mesh.processes):
                 code = 128 + signal.SIGTERM
                 why = CLOSED_EARLY

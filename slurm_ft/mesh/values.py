@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import logging
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from slurm_ft.mesh.errors import MeshError
@@ -19,6 +20,13 @@ MAX_TABLE_ROWS = 64
 """The maximum number of table rows shown in a notebook."""
 
 
+@dataclass
+class Receipt:
+    """Whether the program has looked at the errors of a call. Unlike the call, it keeps no result alive."""
+
+    is_checked: bool = False
+
+
 class ValueMesh(Generic[R]):
     """The results of a call: a value or an error for each process.
 
@@ -28,6 +36,8 @@ class ValueMesh(Generic[R]):
     Attributes:
         extent: The shape of the called mesh.
     """
+
+    _receipt = Receipt()  # the results of a call get that of the call
 
     def __init__(
         self, extent: Extent, values: Mapping[int, R], errors: Mapping[int, MeshError], what: str = ""
@@ -70,6 +80,7 @@ class ValueMesh(Generic[R]):
         rank = self.extent.index(**{**defaults, **coordinates})
         self._inspected = True
         if rank in self._errors:
+            self._note_checked()
             raise self._errors[rank]
         if rank not in self._values:
             raise KeyError(f"{self.extent.point(rank)} was removed from the mesh")
@@ -82,21 +93,31 @@ class ValueMesh(Generic[R]):
         ranks = dict(enumerate(region))
         values = {new: self._values[old] for new, old in ranks.items() if old in self._values}
         errors = {new: self._errors[old] for new, old in ranks.items() if old in self._errors}
-        return ValueMesh(region.extent, values, errors, self._what)
+        return self._view(region.extent, values, errors)
 
     def flatten(self, name: str) -> ValueMesh[R]:
         """Returns the same results in a single dimension called `name`."""
         self._inspected = True
-        return ValueMesh(Extent((name,), (self.extent.size,)), self._values, self._errors, self._what)
+        return self._view(Extent((name,), (self.extent.size,)), self._values, self._errors)
+
+    def _view(self, extent: Extent, values: Mapping[int, R], errors: Mapping[int, MeshError]) -> ValueMesh[R]:
+        view = ValueMesh(extent, values, errors, self._what)
+        view._receipt = self._receipt
+        return view
+
+    def _note_checked(self) -> None:
+        self._inspected = True
+        if self._errors:
+            self._receipt.is_checked = True
 
     def ok(self) -> list[tuple[Point, R]]:
         """Returns (point, value) for each process in which the call succeeded."""
-        self._inspected = True
+        self._note_checked()
         return [(self.extent.point(rank), self._values[rank]) for rank in sorted(self._values)]
 
     def failed(self) -> list[tuple[Point, MeshError]]:
         """Returns (point, error) for each process in which the call failed."""
-        self._inspected = True
+        self._note_checked()
         return [(self.extent.point(rank), self._errors[rank]) for rank in sorted(self._errors)]
 
     def check(self) -> ValueMesh[R]:
@@ -160,6 +181,7 @@ def _abbreviate(value: Any, width: int = 40) -> str:
 
 
 def _with_note(error: MeshError, others: list[MeshError]) -> MeshError:
-    if others and not getattr(error, "__notes__", None):
-        error.add_note(f"and {len(others)} more: " + "; ".join(str(other.point) for other in others[:8]))
+    note = f"and {len(others)} more: " + "; ".join(str(other.point) for other in others[:8])
+    if others and note not in getattr(error, "__notes__", ()):
+        error.add_note(note)
     return error

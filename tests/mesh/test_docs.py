@@ -31,10 +31,34 @@ def test_example_runs_as_a_script(tmp_path: Path) -> None:
     assert first == "(3, 4.0)" and second.count("8.0") == 4
 
 
+BACKWARD = "            loss.backward()\n"
+KILL = """\
+            if dist.get_rank() == 1:
+                with open("steps", "a") as file:
+                    print(kept.count, file=file)
+                if kept.count == 50 and os.environ["SLURM_FT_ATTEMPT"] == "1":
+                    os.kill(os.getpid(), 9)
+"""
+
+
 @pytest.mark.compares
-def test_training_example_returns_its_result(tmp_path: Path) -> None:
+def test_training_example_with_a_kill_gives_the_model_of_plain_pytorch(tmp_path: Path) -> None:
+    import torch
+
     (example,) = re.findall(r"```python\n(.*?)```", PAGE.with_name("meshes.md").read_text(), re.DOTALL)
-    assert output_of(example.replace("Cluster(", 'Cluster("local", '), tmp_path) == ["500500"]
+    example = example.replace("Cluster(", 'Cluster("local", ').replace(BACKWARD, KILL + BACKWARD)
+    output_of(f"import os\n{example}", tmp_path)
+    assert list(map(int, (tmp_path / "steps").read_text().split())) == [*range(51), *range(50, 200)]
+
+    torch.manual_seed(0)
+    data = torch.randn(200, 32, 8)
+    model = torch.nn.Linear(8, 1)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    for batch in data:
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(batch), batch.sum(1, keepdim=True)).backward()
+        optimizer.step()
+    torch.testing.assert_close(torch.load(tmp_path / "model.pt"), model.state_dict())
 
 
 @pytest.mark.compares

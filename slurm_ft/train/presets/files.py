@@ -77,6 +77,14 @@ class CheckpointFiles:
         found = [path for path in paths if is_checkpoint_name(path) or os.path.basename(path) == DCP_METADATA]
         return found or paths
 
+    @staticmethod
+    def archives(state_files: Iterable[str]) -> list[str]:
+        """Returns those that may have checksums. A shard of torch.distributed.checkpoint only begins like one."""
+        return [path for path in state_files if not path.endswith(DCP_SHARD)]
+
+    def stamps(self) -> dict[str, list[int]]:
+        return {path: current for path in self.on_disk() if (current := stamp(path))}
+
     # Completion
 
     def note_stale_evidence(self, previous: Checkpoint | None) -> None:
@@ -178,7 +186,7 @@ class CheckpointFiles:
 
     def record_complete(self) -> None:
         checkpoint = self.checkpoint
-        stamps = {path: current for path in self.on_disk() if (current := stamp(path))}
+        stamps = self.stamps()
         self._journal.write_files(checkpoint, stamps)
         checkpoint.kept = self._keep(list(stamps))
         checkpoint.tracker = self._read_tracker() if self._tracker and not os.path.islink(self._tracker) else None
@@ -238,7 +246,7 @@ class CheckpointFiles:
         if not all(map(os.path.exists, places.values())) or any(stamp(places[path]) != stamps[path] for path in state):
             return False
         # After a crash of the node, a file may have its size but not its data.
-        archives = [places[path] for path in state if not path.endswith(DCP_SHARD)]
+        archives = [places[path] for path in self.archives(state)]
         return self.checkpoint.state == SYNCED or all(map(has_valid_checksums, archives))
 
     def restore(self) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
     preset/<replica>/
         journal            one line for each new or changed record; the last line of an ID counts
-        files/<id>.json    the files of a complete checkpoint
+        files/<id>.json    the files of a complete or resumed checkpoint
         states/<id>.json   the fingerprints of rank 0's state when it began a checkpoint (verification.py)
         kept/<id>/         hard links to the files of the newest one
         exits/<id>.<rank>  exists once that rank's program has succeeded
@@ -45,6 +45,7 @@ class Start:
         resumes: The ID of the checkpoint that it is to load, or ''.
         outcome: FINISHED or UNFINISHED, once its program has exited with code 0.
         rehearsed: Whether it has been ended for `--rehearse`.
+        has_trained: Whether it has made an update, after the verdict on any resume.
     """
 
     attempt: str
@@ -57,6 +58,7 @@ class Start:
     outcome: str = ""
     id: str = field(default_factory=_new_id)
     rehearsed: bool = False
+    has_trained: bool = False
 
 
 FINISHED = "finished"
@@ -78,6 +80,8 @@ class Checkpoint:
         state: BEGUN, COMPLETE, SYNCED once it would survive a crash of the node, or DISCARDED.
         kept: The directory with the hard links to its files, or ''.
         ends_phase: Whether the next update was that of a new optimizer, as in the next fold or phase.
+        was_ignored: Whether the program has started from another state although this one was in place (unproven.py).
+        moved_to: Where it was last set aside although it showed no damage, or ''.
     """
 
     training: str
@@ -91,6 +95,8 @@ class Checkpoint:
     kept: str = ""
     id: str = field(default_factory=_new_id)
     ends_phase: bool = False
+    was_ignored: bool = False
+    moved_to: str = ""
 
     @property
     def is_complete(self) -> bool:
@@ -160,7 +166,7 @@ class Journal:
         retry(private.write, self.folder / "files" / f"{checkpoint.id}.json", json.dumps(stamps), True)
 
     def files(self, checkpoint: Checkpoint) -> dict[str, list[int]]:
-        """Returns the stamp of each file of a complete checkpoint."""
+        """Returns the stamp of each file of a complete or resumed checkpoint."""
         stamps: dict[str, Any] = json.loads(retry(read_shared, self.folder / "files" / f"{checkpoint.id}.json"))
         return stamps
 

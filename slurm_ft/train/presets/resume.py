@@ -10,6 +10,7 @@ from pathlib import Path
 
 from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
+from slurm_ft.train.presets import unproven
 from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.runtime.own_saves import is_checkpoint_name
@@ -52,7 +53,9 @@ def find_training(journal: Journal, this: Start, identity: str) -> str:
 
 
 def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None:
-    """Returns the newest complete checkpoint, or None if the training has never had one."""
+    """Returns the newest checkpoint that is complete or may stay (unproven.py). None if there has never been one."""
+    unproven.put_back(journal, training)
+    undamaged: list[CheckpointFiles] = []
     rejected: list[CheckpointFiles] = []
     chosen = None
     for checkpoint in reversed(_by_age(journal.of_training(training))):
@@ -64,6 +67,13 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
             debug(f"candidate: {checkpoint.path}: chosen, because step {checkpoint.step} is the newest intact one")
             chosen = files
             break
+        if not was_overwritten and unproven.looks_intact(preset, files, journal):
+            if unproven.may_stay(files, journal):
+                debug(f"candidate: {checkpoint.path}: chosen, because it shows no damage and the program may need it")
+                journal.write_files(checkpoint, files.stamps())
+                chosen = files
+                break
+            undamaged.append(files)
         debug(f"dropped {checkpoint.path}: it is {'changed or damaged' if checkpoint.is_complete else 'incomplete'}")
         rejected.append(files)
     lost = [files.checkpoint for files in rejected if files.checkpoint.is_complete]
@@ -75,7 +85,7 @@ def choose(preset: Preset, journal: Journal, training: str) -> Checkpoint | None
     if lost:
         warn(f"preset_lost:{lost[0].id}", f"the checkpoint {lost[0].path} has been changed or deleted")
     for files in rejected:
-        _discard(files, journal, chosen)
+        _discard(files, journal, chosen, may_return=files in undamaged)
     if chosen is None:
         return None
     chosen.restore_tracker()
@@ -121,11 +131,12 @@ def _make_usable(files: CheckpointFiles, was_overwritten: bool) -> bool:
     return True
 
 
-def _discard(files: CheckpointFiles, journal: Journal, chosen: CheckpointFiles | None) -> None:
+def _discard(files: CheckpointFiles, journal: Journal, chosen: CheckpointFiles | None, may_return: bool) -> None:
     checkpoint = files.checkpoint
     is_chosen_path = chosen is not None and chosen.checkpoint.path == checkpoint.path
     moved = [] if is_chosen_path else list(files.discard(needed=chosen.on_disk() if chosen else ()))
     if moved:
+        checkpoint.moved_to = moved[0] if may_return else ""
         warn(f"preset_torn:{checkpoint.id}", f"{checkpoint.path} is not known to be complete; it is now {moved[0]}")
     if not checkpoint.is_complete and os.path.isdir(os.path.dirname(checkpoint.path)):
         files.restore_tracker()

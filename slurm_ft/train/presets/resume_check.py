@@ -6,18 +6,20 @@ import contextlib
 import functools
 import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from slurm_ft.core.preset import Preset
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.presets import resume
+from slurm_ft.train.presets.files import CheckpointFiles
 from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
 from slurm_ft.train.runtime import progress, protection, refusal, volatile
 from slurm_ft.util.debug_log import suppress_logged
 
 if TYPE_CHECKING:
-    from slurm_ft.train.presets.verification import Verifier
+    from slurm_ft.train.presets.verification import Verdict, Verifier
 
 FIRST_CHECKPOINTS = 2
 """The very first may precede the training, and be left out after a resume."""
@@ -41,6 +43,7 @@ class ResumeCheck:
     def __init__(self, preset: Preset, journal: Journal, start: Start, options: Options) -> None:
         self._preset = preset
         self._journal = journal
+        self._start = start
         self._training = start.training
         self._options = options
         self._resumed = journal.checkpoints.get(start.resumes)
@@ -99,6 +102,10 @@ class ResumeCheck:
         self._updates = updates
         if not self._has_stepped and (not self._saved or updates >= LOAD_STEPS):
             self.conclude()
+        if not (self.holds_back_progress or self._start.has_trained):
+            self._start.has_trained = True
+            with contextlib.suppress(OSError):
+                self._journal.write(self._start)
 
     def record(self, checkpoint: Checkpoint, is_training_thread: bool) -> None:
         """Precedes a checkpoint's first write. In any other thread, the training may be at a later step."""
@@ -114,7 +121,8 @@ class ResumeCheck:
         """
         if self._resumed is None:
             return True
-        self._require_advance(self._resumed, path, values)
+        if self._resumed.is_complete or path != self._resumed.path:  # it may have resumed from the one before
+            self._require_advance(self._resumed, path, values)
         self.conclude()
         is_replaced_anyway = path == self._resumed.path and not self._resumed.kept
         return not (self._is_open and self._saved) or is_replaced_anyway
@@ -147,6 +155,11 @@ class ResumeCheck:
             self._report(resumed, doubt="no optimizer's state is known from both the save and the resume")
             return
         verdict = self._verifier.verdict()
+        if not (resumed.is_complete or self._options.force_resume):
+            self._judge_unproven(resumed, verdict)
+        if resumed.was_ignored:
+            self._report(resumed, doubt="the program has not loaded it, so its write may not have ended")
+            return
         is_suspect = verdict.has_started_over or bool(verdict.lacking)
         if is_suspect and resumed.ends_phase:
             self._report(resumed, doubt="the program goes on with a new optimizer, as it did before")
@@ -163,6 +176,20 @@ class ResumeCheck:
             self.is_partial = True
             protection.update(mismatch=f"{problem} (make it save and load all of its state)")
         self._report(resumed, verdict.lacking, verdict.doubt)
+
+    def _judge_unproven(self, resumed: Checkpoint, verdict: Verdict) -> None:
+        """Records what the program has made of a checkpoint whose write may not have ended (unproven.py)."""
+        older = [each for each in self._journal.of_training(self._training) if each.is_complete]
+        loaded = Path(self._loaded)
+        has_loaded_older = any(loaded.is_relative_to(each.path) for each in older if each.path != resumed.path)
+        is_verified = not (verdict.has_started_over or verdict.lacking or verdict.doubt)
+        resumed.was_ignored = not is_verified and (has_loaded_older or verdict.has_started_over)
+        with contextlib.suppress(OSError):
+            self._journal.write(resumed)
+            if is_verified:
+                CheckpointFiles(self._preset, resumed, self._journal).record_complete()
+        if verdict.has_started_over and older:
+            raise RuntimeError(f"the program has not resumed from {resumed.path}; the next attempt sets it aside")
 
     def _report(self, resumed: Checkpoint, lacking: tuple[str, ...] = (), doubt: str = "") -> None:
         try:

@@ -214,13 +214,18 @@ class Watcher:
         if is_mkdir and (os.path.exists(target) or not (is_numbered or self._updates)):
             return False
         is_known = any(each.path == path and each.state != DISCARDED for each in self._own_checkpoints())
-        if is_numbered and is_known:  # the program may add files to it later
+        if is_numbered and is_known and not self._repeats_unproven(path):  # the program may add files to it later
             return os.path.exists(target)
         if is_numbered or self.step > 0:
             return True
         if os.path.isfile(target):  # the first write may hold only the initial weights
             warn("preset_no_steps", f"{path} does not count as a checkpoint, because {NO_STEPS}")
         return False
+
+    def _repeats_unproven(self, path: str) -> bool:
+        """Returns whether the program has come back to a checkpoint that it has not resumed from (unproven.py)."""
+        is_unproven = self.resumed is not None and self.resumed.path == path and not self.resumed.is_complete
+        return is_unproven and self._updates > 0 and not self._has_begun
 
     def _own_checkpoints(self) -> list[Checkpoint]:
         return self._journal.of_training(self._start.training)
@@ -229,6 +234,8 @@ class Watcher:
         if not self._has_begun:
             if not self.check.admits(path, values):
                 return
+            if self._repeats_unproven(path) and "step" in values:  # it has started that many steps earlier
+                self._last_begun = self._first_step - self._updates, 0
             self._require_own_path(path)
             self._spare_older_file(path)
             self._path_to_recheck = path

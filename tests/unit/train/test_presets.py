@@ -39,6 +39,7 @@ class Program:
         self.journal.refresh()
         self.resumed = resume.choose(preset, self.journal, "training")
         start = Start("1", "train.py", ranks, training="training", resumes=self.resumed.id if self.resumed else "")
+        self.journal.write(start)
         self.watcher = Watcher(preset, self.journal, start, total, options)
         self.updates = 0
 
@@ -279,8 +280,62 @@ def test_files_of_all_ranks_are_needed(tmp_path, second_rank, step):
 
 @pytest.mark.parametrize(("later_steps", "step"), [(0, 5), (1, 10)])
 def test_directory_without_a_marker_needs_a_later_step(tmp_path, later_steps, step):
-    program = Program(tmp_path, Preset(checkpoints=("step_{step}",))).train(5).save("step_5/a.pt").train(5)
+    preset = Preset(checkpoints=("step_{step}",), resume_args="--resume {checkpoint}")
+    program = Program(tmp_path, preset).train(5).save("step_5/a.pt").train(5)
     assert program.save("step_10/a.pt").train(later_steps).restart().resumed.step == step
+
+
+def before_second_save(folder, resume_args=""):
+    program = Program(folder, Preset(checkpoints=("step_{step}",), resume_args=resume_args))
+    return program.train(5).save("step_5/a.pt").save("step_5/b.pt").train(5)
+
+
+@pytest.mark.parametrize("resume_args", ["", "--resume", "--load {directory}"])
+def test_intact_directory_stays_for_the_programs_pointer_although_starts_fail(tmp_path, resume_args):
+    program = before_second_save(tmp_path, resume_args).save("step_10/a.pt").save("step_10/b.pt")
+    for _ in range(3):
+        program = program.restart()
+        assert (program.resumed.step, read(tmp_path / "step_10/b.pt")) == (10, "state")
+
+
+@pytest.mark.parametrize("damage", ["missing", "torn", "zeroed"])
+def test_damaged_directory_is_set_aside_at_once(tmp_path, damage):
+    program = before_second_save(tmp_path).save("step_10/a.pt")
+    path = tmp_path / "step_10/b.pt"
+    if damage != "missing":
+        program.save("step_10/b.pt", torn=damage == "torn")
+    if damage == "zeroed":
+        path.write_bytes(path.read_bytes().replace(b"state", bytes(5)))
+    assert program.restart().resumed.step == 5
+    assert not path.parent.exists()
+
+
+@pytest.mark.parametrize("starts_without_it", [False, True])
+def test_directory_goes_after_a_failed_start_and_returns_if_that_does_not_help(tmp_path, starts_without_it):
+    program = Program(tmp_path, Preset(checkpoints=("step_{step}",))).train(5).save("step_5/a.pt")
+    program = program.restart().train().restart()
+    assert program.resumed.step == 5
+    program = program.restart()
+    assert not (tmp_path / "step_5").exists()
+    program = program.train(int(starts_without_it)).restart()
+    assert bool(program.resumed) == (tmp_path / "step_5/a.pt").exists() == (not starts_without_it)
+
+
+def test_program_whose_pointer_names_the_older_directory_writes_the_newer_again(tmp_path):
+    program = before_second_save(tmp_path).save("step_10/a.pt").save("step_10/b.pt").restart().train(5)
+    shutil.rmtree(tmp_path / "step_10")
+    newest = program.save("step_10/a.pt").save("step_10/b.pt").train().watcher.newest
+    assert (newest.step, newest.is_complete, program.watcher.step) == (10, True, 11)
+
+
+@pytest.mark.parametrize(("rewritten", "step"), [("a", 10), ("ab", 15)])
+def test_reused_directory_stays_only_if_all_its_files_are_new(tmp_path, rewritten, step):
+    program = Program(tmp_path, Preset(checkpoints=("slot_*",)))
+    for slot, names in (("x", "ab"), ("y", "ab"), ("x", rewritten)):
+        program.train(5)
+        for name in names:
+            program.save(f"slot_{slot}/{name}.pt")
+    assert program.restart().resumed.step == step
 
 
 def test_later_steps_prove_nothing_while_a_thread_writes(tmp_path):

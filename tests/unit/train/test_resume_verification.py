@@ -32,8 +32,8 @@ def packets(monkeypatch):
 class Training(Program):
     """Has one model and one optimizer for each entry of `kinds`. The bias of each model is frozen."""
 
-    def __init__(self, folder, kinds=("AdamW",), seed=0, width=8, **options):
-        super().__init__(folder, PRESET, options=Options(**options))
+    def __init__(self, folder, kinds=("AdamW",), seed=0, width=8, preset=PRESET, **options):
+        super().__init__(folder, preset, options=Options(**options))
         observer.counter = observer.StepCounter()
         torch.manual_seed(seed)
         self.models = [torch.nn.Linear(8, width) for _ in kinds]
@@ -62,10 +62,10 @@ class Training(Program):
                 self.step(number)
         return self
 
-    def checkpoint(self):
+    def checkpoint(self, name="last.pt", later_steps=1):
         """Returns the state, and ends the attempt."""
         state = copy.deepcopy([[each.state_dict() for each in part] for part in (self.models, self.optimizers)])
-        self.save("last.pt", "trained").train(1).watcher.close()
+        self.save(name, "trained").train(later_steps).watcher.close()
         return state
 
     def load(self, state, weights=True, optimizer=True):
@@ -215,3 +215,20 @@ def test_what_cannot_be_compared_is_unverified_and_never_stopped(tmp_path, packe
     assert "is unverified" in notices._warnings["unverified"]
     assert packets == ["resumed"]
     assert statement().protected
+
+
+@pytest.mark.parametrize(("loaded", "next_resume"), [(8, 8), (4, 4), (None, 4)])
+def test_program_shows_whether_a_directory_without_a_later_step_is_complete(tmp_path, packets, loaded, next_resume):
+    preset = Preset(checkpoints=("step_{step}",))
+    first = Training(tmp_path, preset=preset).train()
+    states = {4: first.checkpoint("step_4/a.pt", later_steps=4), 8: first.checkpoint("step_8/a.pt", later_steps=0)}
+    second = Training(tmp_path, preset=preset)
+    if loaded:
+        second.watcher.check.after_load(tmp_path / f"step_{loaded}/a.pt")
+        second.load(states[loaded]).train()
+    else:
+        with pytest.raises(RuntimeError, match="the next attempt sets it aside"):
+            second.train()
+    assert ("healed" in packets) == (loaded == 8)
+    resumed = second.restart().resumed
+    assert (resumed.step, resumed.is_complete) == (next_resume, True)

@@ -12,20 +12,21 @@ from functools import partial
 from slurm_ft import env
 from slurm_ft.controller.earlier_jobs import check_same_training, install_spec
 from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFailed, RunFolderError, SlurmFTError, UsageError
 from slurm_ft.head import dependents
 from slurm_ft.head.alarm import WarnIn
 from slurm_ft.head.head import Head, HeadLocation, print_status
 from slurm_ft.head.headless import record_end, store_held_states
-from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_end
+from slurm_ft.head.requeue import RESUBMIT, continued_jobs, links, requeue_or_end, summarize_last_session
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.slurm.srun_command import array_task
 from slurm_ft.launch.staging.mirror import staging_dir
 from slurm_ft.node.rank_command import is_mesh_worker
+from slurm_ft.run_folder import event_log, preserved
 from slurm_ft.run_folder import lease as leases
-from slurm_ft.run_folder import preserved
 from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
 from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
@@ -178,10 +179,12 @@ def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, e
     has_succeeded = epoch > 1 and leases.read(paths.lease, epoch - 1).ended == EXIT_DONE
     files = describe_files(paths.pinned) if has_succeeded else None
     if backend_of(spec.cluster).restarts_head:
-        begin_submission(paths, location.job_id, [location.job_id], spec, files)
+        begin_submission(paths, location.job_id, [location.job_id], spec, files, follows_failure=True)
     else:
         job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
-        begin_submission(paths, job_id, continued_jobs(paths, job_id, os.environ), spec, files)
+        continued = continued_jobs(paths, job_id, os.environ)
+        ending = summarize_last_session(event_log.read(paths.events) if continued else (), EXIT_TRY_AGAIN)
+        begin_submission(paths, job_id, continued, spec, files, follows_failure=ending.reason is Reason.NODES_LOST)
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:

@@ -10,7 +10,7 @@ from slurm_ft import env
 from slurm_ft.errors import EXIT_DONE, SlurmFTError
 from slurm_ft.head.requeue import FINISHED, is_requeued, summarize_last_session
 from slurm_ft.launch.base import Session
-from slurm_ft.run_folder import outcome
+from slurm_ft.run_folder import job_record, outcome
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.naming import OWN_FOLDER_HINT
 from slurm_ft.run_folder.paths import RunPaths
@@ -29,6 +29,8 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
     other_task = _other_task(paths, environ)
     if not (is_later_link or other_task or is_requeued(environ)):
         return None
+    if not is_later_link and paths.paused.exists() and _is_last_run(paths, environ):
+        return None
     code = outcome.exit_code(paths)
     if not isinstance(code, int):
         return None
@@ -41,6 +43,13 @@ def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> Skip | None:
         stopped = f"the run was stopped by the user, with exit code {code}"
         return Skip(code, f"{stopped}: the rest of its chain has nothing to do")
     return None
+
+
+def _is_last_run(paths: RunPaths, environ: Mapping[str, str]) -> bool:
+    """Returns False if the job's script has gone on to another run, and so has taken this one for finished."""
+    stages = job_record.read_own(environ) if "SLURM_JOB_ID" in environ else []
+    last = RunPaths(stages[-1].root) if stages else paths
+    return last.root == paths.root and not RunPaths(f"{last.root}.2").session.exists()
 
 
 def _other_task(paths: RunPaths, environ: Mapping[str, str]) -> str:

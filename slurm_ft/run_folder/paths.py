@@ -6,6 +6,7 @@ state.json                  the run's current state, replaced at most once per s
 lease/                      the head's lease, one file per epoch (slurm_ft/run_folder/lease.py)
 session.json                the allocation details that a new head needs after a failover
 mesh.json                   only in a process mesh: the configuration of its nodes
+paused                      exists if a callback has ended a training of the last job early, at a checkpoint
 submission.json             an ID that changes when the user resubmits the run, written by the head
 seed                        the seed from which the ranks' default seeds derive, written by the first head
 job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
@@ -60,6 +61,7 @@ class RunPaths:
         self.lease = self.root / "lease"
         self.session = self.root / "session.json"
         self.mesh = self.root / "mesh.json"
+        self.paused = self.root / "paused"
         self.submission = self.root / "submission.json"
         self.seed = self.root / "seed"
         self.peers = self.root / "peers"

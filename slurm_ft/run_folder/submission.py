@@ -29,6 +29,7 @@ class Submission:
         pins_files: False with `--no-pin-files`.
         force_resume: True with `--force-resume`.
         success: The last earlier submission that has ended with exit code 0, if any.
+        turn: Counts the run's jobs, except those that only take over after a failure.
     """
 
     id: str = ""
@@ -37,6 +38,7 @@ class Submission:
     pins_files: bool = True
     force_resume: bool = False
     success: Success | None = None
+    turn: int = 0
 
 
 @dataclass(frozen=True)
@@ -58,17 +60,20 @@ def begin_submission(
     continued_jobs: Collection[str],
     spec: RunSpec | None = None,
     succeeded_with: dict[str, Any] | None = None,
+    follows_failure: bool = False,
 ) -> None:
     """Records the job that starts. It keeps the submission's ID if the previous job is one of `continued_jobs`.
 
-    `succeeded_with` has the previous job's files, if that has ended with exit code 0.
+    `succeeded_with` has the previous job's files, if that has ended with exit code 0. `follows_failure` says that it
+    has lost its nodes or its head.
     """
     previous = read_submission(paths)
+    paths.paused.unlink(missing_ok=True)
     if previous.job_id in continued_jobs:
         _record_prologue(paths)
-        current = replace(previous, job_id=job_id)
+        current = replace(previous, job_id=job_id, turn=previous.turn if follows_failure else previous.turn + 1)
     else:
-        current = Submission(secrets.token_hex(8), job_id)
+        current = Submission(secrets.token_hex(8), job_id, turn=previous.turn + 1)
         success = previous.success
         if succeeded_with is not None:
             files = succeeded_with if previous.pins_files else None

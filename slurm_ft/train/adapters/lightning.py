@@ -427,7 +427,7 @@ class LightningAdapter:
         resumable = is_saved and not (self.replay.has_end_hooks() or trainer.should_stop)
         monitoring = [callback for callback in trainer.checkpoint_callbacks if getattr(callback, "monitor", None)]
         self.protector.needs([getattr(callback, "best_model_path", None) for callback in monitoring])
-        self.protector.finish(trainer.global_step, collectives.replica().all(resumable))
+        self.protector.finish(trainer.global_step, collectives.replica().all(resumable), is_early=trainer.should_stop)
 
 
 def _shuffles(loaders: Any) -> bool:

@@ -45,6 +45,7 @@ class LightningReplay:
         self._step = 0
         self._first_step = 0
         self._checks = 0
+        self._stops_at_start = False  # as when `max_time`, which spans all jobs, is used up
         self._rng_before_loaders: State = {}
         self._epoch_of_loaders: int | None = None  # in which they were created
         self._counters = Counters(())
@@ -56,6 +57,7 @@ class LightningReplay:
         """Precedes the sanity check and the `on_train_start` hooks. Returns whether the hooks are in use."""
         trainer = self._trainer
         protector = self.protector
+        self._stops_at_start = trainer.should_stop
         try:
             self._find_sources()
         except (AttributeError, TypeError) as error:
@@ -162,9 +164,12 @@ class LightningReplay:
         for script in state[2:]:  # earlier releases have not stored it
             self._counters.load_state_dict(script["counters"])
             self._epoch_of_loaders = script["epoch_of_loaders"]
-        keeps_going = {"should_stop": False} if self.protector.was_interrupted else {}
-        self._before_batch = state[0] and state[0] | keeps_going
-        self._loop.load_state_dict(state[1] | keeps_going)
+        before, after = state[:2]
+        if not self.protector.restores_stop:
+            before = before and before | {"should_stop": False}
+            after = after | {"should_stop": self._stops_at_start}
+        self._before_batch = before
+        self._loop.load_state_dict(after)
 
     def _checkpoint_hooks(self, name: str) -> list[Callable[[State], None]]:
         trainer = self._trainer

@@ -215,8 +215,7 @@ class Protector:
         self.lacking: list[str] = []
         """What training has changed and the loaded checkpoint does not have. Add to it before `verify`."""
         self.total_steps: int | None = None
-        self.was_interrupted = training.entry.interrupted
-        """Whether an earlier attempt got SIGTERM. If its handler has told the loop to stop, that no longer holds."""
+        self._continues = training.entry.interrupted
         sigterm.watch()
         if training.is_resubmitted:  # the user may have removed its cause
             with training.changing() as entry:
@@ -285,6 +284,7 @@ class Protector:
         """
         recovery = self._recovery
         recovery.is_requested = self._ordinary.request(find_requested)
+        self._continues |= recovery.is_requested and self.training.is_in_next_job
         recovery.offer(self._ordinary.store)
         if self.hooked and not self.training.entry.state_problem:
             recovery.offer(self._stored.store)
@@ -420,6 +420,8 @@ class Protector:
             self._ordinary.note_origin(loaded_path)
         if self.resumes_from_checkpoint and self._ordinary.trains_other_parameters():
             self.lacking.append("the optimizer's parameters that are not part of the model")
+        if self._continues:
+            self.training.note_continuation(self._recovery.step)
         self._recovery.verify()
         if self.training.is_writer:  # the stores know better after the first step, if there are any
             room.publish_size(self._ordinary.estimate_size())
@@ -437,6 +439,19 @@ class Protector:
     @property
     def replaying(self) -> bool:
         return self._replay is not None
+
+    @property
+    def restores_stop(self) -> bool:
+        """Whether a request to stop still holds if the resumed state has one. The frameworks themselves forget it.
+
+        An early stop cannot be told from a pause before the time limit. So it holds after a failure, but not after a
+        SIGTERM, whose handler may have made it, nor if the script asks to resume in its next job.
+        """
+        return not self._continues and self._recovery.step > self.training.entry.continued_at
+
+    def repeats_pause(self, step: int) -> bool:
+        """Returns whether hooks run again that an earlier job has ended with. Only an evaluation may then stop."""
+        return step == self.training.entry.paused_at and step == self._recovery.step
 
     def end_start_hooks(self) -> None:
         """Follows the hooks that begin a training, which may initialize the restored weights. A collective."""
@@ -725,12 +740,18 @@ class Protector:
 
     # The end
 
-    def finish(self, step: int, is_saved: bool) -> None:
+    def finish(self, step: int, is_saved: bool, is_early: bool) -> None:
         """Ends the training loop, and saves the state, because the script has yet to save its result.
 
-        `is_saved` says that training can resume from a checkpoint of this step.
+        `is_saved` says that training can resume from a checkpoint of this step, and `is_early` that the script has
+        told the loop to stop.
         """
         self._note_sigterm()
+        if is_early and self.repeats_pause(step):
+            why = f"a callback stops this training at step {step} again"
+            warn("stops_again", f"{why}, so nothing is trained; to go on, relax its condition or use a new --run-dir")
+        elif is_early and self.is_saved(step) and step > self._recovery.step:
+            self.training.allow_another_job()
         needs_own_copy = not is_saved or self._state_bytes <= CHEAP_WRITE_BYTES
         if needs_own_copy:
             with self.phase("checkpoint"), saving_final_state():

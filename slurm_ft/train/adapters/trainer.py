@@ -371,4 +371,5 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         self._report(None)
         state = self._trainer.state
         is_saved = self.protector.is_saved(state.global_step) and state.global_step >= state.max_steps
-        self.protector.finish(state.global_step, is_saved)
+        is_early = self._trainer.control.should_training_stop and state.global_step < state.max_steps
+        self.protector.finish(state.global_step, is_saved, is_early)

@@ -130,7 +130,9 @@ class TrainerReplay:
         control = self._trainer.control
         vars(state).update(saved["state"])
         vars(control).update(saved["flags"])
-        stopped_early = saved["stopped_early"] and not self.protector.was_interrupted
+        stopped_early = saved["stopped_early"] and self.protector.restores_stop
+        if saved["stopped_early"] and not stopped_early:  # a pause may have set both flags
+            control.should_epoch_stop = False
         control.should_training_stop = stopped_early or state.global_step >= state.max_steps
         self._epoch_step, self.logged_values = saved["step"]
         # An ordinary checkpoint also has the entries that the replay logs again.

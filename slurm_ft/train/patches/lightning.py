@@ -474,11 +474,22 @@ class Hooks:
         module_hook_follows = self._protector.hooked and MODULE_HOOKS in self.called
         if hook_name == "on_train_batch_end" and module_hook_follows:
             self._batch_end_callbacks = functools.partial(original, hook_name, *args, **kwargs)
+        elif hook_name == "on_train_epoch_end" and not kwargs.get("monitoring_callbacks"):
+            self._without_repeated_pause(original, hook_name, *args, **kwargs)
         else:
             original(hook_name, *args, **kwargs)
 
+    def _without_repeated_pause(self, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        was_stopping = self._trainer.should_stop
+        result = hook(*args, **kwargs)
+        if self._protector.repeats_pause(self._trainer.global_step):
+            self._trainer.should_stop = was_stopping
+        return result
+
     def _module_hook(self, original: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
         call = functools.partial(original, hook_name, *args, **kwargs)
+        if hook_name in ("on_train_batch_end", "on_train_epoch_end"):
+            call = functools.partial(self._without_repeated_pause, call)
         if hook_name == "on_train_batch_start":
             self.called.add(MODULE_HOOKS)
         if hook_name == "on_train_batch_end" and self._batch_end_callbacks:

@@ -256,6 +256,11 @@ class Hooks:
         # `on_step_end` may depend on the events that begin its epoch and its step.
         if self._protector.replaying and event not in ("on_epoch_begin", "on_step_begin"):
             return control
+        if event in ("on_log", "on_save", "on_epoch_end") and self._protector.repeats_pause(state.global_step):
+            stops = control.should_training_stop, control.should_epoch_stop
+            control = dispatch(control)
+            control.should_training_stop, control.should_epoch_stop = stops
+            return control
         return dispatch(control)
 
     def _begin(self, callbacks: Callable[[], None]) -> None:

@@ -84,6 +84,12 @@ class Entry:
     has_started: bool = False
     interrupted: bool = False
     """Whether its state was saved after a SIGTERM, whose handler may have told the loop to stop."""
+    turn: int = 0
+    """`Submission.turn` at its last start."""
+    continued_at: int = 0
+    """The step from which a later job has continued it. A stop that is stored with a state up to there is void."""
+    paused_at: int | None = None
+    """That step, if its loop had ended there."""
     finished: int | None = None
     """Its last step, once it has finished."""
     ended_before_update: bool = False
@@ -253,6 +259,7 @@ class Training:
             entry.predecessors = self.predecessors
             entry.conditions = conditions
             entry.submission = _submission()
+            entry.turn = self.submission.turn
             entry.has_started = True
 
     def note_update(self) -> None:
@@ -271,6 +278,19 @@ class Training:
             entry.finished = step
             entry.ended_before_update = before_update
             entry.pid = 0
+
+    def note_continuation(self, step: int) -> None:
+        """Keeps the restarts that come back to this step from stopping there."""
+        with self.changing() as entry:
+            entry.continued_at = step
+            if entry.finished == step:
+                entry.paused_at = step
+
+    def allow_another_job(self) -> None:
+        """Keeps a requeued job from skipping the run as finished (head/skipping.py)."""
+        if self.is_writer:
+            with contextlib.suppress(OSError):
+                RunPaths(os.environ[env.RUN]).paused.touch()
 
     def supersede(self) -> None:
         with self.changing() as entry:
@@ -315,6 +335,12 @@ class Training:
     def is_resubmitted(self) -> bool:
         """Whether the user has submitted the run again since it last started."""
         return self.entry.submission_id != _submission_id()
+
+    @property
+    def is_in_next_job(self) -> bool:
+        """Whether a later job has come to it, other than to recover or on its way to the interrupted training."""
+        is_on_the_way = self.entry.superseded and not self.is_old_result
+        return self.entry.turn != self.submission.turn and not is_on_the_way
 
     @property
     def has_same_files(self) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from slurm_ft.agent.rank_logs import RankLog
+from slurm_ft.core.repeated_failures import WRAPPER
 from slurm_ft.run_folder.postmortem import STACKS_FOLLOW
 from slurm_ft.util.files import read_log
 
@@ -40,6 +41,7 @@ def place_in(dump: str) -> Place:
     """Returns the innermost frame of the main thread and, if that is a library's, the program's own call."""
     thread = MAIN_THREAD.search(dump)
     frames = FRAME.findall(thread[1]) if thread else []
+    frames = [frame for frame in frames if not WRAPPER.search(frame[0])] or frames
     if not frames:
         return Place()
     file, line, function = frames[0]

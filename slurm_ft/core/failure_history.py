@@ -11,7 +11,7 @@ from slurm_ft.core import host_transitions, known_errors, link_transitions, nonf
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.replica_transitions import ran_long
-from slurm_ft.core.srun_errors import NODE_FAILURE
+from slurm_ft.core.srun_errors import NODE_FAILURE, STEP_OUT_OF_MEMORY
 from slurm_ft.core.state import RANKS_RUN, Failure, Outage, Replica, RunState, State
 
 
@@ -25,9 +25,12 @@ def record(state: RunState, before: Replica, after: Replica, event: Event) -> Ru
     was_stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
     if (failure or was_stopped) and before.writing and before.committed is not None:
         state = replace(state, interrupted_write=(before.id, before.committed))
-    if failure is None or failure.requested:
-        return state
+    if failure is not None and not failure.requested:
+        state = _add_failure(state, before, failure, event)
+    return _excuse_lack_of_memory(state, after, event) if event.kind is Kind.STEP_EXITED else state
 
+
+def _add_failure(state: RunState, before: Replica, failure: Failure, event: Event) -> RunState:
     past = _past_failure(before, event, failure.cause)
     state = replace(state, failures=(*state.failures, past)[-repeated_failures.MAX_HISTORY :])
     state = _clear_suspicion(state, past)
@@ -54,7 +57,8 @@ def revise(state: RunState, before: Replica, failure: Failure, event: Event) -> 
     if event.kind is Kind.RANK_FAILED:
         # Only the first report has found the attempt running, and knows whether it had run for long.
         signature = last.signature and repeated_failures.signature(event.data)
-        past = replace(last, host=failure.host, signature=signature, cause=failure.cause)
+        lacks_memory = known_errors.lacks_memory(event.data)
+        past = replace(last, host=failure.host, signature=signature, cause=failure.cause, lacks_memory=lacks_memory)
     elif event.kind is Kind.HANG_LOCATED:
         past = replace(last, host=failure.host)
     else:  # the program has not caused it
@@ -81,6 +85,7 @@ def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
         step=step if isinstance(step, int) else None,
         cause=cause,
         resumed=resumes.suspected_step(before, event) if signature and not cause else None,
+        lacks_memory=known_errors.lacks_memory(event.data),
     )
 
 
@@ -94,6 +99,17 @@ def _clear_suspicion(state: RunState, new: PastFailure) -> RunState:
         if has_recurred and not state.has_overcome(old):
             state = host_transitions.make_spare(state, host)
     return state
+
+
+def _excuse_lack_of_memory(state: RunState, replica: Replica, event: Event) -> RunState:
+    """Clears the node on which a job step has died for lack of memory. srun may say so after the agent was missed."""
+    named = STEP_OUT_OF_MEMORY.search(str(event.data.get("what", "")))
+    if named is None:
+        return state
+    deaths = tuple((t, host) for t, host in replica.deaths if host != named[1])
+    last = state.last_failure_of(replica.id)
+    failures = tuple(replace(past, lacks_memory=True) if past is last else past for past in state.failures)
+    return replace(state.with_replica(replace(replica, deaths=deaths)), failures=failures)
 
 
 def memory_released(state: RunState, replica: Replica, event: Event) -> RunState:

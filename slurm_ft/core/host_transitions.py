@@ -45,7 +45,10 @@ def spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     state = _end_straggler(state, bad, event.t)
     suspected_of = state.last_failure_of(before.id) if event.data.get("trial") else None
     # An outage may end just as the spare starts, so a storage or network error proves nothing against the node.
-    may_be_innocent = suspected_of is not None and suspected_of.cause in known_errors.TRANSIENT
+    # Nor does a lack of memory, since any restart relieves a leak.
+    may_be_innocent = suspected_of is not None and (
+        suspected_of.cause in known_errors.TRANSIENT or suspected_of.lacks_memory
+    )
     entry = LostHost(
         t=event.t,
         why=before.failure.what if before.failure else "",

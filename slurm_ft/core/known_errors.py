@@ -80,6 +80,8 @@ LOST_CONTACT = re.compile(
     r"|(ncclRemoteError|remote process exited|Watchdog caught collective operation timeout|(?<=slurm-ft: )NCCL reports)"
 )
 """The errors of a rank whose peer has exited or does not answer. The program's own, as of a download, are none."""
+NO_MEMORY = re.compile(r"MemoryError|out of memory|std::bad_alloc|can't allocate memory|is killed by signal: Killed")
+"""The errors of a program that has used up a GPU's or the job's memory. The last is for a data loader's worker."""
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)
 
@@ -98,6 +100,11 @@ def classify(failure: Mapping[str, Any]) -> str:
         return ""
     text = _error_text(failure)
     return next((cause for cause, pattern in _patterns().items() if pattern.search(text)), "")
+
+
+def lacks_memory(failure: Mapping[str, Any]) -> bool:
+    """Returns whether a rank has run out of memory. A leak always strikes on the same node, which is not at fault."""
+    return bool(failure.get("oom") or NO_MEMORY.search(_error_text(failure)))
 
 
 def follows_peer_exit(failure: Mapping[str, Any]) -> bool:

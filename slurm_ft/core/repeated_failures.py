@@ -18,7 +18,10 @@ from slurm_ft.core.known_errors import TRANSIENT
 from slurm_ft.core.spec import Budget
 from slurm_ft.errors import without_hints
 
-FRAME = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
+FRAME = re.compile(r'^\s*File "([^"\n]+)", line (\d+)(?:,|$)', re.MULTILINE)
+"""A frame of a traceback. Those that faulthandler prints after a native crash have no comma before `in`."""
+WRAPPER = re.compile(r"/slurm_ft/(train/(patches/(?!titan/)|preload/|bootstrap\.py)|agent/(zygote|hook)/)")
+"""The files of slurm-ft that start the program or pass its calls on, and so appear in the stacks of its errors."""
 EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
 MAX_HISTORY = 500
 OUTLIER_FACTOR = 3
@@ -41,6 +44,7 @@ class PastFailure:
     step: int | None
     cause: str = ""
     resumed: int | None = None
+    lacks_memory: bool = False
 
 
 def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
@@ -52,13 +56,8 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         return "hang"
     if data.get("oom"):
         return "out of memory"
-    traceback = without_hints(str(data.get("traceback", "")))
-    frames = FRAME.findall(traceback)
-    if frames:
-        lines = [line for line in traceback.splitlines() if line.strip()]
-        match = EXCEPTION.match(lines[-1])
-        name = match.group(1) if match else "an exception"
-        return f"{name} at {frames[-1][0]}:{frames[-1][1]}"
+    if exception := _exception(data):
+        return exception
     if data.get("signal") == "SIGKILL" and data.get("outside_training"):
         return KILLED_OUTSIDE_TRAINING
     if data.get("signal"):
@@ -67,6 +66,21 @@ def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
         return "a rank died behind its wrapper"
     code = data.get("code")
     return f"exit code {code}" if isinstance(code, int) else ""
+
+
+def _exception(data: Mapping[str, Any]) -> str:
+    """Returns the type and the source line of the exception that has ended a rank, or ''."""
+    traceback = without_hints(str(data.get("traceback", "")))
+    frames = FRAME.findall(traceback)
+    if not frames:
+        return ""
+    match = EXCEPTION.match(traceback.rstrip().splitlines()[-1])
+    has_crashed = data.get("signal") or "Fatal Python error" in traceback
+    if has_crashed and not match:  # this is the end of a log, with an exception that the program has survived
+        return ""
+    name = match.group(1) if match else "an exception"
+    places = [f"{file}:{line}" for file, line in frames if not WRAPPER.search(file)]
+    return f"{name} at {places[-1]}" if places else name
 
 
 def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
@@ -93,7 +107,7 @@ def failing_hosts(failures: Sequence[PastFailure], now: float, budget: Budget) -
     """Returns the nodes whose failures exceed `budget` and far outnumber those of any other node, which rules out a bug
     in the program."""
     recent = (record for record in failures if now - record.t < budget.seconds and record.cause not in TRANSIENT)
-    counts = Counter(record.host for record in recent if record.host and record.signature)
+    counts = Counter(record.host for record in recent if record.host and record.signature and not record.lacks_memory)
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)

@@ -240,7 +240,8 @@ class Job:
         """Judges the crashes that have one signature."""
         node, *other_nodes = {finding.crash.host for finding in same if finding.crash}
         repeats_on_one_node = len(same) > 1 and not other_nodes
-        if repeats_on_one_node and same[-1].is_moved and self._is_cured(same[-1]):
+        lacks_memory = any(finding.crash.lacks_memory for finding in same if finding.crash)
+        if repeats_on_one_node and not lacks_memory and same[-1].is_moved and self._is_cured(same[-1]):
             for finding in same:
                 yield replace(finding, cause=Cause.REPEATED_CRASH, node=node, is_repeat=finding is not same[0])
         else:

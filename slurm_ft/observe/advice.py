@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from slurm_ft.core.known_errors import lacks_memory
 from slurm_ft.core.root_cause import OUT_OF_MEMORY, REFUSED
+from slurm_ft.core.srun_errors import STEP_OUT_OF_MEMORY
 from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import story
@@ -17,6 +19,10 @@ from slurm_ft.run_folder.preserved import STARTED_OVER
 
 TARGET_GOODPUT = 95.0
 MAX_ADVICE = 3
+SUBMITIT_REQUEUE = (
+    "unless the job is in the queue again, submit it again. At a time limit, submitit requeues only a function with a "
+    "`checkpoint` method, up to max_num_timeout times: see `slurm-ft docs python submitit`"
+)
 
 
 def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
@@ -40,9 +46,16 @@ def advise(ledger: Ledger, goodput: Goodput, status: RunStatus) -> list[str]:
     return [suggestion for suggestion in suggestions if suggestion][:MAX_ADVICE]
 
 
+def same_run_dir(ledger: Ledger) -> str:
+    """Returns the words that follow "submit it again". Each submitit job has a run folder of its own."""
+    return "" if ledger.run_info.get("submitit") else " with the same --run-dir"
+
+
 def _how_to_resume(ledger: Ledger, status: RunStatus) -> str:
     if status.queued:
         return ""
+    if ledger.run_info.get("submitit"):
+        return SUBMITIT_REQUEUE if status.ended == EXIT_TRY_AGAIN else ""
     limit = ledger.run_info.get("max_requeues", -1)
     if status.ended == EXIT_TRY_AGAIN and 0 <= limit <= ledger.sessions[-1].requeues:
         return f"the job has reached --max-requeues={limit}: to resume the run, submit it again with the same --run-dir"
@@ -66,6 +79,9 @@ def _same_host(incidents: Sequence[Incident], status: RunStatus) -> str:
 
 def _may_be_due_to_node(incident: Incident) -> bool:
     """An exception is more likely the program's, also if only one rank raises it, unless it is of a known kind."""
+    is_oom_kill = incident.cause == OUT_OF_MEMORY or STEP_OUT_OF_MEMORY.search(incident.what)
+    if is_oom_kill or lacks_memory({"traceback": incident.traceback}):
+        return False
     is_known_error = incident.failure is not None and bool(incident.failure.cause)
     is_exception = incident.cause.startswith(("exit ", ACTOR_FAILURE)) and not is_known_error
     return bool(incident.host) and not incident.injected and not is_exception
@@ -92,7 +108,7 @@ def _given_up(ledger: Ledger) -> str:
     if lost.outcome == "stopped" or (has_one_cause and (program_error or not any(i.outcome == "healed" for i in same))):
         target = f" {lost.replica}" if has_several or lost.rank else ""
         target += f"/{lost.rank}" if lost.rank else ""
-        remedy = "After a fix, submit again with the same --run-dir"
+        remedy = f"After a fix, submit again{same_run_dir(ledger)}"
         return f"{subject} failed in the same way each time: see `slurm-ft logs{target}`. {remedy}"
     return f"{subject} was given up: raise --restarts-in-place or --restarts-by-step to retry more"
 
@@ -144,6 +160,8 @@ def _low_goodput(goodput: Goodput, hosts: int, paused: float) -> str:
     if largest == goodput.waiting:
         waited = f"healthy replicas waited {share}: see `slurm-ft explain --policy` for the timeouts"
         return waited if goodput.basis == "commits" else ""
+    if goodput.basis == "time":  # a program that reports no steps may have saved all of its work unseen
+        return ""
     commits = "commit more often (with DiLoCo, a smaller sync_steps)"
     return (
         f"{share} was spent on work that was lost: "

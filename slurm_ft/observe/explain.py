@@ -17,7 +17,7 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.observe import jit, story, text
-from slurm_ft.observe.advice import advise
+from slurm_ft.observe.advice import advise, same_run_dir
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
@@ -157,7 +157,7 @@ def _what_to_do(status: RunStatus, ledger: Ledger, alive: bool | None) -> list[s
     if status.state(alive) == "DEAD" and not ledger.state.is_mesh and not status.queued:
         if status.roles:
             return []
-        return ["its last known state follows; to resume, submit it again with the same --run-dir"]
+        return [f"its last known state follows; to resume, submit it again{same_run_dir(ledger)}"]
     incidents = ledger.incidents.all
     advice = advise(ledger, measure(ledger), status)
     has_recovered = bool(incidents) and all(incident.outcome != "open" for incident in incidents) and not status.ended

@@ -165,7 +165,7 @@ class Incident:
         """The outcome, for display."""
         if self.recovered_in:
             return f"recovered in a later job (ID {self.recovered_in})"
-        return "left to the next job" if self.needs_job else OUTCOMES[self.outcome]
+        return "unresolved when its job ended" if self.needs_job else OUTCOMES[self.outcome]
 
     def record_stage(self, stage: str, t: float) -> None:
         """Records that `stage` was reached at the Unix time `t`, unless it was reached before."""

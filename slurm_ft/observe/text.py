@@ -195,7 +195,7 @@ EXIT_MEANINGS = {
     EXIT_DONE: "done",
     EXIT_FAILED: "the training failed",
     EXIT_USAGE: "invalid options or configuration",
-    EXIT_TRY_AGAIN: "unfinished, resumes in a requeued or new job",
+    EXIT_TRY_AGAIN: "unfinished, needs another job to continue",
     EXIT_PERMANENT: "permanent failure, do not requeue",
     EXIT_LAUNCH: "Slurm or the local launcher could not start the run",
 }

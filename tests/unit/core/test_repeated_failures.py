@@ -18,6 +18,16 @@ NAN = """Traceback (most recent call last):
     raise FloatingPointError(f"loss is NaN at step {n}")
 FloatingPointError: loss is NaN at step 1290
 """
+NATIVE = """Fatal Python error: Aborted
+
+Current thread 0x00007f (most recent call first):
+  File "/home/u/train.py", line 33 in step
+  File "/env/slurm_ft/agent/zygote/server.py", line 233 in <module>
+"""
+MISSING_FILE = """  File "/home/u/train.py", line 12, in load
+  File "/env/slurm_ft/train/patches/files.py", line 46, in __call__
+FileNotFoundError: latest
+"""
 
 
 @pytest.mark.parametrize(
@@ -25,6 +35,11 @@ FloatingPointError: loss is NaN at step 1290
     [
         ({"traceback": NAN, "code": 1}, "FloatingPointError at /home/u/train.py:33"),
         ({"traceback": "no Python here", "signal": "SIGSEGV", "code": -11}, "SIGSEGV"),
+        ({"traceback": NATIVE, "signal": "SIGABRT"}, "SIGABRT"),
+        ({"traceback": NATIVE.partition("first):")[2], "code": 134}, "exit code 134"),
+        ({"traceback": NAN + NATIVE, "signal": "SIGABRT"}, "SIGABRT"),
+        ({"traceback": MISSING_FILE, "code": 1}, "FileNotFoundError at /home/u/train.py:12"),
+        ({"traceback": '  File "a.py", line 3\n    (\nSyntaxError: bad', "code": 1}, "SyntaxError at a.py:3"),
         ({"code": 3}, "exit code 3"),
         ({"hung": True, "code": 3}, "hang"),
         ({"traceback": NAN, "injected": True}, ""),
@@ -126,6 +141,42 @@ def test_spare_replaces_a_failing_node() -> None:
     world.exit(1)
     world.up(1)
     assert world.replica(1).hosts == ("spare0",)
+
+
+@pytest.mark.parametrize("restarts", [100, 5])
+@pytest.mark.parametrize(
+    "details",
+    [
+        {"oom": True, "signal": "SIGKILL"},
+        {"code": 1, "traceback": "torch.OutOfMemoryError: HIP out of memory."},
+        {"code": 1, "traceback": "RuntimeError: DataLoader worker (pid 7) is killed by signal: Killed."},
+    ],
+)
+def test_leak_marks_no_node_and_gets_a_spare_only_as_the_last_remedy(details: dict[str, Any], restarts: int) -> None:
+    world = World(spares=1, policy=Policy(in_place=Budget(restarts, 600.0), step=Budget(0, 1.0), backoff=0.0))
+    world.up(0)
+    (host,) = world.replica(0).hosts
+    for attempt in range(1, 7):
+        world.take(Kind.PROGRESS, 0, attempt=attempt, step=10 * attempt)
+        world.take(Kind.RANK_FAILED, 0, attempt=attempt, rank=0, host=host, train_step=10 * attempt, **details)
+        if world.asked[0] == "clear":
+            world.cleared(0)
+        if world.asked.get(0) == "end":
+            world.exit(0)
+            break
+        world.progress(0)
+    assert world.replica(0).hosts == ("spare0" if restarts == 5 else host,)
+    assert not world.supervisor.state.bad_hosts
+
+
+@pytest.mark.parametrize(("error", "is_blamed"), [("Out Of Memory", False), ("Bus error", True)])
+def test_job_step_that_runs_out_of_memory_marks_no_node(error: str, is_blamed: bool) -> None:
+    world = World(spares=1, policy=Policy(backoff=0.0))
+    (host,) = world.replica(0).hosts
+    for _ in range(3):
+        world.up(0)
+        world.exit(0, f"srun: error: {host}: task 0: {error}")
+    assert (host in world.supervisor.state.bad_hosts) == is_blamed
 
 
 def test_backoff_survives_a_controller_restart() -> None:

@@ -52,12 +52,17 @@ def test_crash_that_a_restart_cures_blames_no_node():
     assert failures(restart(history, 101, 2).progressed(130, 1, 2).events) == [("", "crash", 1)]
 
 
-def moved_after_two_crashes():
-    history = training().killed(100, 1, train_step=7, **BUG)
-    restart(history, 101, 2).killed(110, 1, 2, train_step=7, **BUG)
+def moved_after_two_crashes(crash=BUG):
+    history = training().killed(100, 1, train_step=7, **crash)
+    restart(history, 101, 2).killed(110, 1, 2, train_step=7, **crash)
     history.at(111, Kind.STEP_ENDING, 1, step=1, then="PENDING").at(112, Kind.STEP_EXITED, 1, step=1)
     history.at(113, Kind.HOST_REPLACED, 1, bad="node2", spare="spare", trial=True)
     return history.launch(114, 1, step=2).ranks(115, 1, 3).progressed(120, 1, 3)
+
+
+def test_lack_of_memory_blames_no_node():
+    history = moved_after_two_crashes({"oom": True}).at(130, Kind.PROGRESS, 1, attempt=3, step=8)
+    assert failures(history.events) == [("", "crash", 2)]
 
 
 def test_repeated_crash_blames_its_node_once_a_spare_has_passed_that_step():

@@ -43,3 +43,8 @@ def test_place_is_the_innermost_frame_of_the_main_thread_and_the_programs_call()
     assert place_in(DUMP) == ("all_reduce (distributed_c10d.py:9) from train.py:20", True)
     assert place_in(DUMP.replace("/env/site-packages/torch/distributed", "/home/a")).waits is False
     assert place_in("no dump") == ("", False)
+
+
+def test_place_is_not_a_wrapper_of_ours():
+    dump = DUMP.replace("torch/distributed/distributed_c10d.py", "slurm_ft/train/patches/files.py")
+    assert place_in(dump) == ("step (train.py:20)", False)

@@ -142,7 +142,29 @@ def test_output_of_a_recovered_failure_is_not_quoted_for_another(tmp_path):
     history.at(12, Kind.STEP_EXITED, 0, step=1, code=1, what="ended").ended(13, 75)
     paths = write_run(tmp_path / "run", history.sorted())
     for view in (call("explain", paths.root), call("report", paths.root)):
-        assert "left to the next job" in view and "old output" not in view
+        assert "unresolved when its job ended" in view and "old output" not in view
+
+
+@pytest.mark.parametrize("submitit", [False, True])
+def test_no_view_promises_a_job_that_is_not_queued(tmp_path, submitit):
+    history = training(submitit=submitit).killed(100, 0).ended(101, 75)
+    paths = write_run(tmp_path / "run", history.sorted())
+    views = "".join(call(name, paths.root) for name in ("status", "explain", "report"))
+    for claim in ("next job", "resumes in", "work that was lost"):
+        assert claim not in views
+    assert ("--run-dir" in views) != submitit
+    assert ("`checkpoint` method" in views) == submitit
+
+
+@pytest.mark.parametrize("oom", [False, True])
+def test_node_of_a_leak_need_not_be_avoided(tmp_path, oom):
+    history = History(2).launch(0.1, 0)
+    for attempt in (1, 2, 3):
+        t = 10 * attempt
+        history.ranks(t, 0, attempt).progressed(t + 1, 0, attempt)
+        history.killed(t + 2, 0, attempt, oom=oom).cleared(t + 3, 0, attempt)
+    paths = write_run(tmp_path / "run", history.ended(40).sorted())
+    assert ("avoid this node" in call("report", paths.root)) != oom
 
 
 def test_last_failure_may_be_dated_before_the_previous_one():

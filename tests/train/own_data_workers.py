@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import bz2
+import csv
 import gzip
 import itertools
 import json
 import lzma
 import shutil
 import tracemalloc
+import zipfile
 from unittest import mock
 
 import datasets
@@ -24,6 +26,7 @@ from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan import config as titan_config
 from slurm_ft.train.titan.cli import prepare_environment
 from slurm_ft.train.titan.own_data import files, loader, records
+from slurm_ft.train.titan.own_data.blocks import Block
 from slurm_ft.train.titan.replica import _ReplicaData
 
 TEXTS = [f"document {number} é" + " word" * (number % 13) for number in range(600)]
@@ -181,6 +184,73 @@ def bad_record(path, line, message):
     assert refusal.value.message.startswith(expected)
     assert trained(build(path)).count("$") == 1201
     assert expected in notices._warnings["bad_record"]
+
+
+def texts_of(path, on_bad=pytest.fail, column="text"):
+    prepare_environment()
+    blocks = [Block(file, file.size) for file in files.find(path, column).train]
+    return [piece.text for block in blocks for piece in records.read(block, column, None, on_bad)]
+
+
+def upper_case_suffixes(folder):
+    contents = {
+        "A.CSV": b"id,text\n1,a\n",
+        "b.Tsv.GZ": gzip.compress(b"id\ttext\n1\tb\n"),
+        "c.JSON": b'[{"text": "c"}]',
+        "e.JSONL": jsonl(["e"]),
+        "INDEX.CSV": b"id\n1\n",
+    }
+    for name, content in contents.items():
+        (folder / name).write_bytes(content)
+    with zipfile.ZipFile(folder / "d.ZIP", "w") as archive:
+        archive.writestr("D.JSONL", jsonl(["d"]))
+    assert texts_of(folder) == list("abcde")
+
+
+def valid_tables(folder):
+    texts = ['"Yes", she said; twice', "two\r\n\nlines", " a\tb ", "é" * 200_000]
+    records.PIECE_LENGTH = 200_000
+    for name, separator in {"comma.csv": ",", "semicolon.csv": ";", "tab.tsv": "\t"}.items():
+        with (folder / name).open("w", encoding="utf-8-sig", newline="") as file:
+            rows = [["id, or not", "text"], [], *enumerate(texts)]
+            csv.writer(file, delimiter=separator).writerows(rows)
+        assert texts_of(folder / name) == texts
+    (folder / "one.csv").write_text('a;b\n5" disk;c\n')
+    assert texts_of(folder / "one.csv", column="a;b") == ['5" disk;c']
+    (folder / "chat.csv").write_text("question;answer\nwhy;because #### 1\n")
+    assert "'sep': ';'" in repr(configure("sft_debugmodel", folder / "chat.csv").dataloader)
+    (folder / "raw.tsv").write_text('text\n"Yes" she said\n')
+    (folder / "README.md").write_text("---\nconfigs:\n- {config_name: a, data_files: raw.tsv, quoting: 3}\n---\n")
+    assert texts_of(folder) == ['"Yes" she said']
+
+
+def invalid_tables(folder):
+    for good in (0, 1, 10_000):  # pandas does not check the first row of a chunk
+        path = folder / f"{good}.csv"
+        path.write_text("id,text\n" + "1,a\n" * good + "2,Hello, world\n")
+        with pytest.raises(UsageError, match=f"line {good + 2}: the row has 3 fields, but the header has 2"):
+            texts_of(path)
+    path = folder / "quotes.tsv"
+    path.write_text('id\ttext\n1\tfirst\n \n2\t"opens\n3\tsays "hi" twice\n4\tlast\n')
+    with pytest.raises(UsageError, match=r"row 2: a field starts with a quote.*line 4"):
+        configure("llama3_8b_tiny", path)
+    assert texts_of(path, on_bad=print) == ["first", "last"]
+
+
+def overlong_records(folder):
+    files.MAX_RECORD_LENGTH = 1000
+    contents = {
+        "a.jsonl": jsonl(["a", "x" * 10_000_000]),
+        "a.csv": b"text\n" + b"x" * 10_000_000,
+        "unclosed.csv": b'text\n"' + b"x\n" * 5_000_000,
+    }
+    for name, content in contents.items():
+        (folder / name).write_bytes(content)
+        tracemalloc.start()
+        with pytest.raises(UsageError, match="line 2: the record is longer than 1,000 characters"):
+            texts_of(folder / name)
+        assert tracemalloc.get_traced_memory()[1] < len(content)
+        tracemalloc.stop()
 
 
 def wrong_data_is_not_retried(folder):

@@ -56,6 +56,7 @@ def test_positions_of_the_replaced_loader_resume(check, config):
         (["data/train-0.jsonl", "train/a.jsonl"], ["all.jsonl", "test/a.jsonl"]),
         (["emma.txt", "night-train.txt", "ulysses.txt"], ["run/run.json", "run/events.jsonl"]),
         (["test.txt"], []),
+        (["A.JSON", "b.jsonl"], ["stats.json"]),
     ],
 )
 def test_training_files_of_a_folder(check, train, others):
@@ -78,6 +79,22 @@ def test_validation_files_replace_c4(check):
 )
 def test_bad_record_is_refused_by_the_check_and_skipped_by_a_training(check, line, message):
     check("bad_record", "a.jsonl", line, message)
+
+
+def test_upper_case_suffixes(check):
+    check("upper_case_suffixes")
+
+
+def test_valid_tables_keep_their_texts(check):
+    check("valid_tables")
+
+
+def test_stray_quotes_and_extra_fields_are_refused(check):
+    check("invalid_tables")
+
+
+def test_overlong_record_is_refused_without_being_loaded(check):
+    check("overlong_records")
 
 
 def test_wrong_data_is_not_retried(check):

@@ -108,7 +108,7 @@ def _file_loader(loader: Any, path: str, column: str, split: str) -> Any:
     )
 
 
-def _fail(bad: records.BadRecord) -> NoReturn:
+def _fail(bad: files.BadRecord) -> NoReturn:
     raise bad
 
 

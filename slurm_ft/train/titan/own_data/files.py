@@ -52,6 +52,22 @@ SPLIT_WORDS = {
 HEAD_BYTES = 16_384
 LISTED_TAR_BYTES = 2**26
 """A tar file has no index, so listing all of it would delay each start."""
+MAX_RECORD_LENGTH = 2**28
+"""In characters. A record is held in memory several times, and no real document is that long."""
+
+
+class BadRecord(UsageError):
+    """One record is unusable, and the rest of its file can be read."""
+
+
+def too_long(place: str) -> UsageError:
+    hint = "look for missing line breaks or an unclosed quote; put one long text into a .txt file"
+    return UsageError(f"{place}: the record is longer than {MAX_RECORD_LENGTH:,} characters", hint)
+
+
+def bounded_lines(stream: io.TextIOWrapper) -> Iterator[str]:
+    """Cuts a line as soon as it is too long for a record."""
+    return iter(lambda: stream.readline(MAX_RECORD_LENGTH + 1), "")
 
 
 @dataclass(frozen=True)
@@ -69,6 +85,10 @@ class DataFile:
     @property
     def kind(self) -> str:
         return _kind(self.path)
+
+    @property
+    def format_suffix(self) -> str:
+        return _format_suffix(self.path)
 
     def open(self) -> Any:
         """Returns a binary stream of the uncompressed content."""
@@ -94,7 +114,7 @@ class DataFile:
     @functools.cached_property
     def has_lines(self) -> bool:
         """Whether it is text or JSONL. A .json file may instead hold one array, or one indented object."""
-        if self.kind == "json" and ".json" in self.path.suffixes:
+        if self.kind == "json" and ".json" in map(str.lower, self.path.suffixes):
             return not re.match(r"\s*(\[|\{\s*\n)", self.head()[0])
         return self.kind in ("text", "json")
 
@@ -108,9 +128,13 @@ class Splits:
     unused: list[DataFile]
 
 
-def _kind(path: Path) -> str:
+def _format_suffix(path: Path) -> str:
     name = Path(path.stem) if path.suffix.lower() in COMPRESSIONS else path
-    return KINDS.get(name.suffix.lower(), "")
+    return name.suffix.lower()
+
+
+def _kind(path: Path) -> str:
+    return KINDS.get(_format_suffix(path), "")
 
 
 @functools.cache  # loaders are built again after a heal, and must divide the same files
@@ -178,12 +202,19 @@ def split_of(name: str) -> str:
     return next((split for word in words for split, keywords in SPLIT_WORDS.items() if word in keywords), "unnamed")
 
 
+def _may_be_metadata(file: DataFile) -> bool:
+    suffix = file.path.suffix
+    if not suffix.islower() and file.has_lines:  # stored runs train on such a .JSON file
+        return False
+    return suffix.lower() in MAYBE_METADATA
+
+
 def _by_name(files: list[DataFile], column: str) -> Splits:
     """Assigns files to splits by the words in their paths."""
-    main_size = sum(file.size for file in files if file.path.suffix not in MAYBE_METADATA)
+    main_size = sum(file.size for file in files if not _may_be_metadata(file))
     groups: dict[str, list[DataFile]] = {name: [] for name in (*SPLIT_WORDS, "unnamed", "metadata")}
     for file in files:
-        is_minor = file.path.suffix in MAYBE_METADATA and file.size < main_size
+        is_minor = _may_be_metadata(file) and file.size < main_size
         is_metadata = is_minor and not re.search(rf"\b{re.escape(column)}\b", file.head()[0])
         groups["metadata" if is_metadata else split_of(file.name)].append(file)
     held_out = groups["validation"] + groups["test"]

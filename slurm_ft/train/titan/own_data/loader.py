@@ -141,7 +141,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
     def _is_empty(self) -> bool:
         return not any(piece for block in self._blocks for piece in self._read(block, None))
 
-    def _skip(self, bad: records.BadRecord) -> None:
+    def _skip(self, bad: files.BadRecord) -> None:
         self._bad_records += 1
         if self._bad_records > max(MAX_BAD_RECORDS, MAX_BAD_SHARE * self._pieces_read):
             raise UsageError(f"{self._bad_records} records are bad, the last at {bad.message}", bad.hint)

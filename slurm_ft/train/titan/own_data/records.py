@@ -6,14 +6,17 @@
 from __future__ import annotations
 
 import contextlib
+import csv
 import glob
 import io
 import json
 import lzma
 import random
 import re
+import tempfile
 import zlib
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import datasets
@@ -21,14 +24,16 @@ import pyarrow
 from pyarrow import parquet
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.titan.own_data import csv_rows, files
 from slurm_ft.train.titan.own_data.blocks import Block
-from slurm_ft.train.titan.own_data.files import FORMATS_HINT, DataFile
+from slurm_ft.train.titan.own_data.files import FORMATS_HINT, BadRecord, DataFile
 
 PIECE_LENGTH = 2**16
 """The characters that are tokenized at once. A tokenizer needs about 150 bytes for each."""
 SHUFFLE_LENGTH = 2**21
 """The characters of consecutive records that are shuffled together."""
 READ_BYTES = 2**16
+MAX_CHARACTER_BYTES = 4
 PARQUET_ROWS = 64
 MAX_COUNTED_BYTES = 2**32
 """Counting the lines of more than this, to name a bad one, would look like a hang."""
@@ -48,14 +53,10 @@ class Piece(NamedTuple):
     follows: bool
 
 
-class BadRecord(UsageError):
-    """One record is unusable, and the rest of its file can be read."""
-
-
 def read(block: Block, column: str, salt: str | None, on_bad: Callable[[BadRecord], None]) -> Iterator[Piece]:
     """Yields a rank's pieces of a block, shuffled unless `salt` is None. Raises UsageError for a damaged file."""
     if block.file.kind == "text":
-        with _naming_damage(block.file):
+        with naming_damage(block.file):
             yield from _text_pieces(block, on_bad)
         return
     texts = records(block, lambda record: _text_of(record, column), on_bad, column)
@@ -71,7 +72,7 @@ def records(
     block: Block, extract: Callable[[Any], Any], on_bad: Callable[[BadRecord], None], column: str | None = None
 ) -> Iterator[Any]:
     """Yields `extract(record)` for a rank's records of a block. Columns other than `column` may be missing."""
-    with _naming_damage(block.file):
+    with naming_damage(block.file):
         for index, row in enumerate(_rows(block, column)):
             is_blank = isinstance(row, str) and not row.lstrip("\ufeff\x1a").strip()
             if is_blank or not block.takes(index):
@@ -83,10 +84,13 @@ def records(
 
 
 @contextlib.contextmanager
-def _naming_damage(file: DataFile) -> Iterator[None]:
+def naming_damage(file: DataFile) -> Iterator[None]:
     try:
         yield
-    except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as failure:
+    except MemoryError:
+        hint = "split its longest records, convert it to JSONL, or raise the memory limit"
+        raise UsageError(f"cannot read {file.path}: a record is too long for this process's memory", hint) from None
+    except (OSError, EOFError, ValueError, csv.Error, zlib.error, lzma.LZMAError) as failure:
         if isinstance(failure, UsageError) or getattr(failure, "errno", None):  # a storage outage may pass
             raise
         raise UsageError(f"cannot read {file.path}: {failure}", f"replace the file, or {FORMATS_HINT}") from None
@@ -96,22 +100,58 @@ def _rows(block: Block, column: str | None) -> Iterator[Any]:
     path = block.file.path
     if block.file.has_lines:
         with _open_text(block) as lines:
-            yield from lines
+            for index, line in enumerate(files.bounded_lines(lines)):
+                if len(line) > files.MAX_RECORD_LENGTH:
+                    raise files.too_long(_place(block, index))
+                yield line
     elif block.file.kind == "parquet":
         with parquet.ParquetFile(path, buffer_size=READ_BYTES, pre_buffer=False) as table:
             columns = [column] if column in table.schema_arrow.names else None
             for batch in table.iter_batches(PARQUET_ROWS, [block.row_group], columns, use_threads=False):
                 yield from batch.to_pylist()
-    elif path.suffix == ".arrow" and path.with_name("state.json").exists():  # load_dataset refuses save_to_disk's
+    elif (
+        path.suffix.lower() == ".arrow" and path.with_name("state.json").exists()
+    ):  # load_dataset refuses save_to_disk's
         with block.file.open() as stream:
             for batch in pyarrow.ipc.open_stream(stream):
                 yield from batch.to_pylist()
     else:
-        folder = str(path.absolute().parent)
-        yield from datasets.load_dataset(folder, data_files=glob.escape(path.name), split="train", streaming=True)
+        with _in_lower_case(block.file) as readable:
+            yield from _rows_of_datasets(block.file, readable, column)
+
+
+@contextlib.contextmanager
+def _in_lower_case(file: DataFile) -> Iterator[Path]:
+    """Yields the file's absolute path, or a link to it, because `datasets` ignores files with other suffixes."""
+    path = file.path.absolute()
+    if file.format_suffix in path.suffixes and path.suffix.islower():
+        yield path
+        return
+    with tempfile.TemporaryDirectory(prefix="slurm-ft-data-") as folder:
+        link = Path(folder, path.name.lower())
+        link.symlink_to(path)
+        yield link
+
+
+def _rows_of_datasets(file: DataFile, path: Path, column: str | None) -> Any:
+    builder = datasets.load_dataset_builder(str(path.parent), data_files=glob.escape(path.name))
+    config = builder.config
+    if file.kind != "csv" or builder.name != "csv" or _has_own_dialect(config):
+        return builder.as_streaming_dataset("train")
+    if config.sep == ",":
+        config.sep = csv_rows.separator_of(file, column)
+    return csv_rows.checked(file, builder.as_streaming_dataset("train"), config.sep, config.chunksize)
+
+
+def _has_own_dialect(config: Any) -> bool:
+    """Returns whether the dataset's README sets more options for its CSV files than a simple separator."""
+    usual = type(config)(sep=config.sep)
+    return len(config.sep or "") != 1 or bool(config.pd_read_csv_kwargs != usual.pd_read_csv_kwargs)
 
 
 def _parse(row: Any, extract: Callable[[Any], Any]) -> Any:
+    if isinstance(row, BadRecord):
+        raise row
     try:
         # Concatenated files have byte order marks in the middle.
         record = json.loads(row.lstrip("\ufeff"), strict=False) if isinstance(row, str) else row
@@ -207,9 +247,12 @@ def _boundary(file: DataFile, offset: int, limit: int | None = None) -> int:
             near = stream.read(TEXT_CUT_BYTES)
             cuts = (re.search(pattern, near, re.DOTALL) for pattern in TEXT_CUTS)
             return offset - 1 + next((cut.end() for cut in cuts if cut), len(near))
-        for position in range(offset - 1, limit or file.size, READ_BYTES):
+        hopeless = offset + MAX_CHARACTER_BYTES * files.MAX_RECORD_LENGTH  # the reader refuses a line that gets there
+        for position in range(offset - 1, limit or min(file.size, hopeless), READ_BYTES):
             stream.seek(position)
-            if cut := re.search(LINE_END, stream.read(READ_BYTES + 1)):
+            content = stream.read(READ_BYTES + 1)
+            has_break = b"\n" in content or b"\r" in content  # much faster than the pattern
+            if has_break and (cut := re.search(LINE_END, content)):
                 return position + cut.end()
     return file.size
 

@@ -15,7 +15,10 @@ NAN = float("nan")
 
 def titan(faults, *arguments):
     """One layer with dropout, and batches with unequal numbers of masked labels. `faults` maps steps to `kill`, `nan`
-    (every pass of the last rank), or `weights`. A key (shard, index) is a batch that gives NaN."""
+    (every pass of the last rank), `weights`, or a factor for one gradient.
+
+    A key (shard, index) is a batch that gives NaN.
+    """
     import torch
 
     from slurm_ft.train.patches.titan import upstream
@@ -56,8 +59,13 @@ def titan(faults, *arguments):
             bad = faults.get(self.step) == "nan" and self.info.rank == self.info.ranks - 1
             return torch.nn.functional.dropout(inputs[0], 0.2) * (NAN if bad or tuple(seen) in faults else 1)
 
+        def scale_gradient(module, inputs, output):
+            if isinstance(factor := faults.get(self.step), float):
+                output.register_hook(lambda gradient: gradient * factor)
+
         module = self.model_parts[0].layers["0"].feed_forward
         module.register_forward_pre_hook(hook)
+        self.model_parts[0].tok_embeddings.register_forward_hook(scale_gradient)
         train(self)
 
     def build_with_buffer(self, config):

@@ -60,3 +60,19 @@ def test_titan_names_the_rank_and_ends_with_one_finite_model(start_run, in_fork,
     assert [(event["rank"], event["step"]) for event in events(run, "nonfinite", replica=1)] == reports
     assert not events(run, "nonfinite", replica=0)
     in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
+
+
+@pytest.mark.parametrize(
+    "mode",
+    [
+        "per-step",
+        pytest.param("per-step --constant-batch", marks=pytest.mark.long),
+        pytest.param("diloco", marks=pytest.mark.long),
+    ],
+)
+def test_titan_drops_a_finite_gradient_only_if_its_norm_overflows(start_run, in_fork, mode):
+    run = start_run(2, min_replicas=2)
+    options = ("--mode", *mode.split(), "--sync-steps", "2", "--steps", "4")
+    assert train(run, [{}, {2: 1e17, 3: 1e25}], *options) == [0, 0], run.log(0) + run.log(1)
+    assert [(event["replica"], event["step"]) for event in events(run, "nonfinite")] == [(1, 3)]
+    in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")

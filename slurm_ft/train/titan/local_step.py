@@ -12,8 +12,12 @@ from slurm_ft.train.patches.titan.split_step import Prepare, SplitStep
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak, report_nonfinite, warn_nonfinite
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite
-from slurm_ft.train.state.shards import local, parameters_of
+from slurm_ft.train.state.shards import local, local_shard, parameters_of
 from slurm_ft.train.titan.replica import Replica
+
+MAX_GRADIENT_NORM = 1e19
+"""A larger gradient counts as non-finite. Clipping squares it in float32, which overflows from 1.8e19, and torchtitan
+0.4 then ends the process."""
 
 
 class LocalStep:
@@ -63,14 +67,18 @@ class LocalStep:
         """Clips and applies the gradient, and logs `loss`."""
         self._split.update(self.loss, self._trainer.dataloader.sample)
 
-    def is_finite(self, gradients: list[torch.Tensor] | None = None) -> bool:
-        """Returns whether the passes were finite in all ranks. `gradients` stands in for those of the parameters."""
+    def is_finite(self, gradients: list[torch.Tensor] | None = None, weight: float = 1.0) -> bool:
+        """Returns whether the passes were finite in all ranks, and so is the norm of their gradient over `weight`.
+
+        `gradients` stands in for those of the parameters. An average of gradients that pass would pass too.
+        """
         trainer = self._trainer
         loss_is_finite = all_finite(self.loss)
         if gradients is None:
             gradients = [parameter.grad for parameter in parameters_of(trainer.optimizers)]
-        finite = loss_is_finite and all_finite(gradients) and all_finite(self._buffers.live(), allow_inf=True)
-        if not trainer.group.any(not finite):
+        finite = loss_is_finite and all_finite(self._buffers.live(), allow_inf=True)
+        norm = _sum_of_norms(gradients) / weight if finite else torch.inf
+        if sum(trainer.group.gather(norm)) <= MAX_GRADIENT_NORM:  # false for NaN
             return True
         # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
         located = not trainer.parallel_dims.pp_enabled and trainer.group.any(not loss_is_finite)
@@ -118,3 +126,9 @@ class LocalStep:
             trainer.checkpointer.maybe_wait_for_staging()
         trainer.optimizers.step()  # without gradients it only runs the hooks, which count the step and synchronize
         trainer.set_schedules(trainer.step)
+
+
+def _sum_of_norms(gradients: list[torch.Tensor]) -> float:
+    """Returns an upper bound of their joint norm, whether they are shards of a gradient or its summands."""
+    norms = [torch.linalg.vector_norm(local_shard(gradient)) for gradient in gradients if gradient is not None]
+    return float(torch.stack(norms).sum()) if norms else 0.0

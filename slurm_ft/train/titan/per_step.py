@@ -18,7 +18,6 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten
 from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
-from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard, parameters_of
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.replica import Replica
@@ -54,7 +53,7 @@ class PerStep:
         self._nonfinite_step: int | None = None  # the last step in which this replica's was not
         self._overlapping = False  # whether the backward pass reduces; it must be equal in all members
         self._saw_nonfinite = False  # in any member, during this try
-        self._own_extremes: list[torch.Tensor] = []
+        self._own_norms: list[torch.Tensor] = []
         self._weight: Any = 0.0  # of this replica's gradient in the average
         # A pipeline runs an extra backward pass to infer shapes, so its reductions would not match those of its peers.
         self._hooked = [] if trainer.parallel_dims.pp_enabled else trainer.fsdp_modules()
@@ -71,7 +70,7 @@ class PerStep:
         manager.start_quorum()
         local.begin()
         self._weight = 0.0
-        self._own_extremes = []
+        self._own_norms = []
         totals = None
         self._overlapping = False
         self._saw_nonfinite = False
@@ -144,13 +143,13 @@ class PerStep:
     def _reduce_in_backward(self, gradients: torch.Tensor) -> None:
         """FSDP calls it in autograd's thread, after the reduction within the replica."""
         if self._overlapping and gradients.numel():
-            self._own_extremes.append(extremes(gradients))
+            self._own_norms.append(torch.linalg.vector_norm(gradients))
             self._manager.allreduce(gradients).wait()
 
     def _check(self) -> bool:
         """Returns whether this replica's own gradient is finite, and drops it if not."""
         local = self._local
-        if local.is_finite(self._own_extremes if self._overlapping else None):
+        if local.is_finite(self._own_norms if self._overlapping else None, float(self._weight) or 1.0):
             return True
         if not local.has_finite_weights():
             local.count_nonfinite()

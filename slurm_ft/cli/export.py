@@ -12,6 +12,7 @@ from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import runs
 from slurm_ft.train.patches.versions import titan_conflict
+from slurm_ft.util import garbage
 from slurm_ft.util.installation import install_hint
 from slurm_ft.util.own_python import user_path
 
@@ -46,6 +47,7 @@ def export_command(source: str, output: Path, dtype: str | None, runs_folder: st
         raise UsageError("an export needs torchtitan and torchft", install_hint("torchtitan"))
     if conflict := titan_conflict():
         raise UsageError(*conflict)
+    garbage.collect_at_exit()  # otherwise triton buries the result under a list of leaked objects
     from slurm_ft.train.titan import export
 
     checkpoint = export.newest_checkpoint(run) if run else folder

@@ -17,3 +17,8 @@ def collect_rarely() -> None:
     """
     gc.set_threshold(YOUNG_OBJECTS)
     atexit.register(gc.freeze)
+
+
+def collect_at_exit() -> None:
+    """Restores the finalization that `collect_rarely` skips."""
+    atexit.unregister(gc.freeze)

@@ -218,3 +218,32 @@ def assert_export_survives_deletion(save, run, start):
     export._require_private = shutil.rmtree  # the first call after the files are open
     assert_export(copy, run, "llama", start)
     assert not copy.exists()
+
+
+def assert_other_versions_work_or_are_named():
+    import pytest
+
+    from slurm_ft.errors import UsageError
+    from slurm_ft.train.titan.config_pickle import PYTHON, ConfigPickle
+    from slurm_ft.train.titan.description import Description
+
+    def stored(pickled):
+        return Description.from_bytes(Description({}, pickled, "float32").to_bytes())
+
+    def hint(pickled):
+        with pytest.raises(UsageError, match=f"Python {PYTHON}") as refusal:
+            stored(pickled).build()
+        return refusal.value.hint
+
+    spec = titan_workers._config("--config", "titan_workers:llama").model_spec
+    stock = ConfigPickle.of((spec.model, spec.state_dict_adapter))
+    model, _ = stored(stock._replace(versions={"Python": "3.9"})).build()
+    assert len(model.layers) == 2
+
+    with_code = ConfigPickle.of((spec.model, lambda *_: "adapter"))
+    assert stored(with_code).build()[1] == "adapter"
+    assert "Python 3.9" in hint(with_code._replace(versions={"Python": "3.9"}))
+
+    moved = stock.data.replace(b"torchtitan.models", b"torchtitan.former")
+    assert "torchtitan 0.2.1" in hint(ConfigPickle(moved, {"torchtitan": "0.2.1"}))
+    assert f"torchtitan {'0.4' if titan_workers.V0_4 else '0.3'}" in hint(ConfigPickle(moved, {}))

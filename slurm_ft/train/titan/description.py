@@ -14,11 +14,11 @@ import zipfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import dill  # configs contain closures. Unlike cloudpickle, it comes with torchtitan
 import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.titan import hf_config
+from slurm_ft.train.titan.config_pickle import ConfigPickle
 from slurm_ft.train.titan.save_reader import RankFile, Save, is_save, unreadable
 
 logger = logging.getLogger(__name__)
@@ -35,13 +35,15 @@ class Description(NamedTuple):
     """`model` is a pickle of torchtitan's model config and adapter class, and `dtype` the config's export_dtype."""
 
     assets: Files
-    model: bytes
+    model: ConfigPickle
     dtype: str
 
     def to_bytes(self) -> bytes:
         buffer = io.BytesIO()
+        files = self.assets | {"model.pickle": self.model.data, "dtype": self.dtype.encode()}
         with zipfile.ZipFile(buffer, "w") as archive:
-            for name, content in (self.assets | {"model.pickle": self.model, "dtype": self.dtype.encode()}).items():
+            archive.comment = json.dumps(self.model.versions).encode()  # release 0.4.0 takes other files for assets
+            for name, content in files.items():
                 archive.writestr(name, content)
         return buffer.getvalue()
 
@@ -49,19 +51,21 @@ class Description(NamedTuple):
     def from_bytes(data: bytes) -> Description:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             files = {Path(name).name: archive.read(name) for name in archive.namelist()}
-        return Description(model=files.pop("model.pickle"), dtype=files.pop("dtype").decode(), assets=files)
+            model = ConfigPickle(files.pop("model.pickle"), json.loads(archive.comment or b"{}"))
+        return Description(model=model, dtype=files.pop("dtype").decode(), assets=files)
 
     def build(self) -> tuple[torch.nn.Module, Any]:
         """Returns the whole model on the meta device, and torchtitan's adapter to the Hugging Face format."""
         try:
-            config, adapter = dill.loads(self.model)
-        except (ImportError, AttributeError, TypeError, EOFError) as failure:
-            hint = "use the run's version of torchtitan, and put the modules of its config on PYTHONPATH"
-            raise UsageError(f"cannot rebuild the checkpoint's model: {failure}", hint) from None
-        if adapter is None:
-            raise UsageError("torchtitan has no Hugging Face format for this model", "give it a state_dict_adapter")
-        with torch.device("meta"):
-            return config.build(), adapter(config, None)
+            config, adapter = self.model.load()
+            if adapter is None:
+                raise UsageError("torchtitan has no Hugging Face format for this model", "give it a state_dict_adapter")
+            with torch.device("meta"):
+                return config.build(), adapter(config, None)
+        except UsageError:
+            raise
+        except Exception as failure:  # the config of another version can fail in any way
+            raise self.model.unusable(failure) from None
 
     def write_assets(self, folder: Path, dtype: str) -> None:
         """Adds the tokenizer and `config.json` to exported weights, so that `from_pretrained` loads them."""
@@ -82,12 +86,12 @@ def describe(config: Any, tokenizer: Any, resumed: str = "") -> Description:
     assets = _assets_of(config.hf_assets_path)
     if inherited.get("tokenizer.json") in (None, assets.get("tokenizer.json")):  # so its chat template still applies
         assets = inherited | assets
-    model = b""
+    model = ConfigPickle(b"", {})
     try:
         start = json.loads((assets | inherited).get(hf_config.FILE, b"{}"))
         if settings := hf_config.settings_of(config, tokenizer, start):
             assets[hf_config.FILE] = json.dumps(settings).encode()
-        model = dill.dumps((config.model_spec.model, config.model_spec.state_dict_adapter))
+        model = ConfigPickle.of((config.model_spec.model, config.model_spec.state_dict_adapter))
     except Exception as failure:  # a user's config can contain anything, and must still train
         logger.warning("`slurm-ft export` will not work, because the model cannot be described: %r", failure)
     return Description(assets, model, config.checkpoint.export_dtype)
@@ -102,7 +106,7 @@ def stored(folder: Path, save: Save | None = None) -> Description | None:
             data = (folder / FILE).read_bytes() if (folder / FILE).exists() else None
     try:
         return Description.from_bytes(data) if data else None
-    except zipfile.BadZipFile as failure:
+    except (zipfile.BadZipFile, ValueError) as failure:
         raise unreadable(folder, failure) from None
 
 

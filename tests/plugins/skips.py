@@ -12,6 +12,7 @@ EXPECTED = (
     r"needs (deepspeed|DeepSpeed)$",
     r"pyslurm is not installed$",
     r"torchtitan 0\.3 parses these options itself$",
+    r"needs torchtitan 0\.4$",
     r".* has no --stepmgr$",
     r"no nccl\.h here",
     # These come from Debian experimental and sid, which change daily.

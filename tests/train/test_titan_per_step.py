@@ -63,3 +63,8 @@ def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):
     assert received["calls"] == 2, "the donor's pass must not change the buffers that it serves"
     assert received["in_quorum"] < transfer["bytes"] / 2, "the rest was prefetched"
     in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.2.0")
+
+
+def test_bfloat16_trains_on_a_cpu(start_run):
+    run = start_run(1)
+    assert train(run, [{}], *PER_STEP, "--steps", "1", "--training.mixed_precision_param=bfloat16") == [0], run.log(0)

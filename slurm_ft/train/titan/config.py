@@ -40,6 +40,7 @@ from slurm_ft.train.titan.options import (
     find_config,
 )
 from slurm_ft.train.titan.own_data.config import set_path, use_files
+from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
 
@@ -83,6 +84,7 @@ def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Tra
     if options["dataset_path"] is not None:  # after torchtitan's options, which name the fields of its own loader
         use_files(parsed, options["dataset_path"], options["dataset_column"], options["seed"], options["check"])
     _adjust(parsed, info)
+    _lift_document_limit(parsed, rest)
     _check(parsed, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
         _adjust_to_cpu(parsed)
@@ -222,6 +224,15 @@ def _adjust(config: Any, info: RankInfo) -> None:
         _set(config, "parallelism.spmd_backend", "partial_dtensor", "FSDP in torch 2.13 does not support spmd_types")
 
 
+def _lift_document_limit(config: Any, rest: tuple[str, ...]) -> None:
+    """Recipes size the limit for the documents of C4, and only the fixed shapes of a CUDA graph need one."""
+    field = "dataloader.max_num_documents"
+    is_given = any(field in argument.replace("-", "_") for argument in rest)
+    limits_own_files = upstream.LIMITS_DOCUMENTS and isinstance(config.dataloader, FileLoader.Config)
+    if limits_own_files and config.training.disable_cuda_graphs and not is_given:
+        _set(config, field, None, f"short documents would leave padding; pass --{field} to keep a limit")
+
+
 def _schedule(config: Any) -> str:
     parallelism = config.parallelism
     return str(parallelism.pipeline_parallel_schedule).lower() if parallelism.pipeline_parallel_degree > 1 else ""
@@ -234,6 +245,8 @@ def _adjust_to_cpu(config: Any) -> None:
     _set(config, "fault_tolerance.process_group", "gloo", reason)
     _set_all(config, upstream.WITHOUT_GPU, reason)
     _set(config, "checkpoint.async_mode", config.checkpoint.async_mode.removesuffix("_with_pinned_mem"), reason)
+    if upstream.unfuse_accumulation(config.model_spec.model):
+        logger.warning("changed inplace_wgrad_accum from True to False: %s", reason)
     try:
         if kernel := upstream.use_sdpa(config.model_spec.model):
             logger.warning("changed inner_attention to %s: %s", kernel, reason)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -66,15 +66,27 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
             ranks = shards * dp_world_size
             return config.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
-        def source(config: Any) -> Source:
-            dataset = "" if isinstance(config, FileLoader.Config) else upstream.dataset_name(config)
-            return partial(shard, config), f"{component_class(config).__name__}({dataset})"
-
+        sources: list[Source] = [(partial(shard, config), name) for name, config in self._loaders().items()]
         kind = MicroBatchLoader if self.constant_batch else ReplicaLoader
-        loader = kind(*source(self.loader), self.replica, self.replicas)
-        if isinstance(self.loader, FileLoader.Config):
-            loader.sources.append(source(self.loader.replaced))
+        loader = kind(*sources[0], self.replica, self.replicas)
+        loader.sources = sources
         return loader
+
+    def _loaders(self) -> dict[str, Any]:
+        """Returns loader configs by their names in checkpoints. A new run uses the first."""
+        own = self.loader
+        if not isinstance(own, FileLoader.Config):
+            return {_stored_name(own): own}
+        loaders = {"FileLoader()": own}
+        if upstream.LIMITS_DOCUMENTS:
+            # Release 0.4.0 always kept the config's limit. Positions count batches, so fuller ones would skip data.
+            limited = replace(own, max_num_documents=own.replaced.max_num_documents)
+            loaders = {"FileLoader(packed)": own, "FileLoader()": limited}
+        return loaders | {_stored_name(own.replaced): own.replaced}
+
+
+def _stored_name(loader: Any) -> str:
+    return f"{component_class(loader).__name__}({upstream.dataset_name(loader)})"
 
 
 class Replica(upstream.Trainer):  # type: ignore[misc]

@@ -176,7 +176,16 @@ def use_sdpa(model: Any) -> str:
     return "causal SDPA, without document masks" if masked else ""
 
 
+def unfuse_accumulation(model: Any) -> bool:
+    """Leaves the accumulation of gradients to autograd, as a CPU needs. Returns whether that is a change."""
+    return False
+
+
 # -- data
+
+
+LIMITS_DOCUMENTS = False
+"""Whether loader configs have `max_num_documents`, after which the rest of a batch is padding."""
 
 
 def set_dataset_path(loader: Any, path: str) -> None:
@@ -242,6 +251,10 @@ class Packer:
     def room(self, tokens: int, segments: int) -> int:
         """Returns how long the next segment may be, in a batch that holds this much. 0 means that it is full."""
         return 0 if tokens == self._rows * self._length else self._length - tokens % self._length
+
+    def padding(self, tokens: int) -> float:
+        """Returns the share of padding in a batch that holds this much."""
+        return 1 - tokens / (self._rows * self._length)
 
     def batch(self, segments: list[list[int]]) -> Any:
         """Pads a batch that is not full."""

@@ -21,6 +21,8 @@ logger = logging.getLogger(__name__)
 MAX_BAD_RECORDS = 100
 """A few bad records must not end a long training. More than this, and than MAX_BAD_SHARE, mean wrong data."""
 MAX_BAD_SHARE = 0.01
+MAX_PADDING = 0.5
+"""The share of a batch above which padding gets a warning."""
 
 
 @dataclass
@@ -86,6 +88,7 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
             while position.token < len(tokens) - 1:
                 if not room:
                     if not self._packer.room(used, len(segments)):
+                        self._check_padding(used, len(segments))
                         yield self._packer.batch(segments)
                         segments = []
                         used = 0
@@ -98,6 +101,12 @@ class FileLoader(upstream.BaseDataLoader):  # type: ignore[misc]
                 used += len(labels)
         if segments:
             yield self._packer.batch(segments)
+
+    def _check_padding(self, tokens: int, documents: int) -> None:
+        padding = self._packer.padding(tokens)
+        if padding > MAX_PADDING and self._config.split == "train":
+            cause = f"{padding:.0%} of a batch is padding, because it may hold only {documents} documents"
+            warn("padding", f"{cause}; raise --dataloader.max_num_documents")
 
     def _epochs(self) -> Iterator[tuple[list[int], bool]]:
         while self._repeats or not self._position.epoch:

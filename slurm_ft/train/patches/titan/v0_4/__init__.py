@@ -31,9 +31,11 @@ from slurm_ft.train.patches.titan.v0_4.config import (
     small_8b_config,
     start_from,
     trains,
+    unfuse_accumulation,
     validates,
 )
 from slurm_ft.train.patches.titan.v0_4.data import (
+    LIMITS_DOCUMENTS,
     LOADER_ARGUMENTS,
     BaseDataLoader,
     Packer,

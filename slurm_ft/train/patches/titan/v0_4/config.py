@@ -13,6 +13,7 @@ from torchtitan.components.optim import Optim, OptimizersContainer
 from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
 from torchtitan.experiments.torchft.optimizer import TorchFTOptim, TorchFTOptimizersContainer
 from torchtitan.models import llama3
+from torchtitan.models.common.linear import Linear
 from torchtitan.trainer import Trainer
 
 from slurm_ft.train.patches.titan.fields import convert
@@ -59,6 +60,14 @@ def llama_config(seq_len: int, rope: dict[str, Any], **sizes: Any) -> Any:
         **sizes,
     )
     return config
+
+
+def unfuse_accumulation(model: Any) -> bool:
+    # The fused form multiplies bfloat16 matrices into a float32 gradient, for which torch has only GPU kernels.
+    fused = [linear for _, linear, _, _ in model.traverse(Linear.Config) if linear.inplace_wgrad_accum]
+    for linear in fused:
+        linear.inplace_wgrad_accum = False
+    return bool(fused)
 
 
 def start_from(config: Any, path: str) -> None:

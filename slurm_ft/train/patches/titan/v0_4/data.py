@@ -23,6 +23,7 @@ from torchtitan.components.data.types import DatasetBuildContext, TokenizedTrain
 from slurm_ft.train.patches.datasets import FILE_FORMATS
 
 LOADER_ARGUMENTS: dict[str, Any] = {}
+LIMITS_DOCUMENTS = True
 
 
 class BaseDataLoader(StockLoader):  # type: ignore[misc]
@@ -135,6 +136,9 @@ class Packer:
 
     def room(self, tokens: int, segments: int) -> int:
         return 0 if segments == self._max_segments else min(self._length, self._tokens - tokens)
+
+    def padding(self, tokens: int) -> float:
+        return 1 - tokens / self._tokens
 
     def batch(self, segments: list[list[int]]) -> Any:
         return self._collate([TextSequence(input_ids=row[:-1], labels=row[1:]) for row in map(numpy.array, segments)])

@@ -216,10 +216,10 @@ def subset(loader: Any) -> Any:
     return loader.load_dataset_kwargs.get("name")
 
 
-def set_data_files(loader: Any, kind: str, paths: list[str]) -> None:
+def set_data_files(loader: Any, kind: str, paths: list[str], **options: str) -> None:
     """Makes a chat loader read these files of one format."""
     loader.dataset_path = kind
-    loader.load_dataset_kwargs = {"split": "train", **loader.load_dataset_kwargs, "data_files": paths}
+    loader.load_dataset_kwargs = {"split": "train", **loader.load_dataset_kwargs, "data_files": paths, **options}
 
 
 def dataset_name(loader: Any) -> str:

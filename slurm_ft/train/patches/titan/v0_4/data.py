@@ -93,11 +93,11 @@ def subset(loader: Any) -> Any:
     return _packed(loader).source.name
 
 
-def set_data_files(loader: Any, kind: str, paths: list[str]) -> None:
+def set_data_files(loader: Any, kind: str, paths: list[str], **options: str) -> None:
     loader.dataset = copy.deepcopy(loader.dataset)
     source = _packed(loader).source
     source.path = kind
-    source.load_dataset_kwargs["data_files"] = paths
+    source.load_dataset_kwargs.update(data_files=paths, **options)
 
 
 def dataset_name(loader: Any) -> str:

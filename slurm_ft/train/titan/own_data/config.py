@@ -13,7 +13,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import convert
-from slurm_ft.train.titan.own_data import files, records
+from slurm_ft.train.titan.own_data import csv_rows, files, records
 from slurm_ft.train.titan.own_data.blocks import Block, row_groups
 from slurm_ft.train.titan.own_data.loader import FileLoader
 from slurm_ft.train.titan.text_loader import TextLoader
@@ -33,9 +33,21 @@ def set_path(loader: Any, path: str) -> None:
     if upstream.chat_function(loader) and not _is_repository(loader, Path(path)):
         train = files.find(Path(path), "").train
         _check_chat_formats(path, train)
-        upstream.set_data_files(loader, train[0].kind, [str(file.path) for file in train])
+        upstream.set_data_files(loader, train[0].kind, [str(file.path) for file in train], **_csv_options(train))
     else:
         upstream.set_dataset_path(loader, path)
+
+
+def _csv_options(train: list[files.DataFile]) -> dict[str, str]:
+    separators = set()
+    for file in train:
+        if file.kind == "csv":
+            with records.naming_damage(file):
+                separators.add(csv_rows.separator_of(file, None))
+        if len(separators) > 1:
+            hint = "this config reads only one format: save all files alike"
+            raise UsageError(f"{file.path} has another separator than {train[0].path}", hint)
+    return {"sep": separators.pop()} if separators - {","} else {}
 
 
 def _check_chat_formats(path: str, train: list[files.DataFile]) -> None:

@@ -109,9 +109,8 @@ def _rows(block: Block, column: str | None) -> Iterator[Any]:
             columns = [column] if column in table.schema_arrow.names else None
             for batch in table.iter_batches(PARQUET_ROWS, [block.row_group], columns, use_threads=False):
                 yield from batch.to_pylist()
-    elif (
-        path.suffix.lower() == ".arrow" and path.with_name("state.json").exists()
-    ):  # load_dataset refuses save_to_disk's
+    elif path.suffix.lower() == ".arrow" and path.with_name("state.json").exists():
+        # load_dataset refuses the files of save_to_disk.
         with block.file.open() as stream:
             for batch in pyarrow.ipc.open_stream(stream):
                 yield from batch.to_pylist()

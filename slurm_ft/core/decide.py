@@ -176,8 +176,7 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     """Returns whether to keep waiting for a checkpoint request. A stop also waits for other checkpoints in progress."""
     # No time limit is near when the run is given up, so a checkpoint that has begun may take longer.
     may_overrun = state.giving_up and now < save.due + policy.save_timeout
-    failed = {number for (number, _), part in save.answers if part.error}  # an exception leaves the phase as it is
-    if may_overrun and any(state.is_saving(replica) for replica in state.replicas if replica.id not in failed):
+    if may_overrun and any(_is_still_saving(replica, state, save) for replica in state.replicas):
         return True
     if state.stop and now < save.due and (state.writes.active(state.running) or state.awaited_snapshots):
         return True
@@ -189,6 +188,13 @@ def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy)
     # A replica that is still joining has nothing to add to a complete checkpoint.
     only_joining = state.uses_torchft and all(state.replicas[number].committed is None for number, _ in pending)
     return not (only_joining and saves.outcome(save, True).complete)
+
+
+def _is_still_saving(replica: Replica, state: RunState, save: saves.Save) -> bool:
+    """An exception leaves the phase as it is, also for the next request. After one, only a reported write counts."""
+    if any(part.error for part in save.parts_of(replica.id)):
+        return False
+    return state.is_writing(replica) if replica.id in state.writes.failed else state.is_saving(replica)
 
 
 def _close_save(now: float, state: RunState, save: saves.Save) -> EndSave | RepeatSave:

@@ -80,7 +80,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
         loaders = {"FileLoader()": own}
         if upstream.LIMITS_DOCUMENTS:
             # Release 0.4.0 always kept the config's limit. Positions count batches, so fuller ones would skip data.
-            limited = replace(own, max_num_documents=own.replaced.max_num_documents)
+            limited = replace(own, max_num_documents=own.replaced.max_num_documents)  # type: ignore[call-arg]
             loaders = {"FileLoader(packed)": own, "FileLoader()": limited}
         return loaders | {_stored_name(own.replaced): own.replaced}
 

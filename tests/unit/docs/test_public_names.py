@@ -14,7 +14,14 @@ from slurm_ft.errors import SlurmFTError
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "python.md").read_text(encoding="utf-8")
 SUBMITTING = PAGE.partition("\n## Process meshes")[0]
 CODE = " ".join(re.findall(r"```python(.*?)```", SUBMITTING, re.DOTALL) + re.findall(r"`([^`\n]+)`", SUBMITTING))
-OTHERS = {"AutoExecutor", "Checkpointable", "JobEnvironment", "TorchDistributedEnvironment", "Manager"}
+OTHERS = {
+    "AutoExecutor",
+    "Checkpointable",
+    "CommandFunction",
+    "JobEnvironment",
+    "TorchDistributedEnvironment",
+    "Manager",
+}
 """submitit's, and torchft's."""
 NAMES = set(re.findall(r"\b[A-Z][a-z]\w+", CODE)) - OTHERS
 

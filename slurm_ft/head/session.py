@@ -176,15 +176,17 @@ def run_head(
 
 
 def _record_submission(paths: RunPaths, spec: RunSpec, location: HeadLocation, epoch: int) -> None:
-    has_succeeded = epoch > 1 and leases.read(paths.lease, epoch - 1).ended == EXIT_DONE
-    files = describe_files(paths.pinned) if has_succeeded else None
+    last_code = leases.read(paths.lease, epoch - 1).ended if epoch > 1 else None
+    files = describe_files(paths.pinned) if last_code == EXIT_DONE else None
     if backend_of(spec.cluster).restarts_head:
         begin_submission(paths, location.job_id, [location.job_id], spec, files, follows_failure=True)
     else:
         job_id = os.environ.get("SLURM_JOB_ID", location.job_id)  # a local run may be part of a job, too
         continued = continued_jobs(paths, job_id, os.environ)
         ending = summarize_last_session(event_log.read(paths.events) if continued else (), EXIT_TRY_AGAIN)
-        begin_submission(paths, job_id, continued, spec, files, follows_failure=ending.reason is Reason.NODES_LOST)
+        has_lost_head = last_code is None and ending.reason is Reason.OTHER  # Slurm has then requeued the job itself
+        follows_failure = has_lost_head or ending.reason is Reason.NODES_LOST
+        begin_submission(paths, job_id, continued, spec, files, follows_failure)
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:

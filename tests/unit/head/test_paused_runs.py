@@ -31,6 +31,13 @@ def test_requeue_for_lost_nodes_is_only_a_restart(tmp_path, monkeypatch, reason,
     assert not run.paths.paused.exists()
 
 
+def test_requeue_by_slurm_after_the_death_of_the_only_node_is_only_a_restart(tmp_path, monkeypatch):
+    run = FakeRun(tmp_path, monkeypatch)
+    run.submit()
+    run.submit(after=None, job_id="1", requeues=1)
+    assert read_submission(run.paths).turn == 1
+
+
 @pytest.mark.parametrize("code", [0, 93])
 @pytest.mark.parametrize("later_run", ["", "run.2", "finetune"])
 def test_requeued_job_starts_a_paused_run_unless_its_script_has_gone_on(tmp_path, monkeypatch, code, later_run):

@@ -63,7 +63,7 @@ def test_a_late_replica_0_exports_the_final_weights(run):
     run.start("--replicas=3", "--min-replicas=2", "--ranks-per-node=2", command=(PYTHON, program))
     code, log = run.ended()
     assert code == 0 and "3 of 3 replicas finished" in log
-    assert [event.replica for event in run.events(Kind.CHECKPOINT_STARTED)] in ([1], [2])
+    assert not run.events(Kind.CHECKPOINT_STARTED, 0)
     expected = runpy.run_path(program)["expected"]()
     torch.testing.assert_close(torch.load(run.folder / "before.pt"), expected["weight"])
     torch.testing.assert_close(torch.load(run.folder / "after.pt"), expected)

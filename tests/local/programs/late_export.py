@@ -58,6 +58,8 @@ def main():
         schedule.step()
         if replica == 0 and optimizer.current_step() >= STEPS - 3:
             wait_until(Path("final/.metadata").exists)
+    optimizer.save("last")
+    assert schedule.last_epoch == STEPS
     if exports:
         torch.save(module.weight.detach(), "before.pt")
     module.bias.data *= 2  # like swapping in an average, this must take effect once

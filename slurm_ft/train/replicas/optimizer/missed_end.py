@@ -7,7 +7,7 @@ loads it twice:
 1. In its next step, which fails. That ends the script's loop, and gives the code after the loop the trained weights.
 2. In its own final save. The code before that call may have changed the state again, as by swapping in an average.
 
-From then on it commits no step, and never writes to a path of the final model.
+From then on it commits no step, and overwrites neither the final model nor another checkpoint of the last step.
 """
 
 from __future__ import annotations
@@ -17,12 +17,17 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from slurm_ft.errors import UsageError
+from slurm_ft.train.notices import warn
 from slurm_ft.train.runtime import collectives, progress
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.manager import Manager
     from slurm_ft.wire.protocol import LoadFinalModel
+
+SPARE_TRIES = 20
+"""A loop over a fixed number of batches tries each step that it has missed. After this many more, it is endless."""
 
 _command: LoadFinalModel | None = None
 
@@ -39,6 +44,8 @@ class MissedEnd:
         self._manager = manager
         self._load = load
         self._final: LoadFinalModel | None = None  # equal in all ranks, which `_command` reaches at different times
+        self._tries_left: int | None = None
+        self._schedulers: list[tuple[LRScheduler, Any]] = []
         progress.COMMANDS["load_final_model"] = _on_command
 
     @property
@@ -57,20 +64,39 @@ class MissedEnd:
         return self._final is not None and folder in self._final["paths"]
 
     def skip_to_end(self, extra: Iterable[Any]) -> None:
-        """Takes the place of the remaining steps. `extra` are the script's other objects in the checkpoint."""
-        if self._final is None or self._manager.current_step() >= self._final["sync_steps"]:
+        """Follows each failed step. `extra` are the script's other objects in the checkpoint."""
+        if self._final is None:
             return
-        # The script may advance its schedulers even after a failed step, and OneCycleLR raises beyond its last one.
-        schedulers = [(part, part.state_dict()) for part in extra if isinstance(part, LRScheduler)]
-        self._load(self._final["paths"][0])
-        for scheduler, state in schedulers:
+        last_step = self._final["sync_steps"]
+        if self._tries_left is None:
+            self._tries_left = last_step - self._manager.current_step() + SPARE_TRIES
+            self._schedulers = [(part, part.state_dict()) for part in extra if isinstance(part, LRScheduler)]
+            self._load(self._final["paths"][0])
+            # The final model has an earlier step if the peers have gone back to their best checkpoint.
+            self._manager.load_state_dict(self._manager.state_dict() | {"step": last_step})
+        self._tries_left -= 1
+        if self._tries_left < 0:
+            raise UsageError(
+                f"the other replicas have finished the training at step {last_step}, but this one's loop goes on",
+                "end the loop by optimizer.current_step() or optimizer.extra, also after step() has returned False",
+            )
+
+    def rewind_schedulers(self) -> None:
+        """The script may advance them even after a failed step, and OneCycleLR raises beyond its last one.
+
+        Call it once the step has marked its rollback, which gives them their final state back before any save.
+        """
+        for scheduler, state in self._schedulers:
             scheduler.load_state_dict(state)
-        # The final model has an earlier step if the peers have gone back to their best checkpoint.
-        self._manager.load_state_dict(self._manager.state_dict() | {"step": self._final["sync_steps"]})
 
     def load_final_model(self, folder: str) -> None:
         """Takes the place of the final save to `folder`. The report ends the controller's time limit."""
         if self._final is None:
             return
         self._load(folder if self.is_final_model(folder) else self._final["paths"][0])
+        warn(
+            "missed_end",
+            "replica 0 has missed the last step, and goes on with the final model of its peers; "
+            "changes that only it makes before its final save are not in that model",
+        )
         progress.report_phase("healed", source="peer", step=self._final["sync_steps"], donor=self._final["writer"])

@@ -264,6 +264,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def _is_next(self, folder: str, ahead: Sequence[str] | None) -> bool:
         if ahead is None or final_save.remaining(ahead):
             return False
+        if self.sync.missed_end.is_known:  # the peers have written that step from the training itself
+            return not holds_later_step(folder, self.current_step() - 1)
         # `ahead` is from this replica's last quorum. The peers may have trained on since, and written there themselves.
         return not (managers.is_left_behind() and holds_later_step(folder, self.current_step()))
 

@@ -470,6 +470,7 @@ class SyncStep:
         self.phase = Phase.COMMITTED if committed else Phase.FAILED
         self.missed_end.skip_to_end(self.state.extra.values())
         self.state.end_step(committed)
+        self.missed_end.rewind_schedulers()
         if not self.applies:  # a GradScaler needs gradients, and must find no overflow in them
             self.clear_gradients()
             for parameter in self._reducer.parameters:

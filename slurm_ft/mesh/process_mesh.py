@@ -85,7 +85,8 @@ class ProcessMesh(MeshBase):
     def _caller(self, function: Callable[..., Any]) -> Caller:
         if not callable(function):
             raise TypeError(f"the first argument must be a function, not {type(function).__name__}")
-        description = getattr(function, "__name__", type(function).__name__)
+        named = function.func if isinstance(function, partial) else function  # a retry is recognized by this name
+        description = getattr(named, "__name__", type(named).__name__)
         return Caller(self, description, {"async": inspect.iscoroutinefunction(function)}, self._options, function)
 
     def call(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[ValueMesh[Any]]:

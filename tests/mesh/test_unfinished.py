@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,16 @@ def test_other_ends_raise(close):
     with pytest.raises(UsageError, match=UNFINISHED), Allocation.local().processes() as mesh:
         mesh.call(train).get(STARTUP)
         close(mesh)
+
+
+def test_an_evaluation_is_no_retry_although_both_are_partials():
+    def evaluate():
+        with as_rank():
+            pass
+
+    with pytest.raises(UsageError, match=UNFINISHED), Allocation.local().processes() as mesh:
+        mesh.call(partial(train, True)).get(STARTUP)
+        mesh.call(partial(evaluate)).get(STARTUP).check()
 
 
 def test_a_launched_job_fails_although_it_never_closes_its_mesh():

@@ -80,7 +80,9 @@ LOST_CONTACT = re.compile(
     r"|(ncclRemoteError|remote process exited|Watchdog caught collective operation timeout|(?<=slurm-ft: )NCCL reports)"
 )
 """The errors of a rank whose peer has exited or does not answer. The program's own, as of a download, are none."""
-NO_MEMORY = re.compile(r"MemoryError|out of memory|std::bad_alloc|can't allocate memory|is killed by signal: Killed")
+NO_MEMORY = re.compile(
+    r"MemoryError|out of memory|std::bad_alloc|can't allocate memory|\[Errno 12\]|is killed by signal: Killed"
+)
 """The errors of a program that has used up a GPU's or the job's memory. The last is for a data loader's worker."""
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)

@@ -149,6 +149,7 @@ def test_spare_replaces_a_failing_node() -> None:
     [
         {"oom": True, "signal": "SIGKILL"},
         {"code": 1, "traceback": "torch.OutOfMemoryError: HIP out of memory."},
+        {"code": 1, "traceback": "OSError: [Errno 12] Cannot allocate memory"},
         {"code": 1, "traceback": "RuntimeError: DataLoader worker (pid 7) is killed by signal: Killed."},
     ],
 )

@@ -110,6 +110,16 @@ STATE_TRANSPORTS = re.compile(r"auto|tcp|fabric(:\S+)?")
 STATE_TRANSPORT_HINT = "one of auto, tcp, fabric, or fabric:PROVIDER with a provider of libfabric"
 """The valid values of `--state-transport` and SLURM_FT_STATE_TRANSPORT."""
 
+PROGRAM_DEFAULTS = {
+    "PYTHONUNBUFFERED": "1",
+    # With core files off, HIP 7 reports an ECC error in the same words as a bug of the program. With 0, ROCr prints the
+    # cause and aborts the process.
+    "HIP_SKIP_ABORT_ON_GPU_ERROR": "0",
+    # That abort replaces a traceback, also in processes without our bootstrap, such as a rank's children.
+    "PYTHONFAULTHANDLER": "1",
+}
+"""The defaults of every process that runs the user's code: ranks, a mesh's workers and Monarch's actors."""
+
 
 class Variable(NamedTuple):
     """A documented variable. `set_by` selects its section in the docs (SET_BY in scripts/dev/make_docs)."""

@@ -98,7 +98,7 @@ def rank_environment(
 
 def _defaults(context: RankContext) -> dict[str, str]:
     defaults = {
-        "PYTHONUNBUFFERED": "1",
+        **env.PROGRAM_DEFAULTS,
         # torchft's Rust code logs five lines per sync step at its default level.
         "RUST_LOG": "warn",
         env.REPLICA_GROUP_ID: str(context.replica),

@@ -83,7 +83,9 @@ def _rank() -> Iterator[VariableRow]:
 
 
 RANK_DEFAULT_REASONS = {
+    "HIP_SKIP_ABORT_ON_GPU_ERROR": "0: a fault of an AMD GPU aborts the rank and names its cause",
     "OMP_NUM_THREADS": "1 if several ranks share the node's cores",
+    "PYTHONFAULTHANDLER": "1: a process that aborts prints its Python stacks",
     "PYTHONHASHSEED": "from the run's seed: sets keep their order in a restart",
     "PYTHONUNBUFFERED": "1: output reaches the rank's log immediately",
     "RES_OPTIONS": "a lost DNS query costs 1 s instead of 5 s",

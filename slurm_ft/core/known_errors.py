@@ -14,10 +14,13 @@ STORAGE = "storage"
 NETWORK = "network"
 TRANSIENT = frozenset({STORAGE, NETWORK})
 
+ROCR_ECC_ERROR = r"HW Exception by GPU.*reason ?: ?ECC|Memory access fault by GPU.*[DS]RAM ECC failure"
+"""What AMD's runtime prints before it aborts a process. A bug can cause its other reasons, including "GPU Hang"."""
+
 # Errors that the infrastructure causes, as case-insensitive regular expressions. The first list with a match wins.
 #
-# Leave out what a program bug usually causes: out of memory, illegal memory access, device-side asserts,
-# ncclInvalidUsage, and "connection closed by peer", which only says that another rank has exited.
+# Leave out what a program bug usually causes: out of memory, illegal memory access, device-side asserts, launch
+# failures, ncclInvalidUsage, and "connection closed by peer", which only says that another rank has exited.
 PATTERNS = {
     # The node is replaced at once.
     GPU: [
@@ -30,7 +33,7 @@ PATTERNS = {
         r"Unable to determine the device handle for GPU",
         r"Error 802: system not yet initialized",
         r"\bXid( \([^)]*\))?:? (48|64|74|79|95|119|120)\b",
-        r"HW Exception by GPU.*ECC",
+        ROCR_ECC_ERROR,
         r"uncorrectable hardware error",
     ],
     # Retried with backoff for --outage-timeout.

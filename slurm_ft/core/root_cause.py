@@ -130,20 +130,30 @@ def _failed_launch(known: Failure, new: Failure, replica: Replica) -> Failure | 
 
 
 def _other_rank_failed(known: Failure, other: Failure) -> Failure | None:
+    if other.cause == known_errors.GPU and _may_follow_gpu(known):
+        return _superseded(known, other)
     if other.symptom:
         return None if known.symptom or known.consequence else replace(known, consequence=other.symptom)
     may_follow_outage = known.cause in known_errors.TRANSIENT and other.category in UNEXPLAINED and not other.cause
     return _superseded(known, other) if known.symptom and other.rank != known.rank and not may_follow_outage else None
 
 
+def _may_follow_gpu(failure: Failure) -> bool:
+    """The peers of a broken GPU fail in many ways that look like their own fault, and they may exit sooner."""
+    return failure.rank is not None and failure.cause != known_errors.GPU and not _has_verdict(failure)
+
+
+def _has_verdict(failure: Failure) -> bool:
+    return failure.refused or failure.nonfinite or failure.diverged or failure.link
+
+
 def _may_follow_node(failure: Failure) -> bool:
     """Returns whether it is a failure of the ranks, and has no explanation of its own."""
     is_of_ranks = failure.rank is not None or failure.hung
-    has_verdict = failure.refused or failure.nonfinite or failure.diverged or failure.link
     has_evidence = failure.cause == known_errors.GPU or failure.category == OUT_OF_MEMORY
     has_exit_code = failure.category.startswith("exit ") and failure.category not in TERMINATIONS
     has_own_error = has_exit_code and not failure.symptom and failure.cause not in known_errors.TRANSIENT
-    return is_of_ranks and not (has_verdict or has_evidence or has_own_error)
+    return is_of_ranks and not (_has_verdict(failure) or has_evidence or has_own_error)
 
 
 def _node_failed(known: Failure, replica: Replica, event: Event) -> Failure | None:

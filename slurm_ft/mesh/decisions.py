@@ -50,6 +50,7 @@ class Loss:
         silent: Whether a heartbeat timeout revealed the failure, rather than an exit.
         launch: Whether the node failed before it came up.
         removed: Whether Slurm has removed the node from the job.
+        gpu_error: Whether the process has reported a hardware fault of its GPU.
     """
 
     slot: int
@@ -57,6 +58,7 @@ class Loss:
     silent: bool = False
     launch: bool = False
     removed: bool = False
+    gpu_error: bool = False
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,8 @@ def decide(
         return Decision(Action.REPLACE, 0.0, "Slurm has removed the node from the job, and a spare node is available")
     if loss.removed:
         return Decision(Action.PROPAGATE, 0.0, "Slurm has removed the node from the job, and there is no spare")
+    if loss.gpu_error and spares:
+        return Decision(Action.REPLACE, 0.0, "a GPU has a hardware fault, and a spare node is available")
     past = [restart for restart in restarts if restart.slot == loss.slot]
     relevant = [restart for restart in past if restart.action is not Action.RESTART or restart.index == loss.index]
     replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)

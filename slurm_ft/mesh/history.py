@@ -32,13 +32,12 @@ from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.paths import worker_log
 from slurm_ft.mesh.run_files import RunFiles
 from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshSlot, MeshState, ProcessState
+from slurm_ft.run_folder import postmortem
 from slurm_ft.run_folder.event_log import Clock
-from slurm_ft.util.files import read_log
 from slurm_ft.util.processes import signal_name
 from slurm_ft.wire import protocol
 from slurm_ft.wire.channel import HEARTBEAT
 
-LOG_TAIL_BYTES = 4000
 LOG_READ_TIMEOUT = 0.2
 IS_UP = RANKS_RUN | {State.FINISHED}
 
@@ -167,10 +166,10 @@ class History:
         )
 
     def tail(self, log: Path) -> str:
-        """Returns the end of a log, or '' rather than hold up the recovery while the file system is stalled."""
+        """Returns a log's ECC error or its end, or '' rather than hold up the recovery on a stalled file system."""
         tail: list[str] = []
         if self._files.thread.busy_for < LOG_READ_TIMEOUT:
-            self._files.thread.post(lambda: tail.append(read_log(log, -LOG_TAIL_BYTES)))
+            self._files.thread.post(lambda: tail.append(postmortem.ecc_error(log) or postmortem.tail(log)))
             self._files.thread.drain(LOG_READ_TIMEOUT)
         return "".join(tail)
 

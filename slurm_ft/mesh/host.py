@@ -129,7 +129,7 @@ class Host:
         gpus = await asyncio.to_thread(all_gpus) if host_has_gpu() else []
         platform = gpus[0].platform if gpus else ""
         self._visibility = [visibility(os.environ, local, platform) for local in range(self._per_host)]
-        defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+        defaults = {"OMP_NUM_THREADS": "1", **env.PROGRAM_DEFAULTS}
         environment = {**defaults, **apply_visibility(os.environ, self._visibility[0]), **self._config["environment"]}
         devices = [each.device for each in self._visibility]
         gpu_cpus = [topology.local_cpus(bus) for bus in bus_ids(os.environ, gpus, platform)]

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core import known_errors
 from slurm_ft.core.run_end import PEERS_FINISHED
 from slurm_ft.errors import without_hints
 from slurm_ft.launch.base import Ended, Launcher, StepHandle
@@ -218,7 +219,8 @@ class Supervisor:
         code = header["code"]
         cause = f"killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
         failure = self._mark_lost([process], cause, "process", code)
-        output = "" if failure.signal else self._history.tail(Path(failure.log))
+        output = "" if failure.signal == signal.SIGKILL else self._history.tail(Path(failure.log))
+        loss = replace(loss, gpu_error=known_errors.classify({"traceback": output}) == known_errors.GPU)
         self._history.process_failed(process, failure, output)
         self._start_recovery(loss, self._supervise(loss, failure, output))
 

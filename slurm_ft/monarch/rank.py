@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, NoReturn
 
 from slurm_ft import env
 from slurm_ft.mesh.worker_context import context
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import ecc_error
 from slurm_ft.train.runtime import progress, sigterm
-from slurm_ft.util import procfs
+from slurm_ft.util import aio, procfs
 from slurm_ft.util.processes import die_with_parent
 
 if TYPE_CHECKING:
@@ -34,6 +36,7 @@ COMMAND_DELAY = 1.0
 """Seconds by which the agent's signal may overtake its command."""
 WARNING_DELAY = 2.0
 """Seconds in which the program may restart the slot after an actor's failure, which records it as an incident."""
+LOG_READ_TIMEOUT = 2.0
 
 
 class _Loop:
@@ -87,7 +90,7 @@ _job_ends = threading.Event()
 
 def _node_environment() -> dict[str, str]:
     """Returns the variables of the job step, which the agent has. Actors are no ranks, and must not pass for one."""
-    variables = {"PYTHONUNBUFFERED": "1", **procfs.environ(os.getppid())}
+    variables = {**env.PROGRAM_DEFAULTS, **procfs.environ(os.getppid())}
     del variables[env.MESH_ID]
     # By these, the agent finds the processes that an attempt has left behind.
     return variables | {name: os.environ[name] for name in (env.RUN, env.HOST, env.ATTEMPT)}
@@ -152,6 +155,10 @@ async def fail(address: str, what: str, traceback: str) -> None:
     """Reports a failure of this rank, on which the controller restarts it."""
     if loop := _find(address):
         loop.is_ending = True
+        # Monarch says only that an actor has aborted. The cause is in the output, which it shares with this rank.
+        log = RunPaths(os.environ[env.RUN]).rank_log(int(os.environ[env.REPLICA]), int(os.environ[env.ATTEMPT]), 0)
+        with contextlib.suppress(TimeoutError):
+            traceback = await aio.wait_for(asyncio.to_thread(ecc_error, log), LOG_READ_TIMEOUT) or traceback
         error: CallError = {"rank": 0, "what": what, "traceback": traceback}
         progress.send("mesh_request", request="restart", attempt=int(os.environ[env.ATTEMPT]), error=error)
 

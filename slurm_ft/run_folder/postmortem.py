@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
+from slurm_ft.core.known_errors import ROCR_ECC_ERROR
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import debug_log
 from slurm_ft.util.files import read_log
@@ -15,6 +17,16 @@ TAIL_BYTES = 4000
 MAX_MESSAGE_LENGTH = 2000
 MAX_ERROR_FILE_BYTES = 64 << 20
 """Parsing a larger error file would delay the recovery, so the end of the log stands in for it."""
+ABORT_BYTES = 1 << 20
+"""How much output may follow the cause of an abort. Python prints up to 100 frames for each of up to 100 threads."""
+GPU_ABORT = re.compile(
+    r"(?P<cause> by GPU node-.*\n)"
+    r"(?:.*\n){0,100}?"  # some builds of ROCr print a memory map
+    r"Fatal Python error: .*\n"
+    r"(?:\n(?P<stack>.*hread 0x.*\n(?:  .*\n){0,12})(?:  .*\n)*)+"  # the last thread is the main one
+    r"(?:\nExtension modules: .*\n)?"
+)
+"""The output of a Python process that ROCr has aborted. `stack` has the innermost frames of the main thread."""
 
 
 def read_error(path: Path) -> tuple[str, str]:
@@ -46,15 +58,29 @@ def valid_unicode(text: str) -> str:
 
 
 def tail(path: Path) -> str:
-    """Returns up to 20 lines from the end of a log, or '' if it is unreadable."""
-    lines = read_log(path, -TAIL_BYTES).rstrip("\r").splitlines(keepends=True)
+    """Returns up to 20 lines from the end of a log, or '' if it is unreadable. Shortens an abort by ROCr to fit."""
+    text = GPU_ABORT.sub(r"\g<cause>\g<stack>", read_log(path, -ABORT_BYTES))
+    lines = text[-TAIL_BYTES:].rstrip("\r").splitlines(keepends=True)
     # An error that a debug line mentions was handled, and must not pass for the cause of the failure.
     lines = [line for line in lines if not line.startswith(debug_log.PREFIX)][-20:]
     # A progress bar overwrites what precedes a carriage return.
     return "\n".join(line.rstrip("\r\n") for line in lines if not line.endswith("\r"))
 
 
+def ecc_error(path: Path, has_raised: bool = False) -> str:
+    """Returns ROCr's line about an ECC error in a log, or ''. A wrapper or a parent may have printed much after it.
+
+    If the program `has_raised` an exception, the line counts only if a child has aborted. It may quote an older log.
+    """
+    text = read_log(path, -ABORT_BYTES)
+    found = re.search(ROCR_ECC_ERROR, text)
+    if found is None or (has_raised and "Fatal Python error" not in text[found.end() :]):
+        return ""
+    return truncate(found[0], MAX_MESSAGE_LENGTH)
+
+
 def read_rank_failure(paths: RunPaths, replica: int, attempt: int, rank: int) -> tuple[str, str]:
-    """Returns a failed rank's exception message and traceback. The end of its log replaces a missing traceback."""
+    """Returns a failed rank's error message and traceback. The end of its log replaces a missing traceback."""
     message, traceback = read_error(paths.error(replica, attempt, rank))
-    return message, traceback or tail(paths.rank_log(replica, attempt, rank))
+    log = paths.rank_log(replica, attempt, rank)
+    return ecc_error(log, has_raised=bool(message)) or message, traceback or tail(log)

@@ -15,6 +15,7 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.run_folder.event_log import read
 from tests.local.running import run_command
+from tests.rocm_messages import POISON, faulting_program
 from tests.waiting import STARTUP, wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "monarch_program.py"
@@ -305,3 +306,22 @@ state.owner.spawn_procs().spawn("owner", Owner).spawn.call_one(state.children).g
     run_script(tmp_path, script)
     assert [file.read_text() for file in tmp_path.glob("child-*")] == ["a row"] * 3
     assert events(tmp_path, Kind.RUN_ENDED)[0]["code"] == 0
+
+
+def test_spare_replaces_the_node_of_an_actor_with_an_ecc_error(tmp_path):
+    script = f"""
+class Faulty(monarch.actor.Actor):
+    @monarch.actor.endpoint
+    def compute(self):
+        exec({faulting_program(POISON)!r}, dict())
+
+with SlurmFTJob(dict(trainers=1), spares=1, cluster="local", folder="job") as job:
+    slot = job.slots[0]
+    try:
+        slot.host_mesh.spawn_procs().spawn("faulty", Faulty).compute.call_one().get()
+    except Exception as error:
+        job.restart(slot, error)
+"""
+    run_script(tmp_path, script)
+    assert [event["bad"] for event in events(tmp_path, Kind.HOST_REPLACED)] == ["local0"]
+    assert "in launch_kernel" in Path(events(tmp_path, Kind.RANK_FAILED)[0]["log"]).read_text()

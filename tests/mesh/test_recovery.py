@@ -17,6 +17,7 @@ from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import Action, Actor, MeshFailure, ProcessMesh, SupervisionError, ValueMesh, context, endpoint
 from tests.mesh.conftest import MakeMesh
 from tests.processes import parent
+from tests.rocm_messages import PAGE_FAULT, POISON, faulting_program
 from tests.waiting import STARTUP, wait_until
 
 pytestmark = pytest.mark.usefixtures("pickled_by_value")
@@ -231,6 +232,15 @@ def test_killed_node_restarts_while_others_respond(make_mesh: MakeMesh, tmp_path
     after = pids(mesh)
     assert after[2:] == before[2:] and not set(after[:2]) & set(before)
     assert list(holder.show.call().get(TIMEOUT).values()) == [[5]] * 4
+
+
+def test_spare_replaces_a_node_after_an_ecc_error_but_not_after_a_page_fault(make_mesh: MakeMesh, monkeypatch) -> None:
+    monkeypatch.setattr("slurm_ft.mesh.history.LOG_READ_TIMEOUT", TIMEOUT)
+    mesh = make_mesh(2, 1, spares=1)
+    for line, host in ((PAGE_FAULT, "local0"), (POISON, "local1")):
+        with pytest.raises(SupervisionError, match="SIGABRT"):
+            mesh.call_one(exec, faulting_program(line), {}).get(TIMEOUT)
+        assert mesh.call_one(lambda: context().host).get(TIMEOUT) == host
 
 
 def test_spare_replaces_a_node_without_restart_budget(make_mesh: MakeMesh) -> None:

@@ -11,6 +11,7 @@ from slurm_ft.core.known_errors import classify
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.timeouts import torchft_defaults
+from tests import rocm_messages
 from tests.world import World
 
 ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
@@ -27,6 +28,19 @@ def traceback(error, source="step()"):
     [
         (traceback(ECC), "gpu"),
         (traceback(ECC.replace("CUDA", "HIP")), "gpu"),
+        (traceback("hipErrorECCNotCorrectable"), "gpu"),
+        (rocm_messages.ECC_RESET, "gpu"),
+        (rocm_messages.SRAM_ECC, "gpu"),
+        (rocm_messages.POISON, "gpu"),
+        (rocm_messages.PAGE_FAULT, ""),
+        (rocm_messages.HANG_RESET, ""),
+        (rocm_messages.HANG_RESET.replace("0x244c2120", "0x1eccf120"), ""),
+        (traceback("RuntimeError: HIP error: unspecified launch failure"), ""),
+        (traceback("RuntimeError: HIP error: an illegal memory access was encountered"), ""),
+        (traceback("NCCL error: unhandled cuda error (run with NCCL_DEBUG=INFO for details)"), ""),
+        (traceback("NCCL error: unhandled system error (run with NCCL_DEBUG=INFO for details)"), "network"),
+        (traceback("NCCL error: remote process exited or there was a network error"), "network"),
+        ("NET/IB: Got completion from peer 10.0.0.2<4711> with status=12 opcode=0 len=0 vendor err 129", "network"),
         *((traceback(f"OSError: {os.strerror(n)}"), "storage") for n in (errno.EIO, errno.ESTALE, errno.ESHUTDOWN)),
         (traceback("DistBackendError: NCCL error\nncclSystemError: System call failed"), "network"),
         (

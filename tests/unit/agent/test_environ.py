@@ -64,7 +64,8 @@ def test_variables_match_the_registry() -> None:
     named -= {env.STATE_ADDRESS, env.DEFAULT_GLOO}  # and these, if the node has a separate fast network
     named.remove(env.GIVEN_UP_STEP)  # and this, after the controller has given a state up
     extra = {"OMP_NUM_THREADS", "PYTHONUNBUFFERED", "RES_OPTIONS", "RUST_LOG", "THP_MEM_ALLOC_ENABLE", "no_proxy",
-             "NO_PROXY", "PATH", "TORCH_NCCL_ENABLE_MONITORING"}  # fmt: skip
+             "NO_PROXY", "PATH", "TORCH_NCCL_ENABLE_MONITORING", "HIP_SKIP_ABORT_ON_GPU_ERROR",
+             "PYTHONFAULTHANDLER"}  # fmt: skip
     assert set(rank_environment({}, IN_SLURM, {})) == named | extra
 
 
@@ -75,7 +76,7 @@ def test_huge_pages_stay_off_because_they_can_multiply_the_memory_of_small_tenso
 @pytest.mark.parametrize(
     "name", ["TORCHFT_LIGHTHOUSE", "REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS", "OMP_NUM_THREADS", "RUST_LOG",
              "PYTHONUNBUFFERED", "RES_OPTIONS", "THP_MEM_ALLOC_ENABLE", "WANDB_RUN_ID", "WANDB_RESUME", "WANDB_NAME",
-             "WANDB_RUN_GROUP", "TENSORBOARD_LOGGING_DIR"]
+             "WANDB_RUN_GROUP", "TENSORBOARD_LOGGING_DIR", "HIP_SKIP_ABORT_ON_GPU_ERROR", "PYTHONFAULTHANDLER"]
 )  # fmt: skip
 def test_exported_values_override_defaults(name: str) -> None:
     assert rank_environment({name: "mine"}, CONTEXT, {})[name] == "mine"

@@ -12,6 +12,7 @@ from slurm_ft.observe import report, story, training
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
 from tests.histories import T0, TRACEBACK, History
+from tests.rocm_messages import ECC_RESET
 from tests.world import World
 
 RESET = "RuntimeError: [pair.cc:537] Read error [10.0.0.2]:3767: Connection reset by peer."
@@ -55,6 +56,19 @@ def test_second_failure_of_its_own_does_not_replace_the_first():
 def test_gpu_error_behind_a_survivor_marks_its_node():
     broken = {**RAISED, "what": "rank 1 exited with code 1: RuntimeError: uncorrectable ECC error"}
     assert Ledger(failing(SURVIVOR, broken).events).state.faulty == {"node2"}
+
+
+@pytest.mark.parametrize("error", ["ncclSystemError: System call failed", "HIP error: unspecified launch failure"])
+def test_gpu_error_explains_the_earlier_error_of_a_peer(error):
+    aborted = {**KILLED, "signal": "SIGABRT", "what": ECC_RESET}
+    state = Ledger(failing({**SURVIVOR, "what": error}, aborted).events).state
+    assert (state.faulty, state.replicas[0].failure.host, state.replicas[0].outage) == ({"node2"}, "node2", None)
+
+
+def test_gpu_error_does_not_lift_the_verdict_on_a_state():
+    aborted = {**KILLED, "signal": "SIGABRT", "what": ECC_RESET}
+    diverged = {**SURVIVOR, "what": "its weights differ", "parted": True}
+    assert Ledger(failing(diverged, aborted).events).state.replicas[0].failure.diverged
 
 
 def test_lost_node_and_the_launches_that_lack_it_are_one_incident():

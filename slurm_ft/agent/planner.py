@@ -110,8 +110,7 @@ class Planner:
         return self.spec.replica.pin_files and self.spec.replica.hooks and bool(self._workdir)
 
     def _zygote_environment(self) -> dict[str, str]:
-        # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.
-        environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **self._environment(0, 0, "", 0)}
+        environment = self._environment(0, 0, "", 0)
         del environment[env.SOCKET]  # the zygote must not report as a rank
         environment.pop(env.ATTACH, None)
         return environment

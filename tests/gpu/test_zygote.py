@@ -40,7 +40,7 @@ def run_ranks(folder, personality, source, steps=None):
     """Forks two ranks, and returns the JSON that each prints last."""
     (folder / "train.py").write_text(source)
     command = (sys.executable, "-u", str(folder / "train.py"))
-    environ = environment() | emulated_gpu(personality) | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", "RANK": "0"}
+    environ = environment() | emulated_gpu(personality) | {"RANK": "0"}
     logs = [folder / f"{rank}.log" for rank in range(2)]
     cpus = frozenset(os.sched_getaffinity(0))
 

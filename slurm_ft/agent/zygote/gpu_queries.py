@@ -64,8 +64,9 @@ def _ask_in_child(question: Callable[[], Any]) -> Any:
 
 
 def _count(counter: Callable[[], int]) -> int:
+    """In some installations of ROCm, amdsmi counts no GPU although HIP finds all."""
     count = counter()
-    return count if count >= 0 else _count_with_masks(*map(os.environ.get, MASKS))
+    return count if count > 0 else _count_with_masks(*map(os.environ.get, MASKS))
 
 
 @functools.cache
@@ -123,16 +124,27 @@ def _current_device() -> Any:
     return __import__("sys").modules["slurm_ft.agent.zygote.gpu_queries"].current_device()
 
 
+def _nvml_based_avail() -> bool:
+    """Makes `torch.cuda.is_available` use the COUNTERS.
+
+    Setting the variable would also change the answer in the ranks. They could not tell whether to remove it, because
+    imports such as Lightning set it too.
+    """
+    return bool(__import__("os").getenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1") == "1")
+
+
 def _install(torch: ModuleType) -> None:
     """Replaces the code of torch's functions, and not the functions: imports keep references to those."""
     version = getattr(torch, "version", None)
     if not (getattr(version, "cuda", None) or getattr(version, "hip", None)):
         return
-    for function, stub in (
-        (torch.cuda.get_device_properties, _get_device_properties),
-        (torch.cuda.current_device, _current_device),
+    for name, stub in (
+        ("get_device_properties", _get_device_properties),
+        ("current_device", _current_device),
+        ("_nvml_based_avail", _nvml_based_avail),
     ):
         with contextlib.suppress(AttributeError, ValueError):  # it is no longer a plain function
+            function = getattr(torch.cuda, name)
             original = function.__code__
             function.__code__ = stub.__code__
             _originals.setdefault(function, original)

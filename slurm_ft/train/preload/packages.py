@@ -27,7 +27,7 @@ DRAWS_ONCE = "rich.style"
 NATIVE_VARIABLES = re.compile(r"THREAD|^(G?OMP|KMP|MKL|OPENBLAS|NPY|ATEN|(PY)?TORCH|THP|HSA|CUDA|HIP|ROCR)_")
 """Variables that shared libraries may read while they load, which Python cannot observe."""
 INTERPRETER_VARIABLES = re.compile(r"PYTHON|LD_|MALLOC_|GLIBC_|LC_|LANG$|TZ$|HOME$|PATH$")
-LATE_VARIABLES = re.compile(r"\w+_VISIBLE_DEVICES|(TORCHINDUCTOR|TRITON)_CACHE_DIR|PYTORCH_NVML_BASED_CUDA_CHECK")
+LATE_VARIABLES = re.compile(r"\w+_VISIBLE_DEVICES|(TORCHINDUCTOR|TRITON)_CACHE_DIR")
 """These differ between a zygote and its ranks. torch reads them again when it uses a GPU or compiles."""
 
 

@@ -21,6 +21,7 @@ from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.heals.report import HealReport
 from slurm_ft.health.node import NodeRequirements
+from slurm_ft.node.gpu_visibility import unset_duplicate_masks
 from slurm_ft.node.gpus import all_gpus
 from slurm_ft.settings import config
 from slurm_ft.settings.option_types import POSITIVE_DURATION, SIZE
@@ -162,6 +163,7 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     if options["native"] or verbose:
         from slurm_ft import native
 
+        unset_duplicate_masks()
         report = native.report()
         value["native"] = dataclasses.asdict(report)
         faults += [{"host": "", "fault": fault} for fault in native.faults(report) if options["native"]]

@@ -19,6 +19,7 @@ from typing import Any
 from slurm_ft import native
 from slurm_ft.native import Communicator, Feature, Library, Memory, NativeError
 from slurm_ft.native.report import device_info
+from slurm_ft.node.gpu_visibility import unset_duplicate_masks
 from slurm_ft.util.statistics import median
 
 SIZE = 16 << 20
@@ -123,6 +124,7 @@ def _receive(pipe: Connection) -> Any:
 
 def _run_rank(pipe: Connection, rank: int, count: int = 0, group: bytes = b"") -> None:
     """Runs the check on one GPU. Rank 0 also lists the GPUs and creates the group ID, so it must stay alive."""
+    unset_duplicate_masks()
     try:
         library = native.load()
         if rank == 0:

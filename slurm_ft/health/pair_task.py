@@ -22,7 +22,7 @@ from slurm_ft.agent.network import is_local_only, reachable_address
 from slurm_ft.health.collectives import REPEATS, SIZE, measure_all_reduce
 from slurm_ft.health.network import fabric_address
 from slurm_ft.native import Communicator, Memory, NativeError
-from slurm_ft.node.gpu_visibility import duplicate_masks, shared_vni
+from slurm_ft.node.gpu_visibility import shared_vni, unset_duplicate_masks
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.util import secrets
 from slurm_ft.wire.peer_stream import Connection, TransportError, client_handshake, server_handshake
@@ -48,8 +48,7 @@ class Task:
         raise TransportError("the other node has sent no invitation")
 
     def through_gpu(self) -> float:
-        for name in duplicate_masks(os.environ, "rocm"):  # as for a rank
-            del os.environ[name]
+        unset_duplicate_masks()
         os.environ.update(shared_vni(os.environ))
         library = native.load()
         if library.platform == "host":

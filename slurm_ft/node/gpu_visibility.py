@@ -4,17 +4,18 @@ Slurm sets the masks, and with cgroups it also renumbers the GPUs from 0. A rank
 its node, because NCCL and RCCL use peer-to-peer access only between visible devices. So masks are never narrowed for a
 rank, and its device is an index into the job step's GPUs.
 
-On ROCm, masks nest: HIP_VISIBLE_DEVICES (or CUDA_VISIBLE_DEVICES if that is empty) indexes the devices that
+On ROCm, masks nest: HIP_VISIBLE_DEVICES (or CUDA_VISIBLE_DEVICES if that is unset) indexes the devices that
 ROCR_VISIBLE_DEVICES selects. Slurm without autodetection writes the same list to several masks, and `4,5,6,7` within
 `4,5,6,7` selects nothing. Such duplicates are removed. A mask that differs is taken as intentional and kept.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from slurm_ft.node.gpus import Gpu
+from slurm_ft.node.gpus import Gpu, amd_gpus
 
 ROCR = "ROCR_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"
@@ -54,13 +55,19 @@ def duplicate_masks(environ: Mapping[str, str], platform: str) -> tuple[str, ...
     return tuple(name for name in inner if name in environ and parse_mask(environ[name]) == outer_devices)
 
 
+def unset_duplicate_masks() -> None:
+    """Lets a check see the GPUs that a rank would. On NVIDIA's, the duplicate is what hides those of other jobs."""
+    for name in duplicate_masks(os.environ, "rocm" if amd_gpus() else ""):
+        del os.environ[name]
+
+
 def effective_masks(environ: Mapping[str, str], platform: str) -> list[str]:
     """Returns the names of the masks that the GPU runtime applies, outermost first, without duplicates."""
     skipped = duplicate_masks(environ, platform)
     names = [name for name in MASKS.get(platform, ()) if name in environ and name not in skipped]
     if platform != "rocm":
         return names
-    inner = next((name for name in names if name in (HIP, CUDA) and environ[name]), "")
+    inner = next((name for name in names if name in (HIP, CUDA)), "")
     return [name for name in names if name in (ROCR, inner)]
 
 

@@ -80,6 +80,8 @@ def measure_free_memory(_: int, pipe: Connection, name: str, size: int) -> None:
         library.call("sft_device_free", 0, ctypes.byref(available), ctypes.byref(total))
         return available.value
 
+    with Memory.create(library, size):  # at the first allocation, HIP takes about 145 MiB for itself
+        pass
     before = free()
     with Memory.create(library, size) as memory:
         during = free()

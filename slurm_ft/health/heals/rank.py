@@ -20,7 +20,7 @@ import torch
 from slurm_ft import env
 from slurm_ft.agent.network import reachable_address
 from slurm_ft.health.pair_task import other_nodes
-from slurm_ft.node.gpu_visibility import duplicate_masks, shared_vni
+from slurm_ft.node.gpu_visibility import shared_vni, unset_duplicate_masks
 from slurm_ft.node.interfaces import GLOO, SOCKET, usable_interfaces
 from slurm_ft.train.replicas.healing.transport.cards import allowed_cards, divide
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
@@ -134,8 +134,7 @@ def _state_address(working_cards: list[str]) -> str:
 
 
 def main() -> None:
-    for name in duplicate_masks(os.environ, "rocm"):  # as for a rank of a run
-        del os.environ[name]
+    unset_duplicate_masks()
     os.environ.update(shared_vni(os.environ), LOCAL_RANK=os.environ["SLURM_LOCALID"])
     torch.set_num_threads(1)
     log = logging.handlers.BufferingHandler(sys.maxsize)  # only its warnings tell why a transport has fallen back

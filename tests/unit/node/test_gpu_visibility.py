@@ -1,5 +1,7 @@
 """Each rank's device, from what Slurm wrote into the step's environment."""
 
+import os
+
 import hypothesis
 import hypothesis.strategies as st
 import pytest
@@ -11,6 +13,7 @@ from slurm_ft.node.gpu_visibility import (
     duplicate_masks,
     parse_mask,
     step_gpus,
+    unset_duplicate_masks,
     visibility,
 )
 from slurm_ft.node.gpus import Gpu
@@ -39,6 +42,15 @@ def test_nothing_is_removed_on_cuda() -> None:
     assert (visible.device, visible.unset) == (1, ())
 
 
+@pytest.mark.parametrize(("amd_gpus", "left"), [(["MI300X"], None), ([], "2,3")])
+def test_checks_unset_a_duplicate_mask_only_on_amd_gpus(monkeypatch, amd_gpus, left) -> None:
+    monkeypatch.setattr("slurm_ft.node.gpu_visibility.amd_gpus", lambda: amd_gpus)
+    monkeypatch.setenv(ROCR, "2,3")
+    monkeypatch.setenv(CUDA, "2,3")
+    unset_duplicate_masks()
+    assert (os.environ[ROCR], os.environ.get(CUDA)) == ("2,3", left)
+
+
 def test_distinct_inner_mask_is_kept() -> None:
     environ = {ROCR: "4,5,6,7", HIP: "0,1"}
     assert duplicate_masks(environ, "rocm") == ()
@@ -49,8 +61,10 @@ def test_distinct_inner_mask_is_kept() -> None:
     ("environ", "count"),
     [
         ({HIP: "0,1,2", CUDA: "0"}, 3),
-        ({HIP: "", CUDA: "0"}, 1),
-        ({HIP: ""}, None),
+        ({HIP: "", CUDA: "0"}, 0),
+        ({HIP: ""}, 0),
+        ({ROCR: "0,1", CUDA: ""}, 0),
+        ({HIP: "0,1", CUDA: ""}, 2),
         ({ORDINAL: "0"}, None),
         ({ROCR: "4,5", ORDINAL: "0"}, 2),
         ({ROCR: "4,5,6", HIP: "0,1", CUDA: "0"}, 2),

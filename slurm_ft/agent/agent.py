@@ -594,7 +594,7 @@ class Agent:
             pids=attached_ranks,
             is_starting=lambda: attempt is self._attempt and not attempt.aggregator.is_past_startup,
             has_trained=lambda: attempt.aggregator.trained,
-            show_stacks=lambda: self._socket.broadcast({"type": "show_stacks"}),
+            socket=self._socket,
             is_between_trainings=lambda: attempt.is_between_trainings,
         )
         self._spawn(attempt.startup.run())

@@ -149,8 +149,6 @@ class Attempt:
             self._on_mesh_request(cast(rank_packets.MeshRequest, packet))
         elif kind == "worker_loop":
             self._worker_loop.on_packet(cast(rank_packets.WorkerLoop, packet), time.monotonic())
-        elif kind == "activity":
-            self.finishing.on_activity(rank, cast(rank_packets.Activity, packet))
         elif kind == "resume_arguments":
             self.exits.resume_arguments[rank] = str(packet.get("text"))
         elif kind == "crashed":

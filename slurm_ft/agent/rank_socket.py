@@ -17,6 +17,7 @@ from slurm_ft.train.runtime.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 from slurm_ft.util import secrets
 from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate_strings
 from slurm_ft.wire.protocol import LaunchRequest, Packet, RankCommand
+from slurm_ft.wire.rank_packets import Activity
 
 
 def peer_credentials(connection: socket.socket) -> tuple[int, int]:
@@ -46,6 +47,7 @@ class RankSocket:
         self._attached: set[socket.socket] = set()
         self._training: set[socket.socket] = set()
         self._crashes: dict[socket.socket, Packet] = {}  # of processes that are still connected
+        self.activity: dict[int, Activity] = {}  # the last answer of each connected process, by PID
         self.hellos = 0
         self.ever_trained = False
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -92,6 +94,8 @@ class RankSocket:
         elif packet.get("type") == "launch":
             asyncio.get_running_loop().remove_reader(connection)
             self._on_launcher(connection, cast(LaunchRequest, packet))
+        elif packet.get("type") == "activity":
+            self.activity[peer_credentials(connection)[0]] = cast(Activity, packet)
         elif packet.get("type") == "crashed":
             self._crashes[connection] = packet
             asyncio.get_running_loop().call_later(
@@ -149,6 +153,7 @@ class RankSocket:
 
     def _drop(self, connection: socket.socket, rank: int) -> None:
         asyncio.get_running_loop().remove_reader(connection)
+        self.activity.pop(peer_credentials(connection)[0], None)
         connection.close()
         self._attached.discard(connection)
         self._training.discard(connection)

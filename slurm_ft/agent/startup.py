@@ -12,9 +12,11 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
+from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.util import procfs
 from slurm_ft.util.io_thread import IOThread
 from slurm_ft.wire.protocol import Startup
+from slurm_ft.wire.rank_packets import Activity
 
 MIN_CPU_SHARE = 0.03
 """The share of a core above which a process computes. Polling a lock or a store takes far less."""
@@ -22,6 +24,10 @@ MIN_BYTES_PER_READ = 512
 """Smaller reads are polling, such as for the PID in a lock file."""
 BUILD_TOOLS = frozenset({"ninja", "make", "cmake", "nvcc", "hipcc", "ccache", "sccache", "distcc", "c++", "g++", "gcc"})
 """These may wait for a server that compiles."""
+HEARTBEAT_BYTES_PER_SECOND = 10_000
+"""More than a hung rank moves through its sockets: for torchft's heartbeats, a mesh's pings or polling a store."""
+BYTES_PER_POLL = 200
+"""With NCCL, all ranks poll the store of rank 0 once a second. It answers each with a write of one byte."""
 SAMPLES_PER_TIMEOUT = 20
 MIN_INTERVAL = 1.0
 MAX_INTERVAL = 30.0
@@ -32,34 +38,49 @@ class Sample(NamedTuple):
 
     at: float
     processes: dict[int, procfs.Usage | None]
+    answers: dict[int, Activity]
 
 
-def sample(roots: Collection[int]) -> Sample:
+def sample(roots: Collection[int], answers: dict[int, Activity]) -> Sample:
     processes: dict[int, procfs.Usage | None] = {}
     for pid in procfs.families(roots):
         try:
             processes[pid] = procfs.usage(pid)
         except OSError:
             processes[pid] = None
-    return Sample(time.monotonic(), processes)
+    return Sample(time.monotonic(), processes, answers)
 
 
 def sampling_interval(timeout: float) -> float:
     return min(MAX_INTERVAL, max(MIN_INTERVAL, timeout / SAMPLES_PER_TIMEOUT))
 
 
-def has_worked(before: Sample, after: Sample, spinning: Collection[int] = (), idle_write_rate: float = 0) -> bool:
+def has_worked(before: Sample, after: Sample, idle_write_rate: float = 0) -> bool:
     """Returns whether any process has computed, read or written between two samples.
 
-    The CPU time of the processes in `spinning` does not count, nor do writes up to `idle_write_rate` bytes per second.
+    NCCL and RCCL spin while they wait, also in threads of their own. So if a process answers that it stays in one
+    collective, only the CPU time of its moving Python threads counts. Writes up to `idle_write_rate` bytes per second
+    do not count either.
     """
     seconds = after.at - before.at
     for pid, usage in after.processes.items():
         earlier = before.processes.get(pid)
         if earlier is None or usage is None:
             return True
-        computes = usage.cpu_seconds - earlier.cpu_seconds > MIN_CPU_SHARE * seconds or usage.name in BUILD_TOOLS
-        if (computes and pid not in spinning) or _has_done_io(earlier, usage, idle_write_rate * seconds):
+        cpu_seconds = usage.cpu_seconds - earlier.cpu_seconds
+        idle_bytes = idle_write_rate * seconds
+        old = before.answers.get(pid)
+        new = after.answers.get(pid)
+        if old and new and new is not old:  # a process that computes with the GIL held cannot answer
+            # /proc counts neither send() nor recv(). The total falls when a connection is closed.
+            tcp_bytes = abs(new["tcp_bytes"] - old["tcp_bytes"])
+            if tcp_bytes > HEARTBEAT_BYTES_PER_SECOND * seconds + BYTES_PER_POLL * (usage.writes - earlier.writes):
+                return True
+            idle_bytes += min(usage.writes - earlier.writes, tcp_bytes)  # a store's answers
+            if new["in_collective"]:
+                cpu_seconds = new["python_seconds"] - old["python_seconds"]
+        computes = cpu_seconds > MIN_CPU_SHARE * seconds or usage.name in BUILD_TOOLS
+        if computes or _has_done_io(earlier, usage, idle_bytes):
             return True
     return False
 
@@ -82,7 +103,7 @@ class StartupWatch:
             out of sight, as behind `ssh` or `docker run`.
         is_starting: Returns whether the attempt still runs, and may still count as starting to the controller.
         has_trained: Returns whether it has made a step. Then it can still get stuck, but its start is not slow.
-        show_stacks: Makes the ranks write their stacks to their logs.
+        socket: Asks the ranks for their activity and their stacks.
         is_between_trainings: Returns whether the ranks belong to a mesh, and have not been told to train.
     """
 
@@ -92,7 +113,7 @@ class StartupWatch:
         pids: Callable[[], Collection[int]],
         is_starting: Callable[[], bool],
         has_trained: Callable[[], bool],
-        show_stacks: Callable[[], None],
+        socket: RankSocket,
         is_between_trainings: Callable[[], bool] = lambda: False,
     ) -> None:
         self._timeout = timeout
@@ -100,7 +121,7 @@ class StartupWatch:
         self._pids = pids
         self._is_starting = is_starting
         self._has_trained = has_trained
-        self._show_stacks = show_stacks
+        self._socket = socket
         self._is_between_trainings = is_between_trainings
         self.status: Startup | None = None
 
@@ -120,14 +141,16 @@ class StartupWatch:
                     idle = 0.0
                     continue
                 elapsed += self._interval
-                current = await proc.do(partial(sample, self._pids()))
+                current = await proc.do(partial(sample, self._pids(), dict(self._socket.activity)))
                 is_idle = previous is not None and not has_worked(previous, current)
                 idle = idle + self._interval if is_idle and current.processes else 0.0
                 if elapsed >= self._timeout and not is_slow and not self._has_trained():
                     is_slow = True
-                    self._show_stacks()
+                    self._socket.broadcast({"type": "show_stacks"})
                     await asyncio.sleep(MIN_INTERVAL)
-                    current = await proc.do(partial(sample, self._pids()))  # writing the stacks is not work
+                    # Writing the stacks is not work.
+                    current = await proc.do(partial(sample, self._pids(), current.answers))
                 previous = current
+                self._socket.broadcast({"type": "check_activity"})
                 self.status = {"slow": is_slow, "idle": idle if current.processes else None}
         self.status = None

@@ -70,9 +70,10 @@ def _show_stacks(command: Any) -> None:
 
 
 def _report_activity(command: Any) -> None:
-    """Tells the agent what /proc does not show of a rank that has outlived its peers."""
+    """Tells the agent what /proc does not show of a rank that starts, or has outlived its peers."""
+    in_collective, python_seconds = frames.look_at_threads()
     tcp_bytes = connections.bytes_moved(connections.open_connections())
-    progress.send("activity", in_collective=frames.is_in_collective(), tcp_bytes=tcp_bytes)
+    progress.send("activity", in_collective=in_collective, python_seconds=python_seconds, tcp_bytes=tcp_bytes)
 
 
 def _announce(channel: progress.Channel) -> None:

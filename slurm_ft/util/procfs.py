@@ -51,6 +51,7 @@ class Usage(NamedTuple):
     cpu_seconds: float
     reads: int
     bytes_read: int
+    writes: int
     bytes_written: int
     major_faults: int
     resident_pages: int
@@ -89,6 +90,7 @@ def usage(pid: int, proc: Path = ROOT) -> Usage:
         cpu_seconds=sum(int(fields[number]) for number in (14, 15, 16, 17)) / os.sysconf("SC_CLK_TCK"),
         reads=int(io["syscr"]),
         bytes_read=int(io["rchar"]),
+        writes=int(io["syscw"]),
         bytes_written=int(io["wchar"]),
         major_faults=int(fields[12]),
         resident_pages=int(fields[24]),

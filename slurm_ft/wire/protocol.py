@@ -615,7 +615,7 @@ class ShowStacks(TypedDict):
 
 
 class CheckActivity(TypedDict):
-    """Asks a rank that has outlived its peers for its `Activity`."""
+    """Asks a rank that starts, or has outlived its peers, for its `Activity`."""
 
     type: Literal["check_activity"]
 

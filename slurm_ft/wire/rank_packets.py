@@ -197,7 +197,8 @@ class TorchftError(_TorchftRecord):
 class Activity(_Packet):
     """The answer to a `CheckActivity`."""
 
-    in_collective: bool
+    in_collective: bool  # in the same one as at the last answer
+    python_seconds: float  # the CPU time of Python threads so far, without what they use while they stay in one call
     tcp_bytes: int  # sent and received on the connections that are open now
 
 

@@ -178,7 +178,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.release, lambda *arguments: []),
         (leftovers.release_for_other_nodes, lambda *arguments: []),
-        (startup.sample, lambda roots: startup.Sample(net.kernel.now, {})),
+        (startup.sample, lambda roots, answers: startup.Sample(net.kernel.now, {}, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
         (rank_logs.RankLog, DirectLog),

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.frames import frame_of
+from slurm_ft.train.runtime.frames import innermost_frames
 
 PAUSE_SECONDS = 10.0
 PAUSE_STEPS = 3
@@ -87,7 +87,7 @@ class Activity:
 def position_of(thread: int) -> list[tuple[int, int]]:
     """Returns the function and the instruction of each of a thread's frames."""
     position = []
-    frame = frame_of(thread)
+    frame = innermost_frames().get(thread)
     while frame is not None:
         position.append((id(frame.f_code), frame.f_lasti))
         frame = frame.f_back

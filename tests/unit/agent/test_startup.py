@@ -14,7 +14,7 @@ from slurm_ft.core.transitions import fold
 from slurm_ft.util.procfs import Usage
 from tests.histories import History
 
-AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 1000, False)
+AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 0, 1000, False)
 
 
 @pytest.mark.parametrize(
@@ -32,22 +32,44 @@ AT_REST = Usage("python", 5.0, 0, 0, 0, 0, 1000, False)
     ],
 )
 def test_what_counts_as_work(change, works):
-    before = Sample(0.0, {1: AT_REST, 2: AT_REST})
-    assert has_worked(before, Sample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)})) == works
+    before = Sample(0.0, {1: AT_REST, 2: AT_REST}, {})
+    assert has_worked(before, Sample(30.0, {1: AT_REST, 2: AT_REST._replace(**change)}, {})) == works
+
+
+@pytest.mark.parametrize(("written", "works"), [(30_000, False), (30_001, True)])
+def test_heartbeats_are_no_work(written, works):
+    after = Sample(30.0, {1: AT_REST._replace(bytes_written=written)}, {})
+    assert has_worked(Sample(0.0, {1: AT_REST}, {}), after, idle_write_rate=1000) == works
+
+
+WAITING = {"in_collective": True, "python_seconds": 4.0, "tcp_bytes": 0}
+BUSY = AT_REST._replace(cpu_seconds=35.0)
 
 
 @pytest.mark.parametrize(
-    ("change", "works"),
+    ("change", "answer", "works"),
     [
-        ({"cpu_seconds": 35.0}, False),
-        ({"bytes_written": 30_000}, False),
-        ({"bytes_written": 30_001}, True),
-        ({"cpu_seconds": 35.0, "reads": 1, "bytes_read": 4096}, True),
+        ({}, {}, False),
+        ({}, {"in_collective": False}, True),
+        ({}, {"python_seconds": 4.1}, False),
+        ({}, {"python_seconds": 8.0}, True),
+        ({}, {"tcp_bytes": 1_000_000}, True),
+        ({"reads": 1, "bytes_read": 4096}, {}, True),
+        ({"writes": 1, "bytes_written": 1}, {}, True),
+        # A thousand ranks poll its store. In the second case it also logs a line.
+        ({"writes": 30_000, "bytes_written": 30_000}, {"tcp_bytes": 1_500_000}, False),
+        ({"writes": 30_001, "bytes_written": 30_020}, {"tcp_bytes": 1_500_000}, True),
     ],
 )
-def test_spinning_and_heartbeats_are_no_work(change, works):
-    after = Sample(30.0, {1: AT_REST._replace(**change)})
-    assert has_worked(Sample(0.0, {1: AT_REST}), after, spinning=[1], idle_write_rate=1000) == works
+def test_what_counts_as_work_in_a_collective(change, answer, works):
+    before = Sample(0.0, {1: AT_REST}, {1: WAITING})
+    assert has_worked(before, Sample(30.0, {1: BUSY._replace(**change)}, {1: WAITING | answer})) == works
+
+
+def test_an_answer_holds_only_once_and_for_its_own_process():
+    before = Sample(0.0, {1: AT_REST, 2: AT_REST}, {1: WAITING})
+    assert has_worked(before, Sample(30.0, {1: BUSY, 2: AT_REST}, before.answers))
+    assert has_worked(before, Sample(30.0, {1: BUSY, 2: BUSY}, {1: dict(WAITING)}))
 
 
 def test_the_work_of_a_grandchild_counts():
@@ -55,12 +77,12 @@ def test_the_work_of_a_grandchild_counts():
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as rank:
         try:
             rank.stdout.readline()
-            before = sample([rank.pid])
+            before = sample([rank.pid], {})
             assert len(before.processes) == 2
             rank.stdin.write(b"\n")
             rank.stdin.flush()
             rank.stdout.readline()
-            while not has_worked(before, sample([rank.pid])):  # the kernel counts a write after it has delivered it
+            while not has_worked(before, sample([rank.pid], {})):  # the kernel counts a write after delivering it
                 pass
         finally:
             os.killpg(rank.pid, signal.SIGKILL)

@@ -13,13 +13,16 @@ from slurm_ft.controller.checkpoints import save_deadline
 from slurm_ft.controller.survivors import REPORT_TIMEOUT
 from slurm_ft.core.commits import UNBATCHED_COMMITS
 from slurm_ft.core.events import Kind
+from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
+from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.runtime import managers
 from tests.virtual.cluster import seed_offset
+from tests.virtual.edges import nothing
 from tests.virtual.faults import Strike
 from tests.virtual.kernel import UNIX_TIME
-from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
-from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script, Sync
+from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, draw_faults, play
+from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script
 
 SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079, 5443, 5672]
 """From 77 on: restarted majorities, late replicas and killed writers for without_repairs.toml, a healed saver, half
@@ -61,7 +64,7 @@ def writers(cluster):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_faults(seed):
-    play(seed, draw(seed + seed_offset()))
+    play(seed, draw_faults(seed + seed_offset()))
 
 
 @pytest.mark.parametrize("step", [STEPS - 2, STEPS])
@@ -246,8 +249,14 @@ def test_a_replica_that_was_left_behind_does_not_overwrite_a_later_checkpoint(tm
     monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
     written = []
     optimizer = object.__new__(ReplicatedOptimizer)
-    optimizer.manager = SimpleNamespace(name="own", writers=["own", "peer"], current_step=lambda: 30)
-    optimizer.sync = Sync(optimizer.manager)
+    optimizer.sync = SimpleNamespace(
+        current_step=lambda: 30,
+        writers_ahead=list,
+        active_preview=nothing,
+        state=SimpleNamespace(roll_back=nothing),
+        failed_writes=FailedWrites(),
+        missed_end=MissedEnd(None, nothing),
+    )
     optimizer._checkpoints = SimpleNamespace(write=lambda folder, *_: written.append(Path(folder).name))
     monkeypatch.setattr(managers, "is_left_behind", lambda: True)
     optimizer.save(tmp_path / "out")

@@ -114,6 +114,22 @@ class Store:
         self._prefix = prefix
         self._timeout = timeout
 
+    @property
+    def host(self) -> str:
+        return self._group.members[0].host
+
+    @property
+    def port(self) -> int:
+        return int(self._group.members[0].environ["MASTER_PORT"])
+
+    @property
+    def place(self) -> Hashable:
+        """Equal for all clients that see the same keys."""
+        return self._group, self._prefix
+
+    def clone(self) -> Store:
+        return Store(self._group, self._prefix, self._timeout)
+
     def prefixed(self, prefix: str) -> Store:
         return Store(self._group, f"{self._prefix}{prefix}/", self._timeout)
 

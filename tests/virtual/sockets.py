@@ -52,7 +52,7 @@ class Sockets:
         server.bind(next(self._ports))
         return server
 
-    def _create_connection(self, address: tuple[str, int], timeout: float) -> Socket:
+    def _create_connection(self, address: tuple[str, int], timeout: float, source=None) -> Socket:
         client = Socket(self, this_process())
         host, port = address
         if not wait_until(partial(self.network.connects, client.process.host, host), [], timeout):
@@ -133,6 +133,8 @@ class Socket:
     def accept(self) -> tuple[Socket, str]:
         if not wait_until(lambda: self.inbox, self.wakers, self._timeout):
             raise TimeoutError("timed out")
+        if self.inbox[0] is END:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         return self.inbox.popleft(), ""
 
     def shutdown(self, how: int) -> None:

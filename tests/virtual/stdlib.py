@@ -9,6 +9,8 @@ import subprocess
 from collections import deque
 from functools import partial
 
+from greenlet import getcurrent
+
 from tests.virtual.kernel import Process, Thread, notify, this_process, wait_until
 
 
@@ -51,6 +53,16 @@ class SimpleQueue:
 
     def get_nowait(self):
         return self.get(block=False)
+
+
+class Local:
+    """Replaces `threading.local`."""
+
+    def __setattr__(self, name: str, value) -> None:
+        setattr(getcurrent(), f"{id(self)} {name}", value)
+
+    def __getattr__(self, name: str):
+        return getattr(getcurrent(), f"{id(self)} {name}")
 
 
 def start_thread(thread) -> None:

@@ -9,6 +9,7 @@ import ast
 import functools
 import inspect
 import sys
+from collections.abc import Sequence
 from types import CodeType, ModuleType
 
 MODULES = ("notices", "patches.observer", "recovery", "runtime", "world")
@@ -19,7 +20,8 @@ def _variable(statement: ast.stmt) -> str:
     """Returns the name that a statement assigns, unless that is a constant or a type."""
     target = statement.targets[0] if isinstance(statement, ast.Assign) else getattr(statement, "target", None)
     name = target.id if isinstance(target, ast.Name) else ""
-    return name if name.islower() or name == "COMMANDS" else ""
+    is_shared = name in ("logger", "__all__")
+    return name if (name.islower() and not is_shared) or name == "COMMANDS" else ""
 
 
 def _registers(statement: ast.stmt) -> bool:
@@ -35,13 +37,18 @@ def _initialization(module: ModuleType) -> tuple[list[str], CodeType]:
 
 
 class Variables:
-    """Create it before any rank starts, and call `switch_to(None)` at the end."""
+    """Create it before any rank starts, and call `switch_to(None)` at the end.
 
-    def __init__(self, modules: tuple[str, ...] = MODULES) -> None:
+    `attributes` are those of other packages that a rank changes, each as its owner and name.
+    """
+
+    def __init__(self, modules: tuple[str, ...] = MODULES, attributes: Sequence[tuple[object, str]] = ()) -> None:
         prefixes = tuple(f"slurm_ft.train.{name}" for name in modules)
         # sys.modules lists a module after those that it imports.
         self._modules = [module for name, module in list(sys.modules.items()) if name.startswith(prefixes)]
-        self._places = [(vars(module), name) for module in self._modules for name in _initialization(module)[0]]
+        self._places = [(module, name) for module in self._modules for name in _initialization(module)[0]]
+        self._places += attributes
+        self._initial = [(place, name, getattr(place, name)) for place, name in attributes]
         self._owner = None
         self._saved: dict[object, list] = {}
 
@@ -50,13 +57,15 @@ class Variables:
         self._owner = owner
         for module in self._modules:
             exec(_initialization(module)[1], vars(module))
+        for place, name, value in self._initial:
+            setattr(place, name, list(value) if isinstance(value, list) else value)
 
     def switch_to(self, owner: object) -> None:
         if owner is not self._owner:
             self._save()
             self._owner = owner
-            for (namespace, name), value in zip(self._places, self._saved[owner], strict=True):
-                namespace[name] = value
+            for (place, name), value in zip(self._places, self._saved[owner], strict=True):
+                setattr(place, name, value)
 
     def _save(self) -> None:
-        self._saved[self._owner] = [namespace[name] for namespace, name in self._places]
+        self._saved[self._owner] = [getattr(place, name) for place, name in self._places]

@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.distributed.tensor import DTensor
 
-from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten
 from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
 from slurm_ft.train.state.shards import local_shard, parameters_of
-from slurm_ft.train.titan.local_step import LocalStep
-from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.sync import SyncManager
+
+if TYPE_CHECKING:  # the simulation runs this step without torchtitan
+    from slurm_ft.train.titan.local_step import LocalStep
+    from slurm_ft.train.titan.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -132,9 +133,7 @@ class PerStep:
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         """Computes this replica's gradient. Returns the last roll call, or None if the step has failed."""
         trainer = self._trainer
-        # Without a backlog, each member has confirmed its next batches in the last commit.
-        all_have_data = upstream.repeats(trainer.config.dataloader) or not trainer.dataloader.backlog
-        self._overlapping = self._may_overlap and all_have_data
+        self._overlapping = self._may_overlap and trainer.all_have_data
         if trainer.info.replica in self._workers() and not trainer.is_idle():
             self._local.compute(batches, trainer.gradient_accumulation_steps)
             self._weight = 1.0

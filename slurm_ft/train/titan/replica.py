@@ -187,6 +187,11 @@ class Replica(upstream.Trainer):  # type: ignore[misc]
         """Returns whether all ranks have the batches of another step."""
         return self.outlook().end is None
 
+    @property
+    def all_have_data(self) -> bool:
+        """Whether no replica sits out this step. Without a backlog, each has confirmed that in the last commit."""
+        return upstream.repeats(self.config.dataloader) or not self.dataloader.backlog
+
     def is_idle(self) -> bool:
         """Returns whether this replica sits out a step, because the last batches of the data are with its peers."""
         return self.dataloader.may_run_dry and not self.has_data()

@@ -56,7 +56,8 @@ def outage_timeout(judge, older, newer):
 def own_writer_repeats(judge, older, newer):
     """The holders of a script with its own Manager have left the training, so replica 0 cannot heal from them."""
     script = judge.training.script
-    return script.has_own_manager and older.state.step == script.steps and any(each.has_left for each in older.managers)
+    has_left = any(witness.has_left for witness in older.witnesses)
+    return script.has_own_manager and older.state.step == script.steps and has_left
 
 
 def released_by_stop(judge, older, newer):
@@ -168,7 +169,8 @@ def own_writer_lost(judge):
 
 def _was_only_refused(judge, attempt):
     script = judge.training.script
-    manager = next((each for each in attempt.managers if each.is_outdated), attempt.managers[0])
+    managers = [witness.manager for witness in attempt.witnesses]
+    manager = next((each for each in managers if each.is_outdated), managers[0])
     is_majority = 2 * len(manager.members) > script.replicas
     has_missed_last_step = attempt.state in attempt.committed_at and attempt.state.step == script.steps - 1
     return manager.is_outdated and (is_majority or has_missed_last_step) and not _failure_of(judge, attempt)

@@ -39,7 +39,7 @@ class Attempt:
         self.processes = list(ranks.members.values())
         self.host_of_rank = {rank: process.host for rank, process in ranks.members.items()}
         self.hosts = set(self.host_of_rank.values())
-        self.managers = []
+        self.witnesses = []
         self.committed_at = {}  # by state
         self.ended_at = None
         self.has_finished = False
@@ -62,5 +62,5 @@ class Attempt:
     @property
     def state(self):
         """The oldest state among its ranks."""
-        states = [manager.state for manager in self.managers]
+        states = [witness.state for witness in self.witnesses]
         return min(states, key=lambda state: state.step) if len(states) == len(self.processes) else UNTRAINED

@@ -65,15 +65,15 @@ class Judge:
         reported = {attempt.host_of_rank[event.data["rank"]] for event in exits}
         return host in attempt.hosts and host not in reported
 
-    def started(self, manager):
-        attempt = self.attempts.setdefault(manager.ranks, Attempt(manager.ranks))
-        attempt.managers.append(manager)
-        manager.process.on_exit.append(partial(self._on_exit, attempt, manager.process))
+    def started(self, witness):
+        attempt = self.attempts.setdefault(witness.ranks, Attempt(witness.ranks))
+        attempt.witnesses.append(witness)
+        witness.process.on_exit.append(partial(self._on_exit, attempt, witness.process))
 
-    def committed(self, manager):
+    def committed(self, witness):
         """A step has one result: no replica that lives or has finished holds another."""
-        attempt = self.attempts[manager.ranks]
-        new = manager.state
+        attempt = self.attempts[witness.ranks]
+        new = witness.state
         self.committed_at.setdefault(new, self._kernel.now)
         if attempt.state != new or attempt.has_ended:  # another rank has yet to commit
             return
@@ -87,13 +87,13 @@ class Judge:
                 self._require_exemption(violation, exemptions.SECOND_RESULT, older, newer)
                 self.overruled.add(older.state)
 
-    def writes(self, manager, folder):
-        attempt = self.attempts[manager.ranks]
-        self._kernel.trace(f"{attempt} has written {manager.state} to {folder.rpartition('/')[2]}")
-        before = self.training.disk.get(folder, manager.state)
-        if folder == self.training.final_path and before != manager.state:
-            violation = f"the final model of {before} is replaced by {manager.state}"
-            self._require_exemption(violation, exemptions.REPLACED_MODEL, before, manager.state)
+    def writes(self, witness, folder):
+        attempt = self.attempts[witness.ranks]
+        self._kernel.trace(f"{attempt} has written {witness.state} to {folder.rpartition('/')[2]}")
+        before = self.training.disk.get(folder, witness.state)
+        if folder == self.training.final_path and before != witness.state:
+            violation = f"the final model of {before} is replaced by {witness.state}"
+            self._require_exemption(violation, exemptions.REPLACED_MODEL, before, witness.state)
 
     def _on_exit(self, attempt, process):
         """Notes the end of the last holder of a state, unless a fault has killed it."""
@@ -117,7 +117,18 @@ class Judge:
         stalled = self._kernel.now - max(self.committed_at.values())
         assert stalled < MAX_STALL, "the run neither commits nor ends"
 
+    def _check_bystanders(self):
+        """A single kill makes no other replica crash, and neither does a delay."""
+        if [fault.kind for fault in self.faults] not in ([], ["kill rank"], ["kill peers"]):
+            return
+        for attempt in self.attempts.values():
+            has_trained = bool(attempt.committed_at)  # the peers may finish during a joiner's transfer
+            has_crashed = any(process.code == 1 for process in attempt.processes)
+            was_struck = not self._killed.isdisjoint(attempt.processes)
+            assert was_struck or not (has_trained and has_crashed), f"{attempt} crashes without a fault of its own"
+
     def check_end(self, code):
+        self._check_bystanders()
         for attempt, lost_steps in self._dropped:
             if attempt.was_killed or self._has_lost_to_rival(attempt.state):  # a kill may follow its first exit
                 continue

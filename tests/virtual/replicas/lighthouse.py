@@ -1,4 +1,4 @@
-"""A model of torchft's Lighthouse, and of the server in each replica's rank 0 that talks to it."""
+"""A model of torchft's Lighthouse, and of the connections to it."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from typing import NamedTuple
 from slurm_ft.controller.lighthouse import quorum_ids, server
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
 from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.train.replicas.fencing import step_of
 from slurm_ft.train.replicas.lighthouse import Status
 from slurm_ft.util.files import write_atomic
-from tests.virtual.kernel import notify, sleep, this_process, wait_until
+from tests.virtual.kernel import sleep, this_process
 
 HEARTBEAT_INTERVAL = 0.25
+STATUS_TIMEOUT = 2.0
 DUMMY = "slurm-ft-dummy"
 """The member with which a restarted Lighthouse advances its quorum ID."""
 
 
 class Request(NamedTuple):
-    sender: ManagerServer
+    sender: Connection
     version: int
     commit_failures: int
     at: float
@@ -38,6 +40,7 @@ class Lighthouse:
         self.process = process
         self.address = f"http://{process.host}:1"
         self.heartbeats = {}
+        self.steps = {}  # of the last quorum's members
         self._kernel = process.kernel
         self._requests = {}
         self._previous = set()
@@ -77,6 +80,7 @@ class Lighthouse:
             versions = {name: request.version for name, request in asking.items()}
             self._kernel.trace(f"{self.process} forms quorum {self._quorum_id}: {versions}")
         self._previous = set(asking)
+        self.steps = {name: step_of(request.version) for name, request in asking.items()}
         left_out = self._requests.keys() - asking.keys()
         self._requests = {name: self._requests[name]._replace(at=now) for name in left_out}
         self._requests = {name: each for name, each in self._requests.items() if each.sender.lighthouse is self}
@@ -93,44 +97,28 @@ class Lighthouse:
         return len(asking) == len(alive) or waited >= self._join_timeout
 
 
-class ManagerServer:
-    """Sends a replica's heartbeats and requests through the real proxy of its `agent`, which may drop or fence them."""
+class Connection:
+    """Sends a `server`'s heartbeats and requests through the real proxy of its agent, which may drop or fence them."""
 
-    def __init__(self, name, agent, network, by_address):
-        self.name = name
+    def __init__(self, server, network, by_address):
+        self.server = server
+        self.name = server.name
         self.lighthouse = None
-        self.is_running = False
-        self._process = this_process()
+        self._process = server.process
         self._kernel = network.kernel
-        self._agent = agent
+        self._agent = server.process.agent
         self._network = network
         self._by_address = by_address
         self._connection = None  # stands in for the proxy's task
         self._question = None
         self._is_registered = False
         self._in_flight = None
-        self._quorum = None
-        self._wakers = []
+        self._beat()
 
-    def start(self):
-        if not self.is_running:
-            self.is_running = True
-            self._beat()
-
-    def quorum(self, version, commit_failures, timeout):
-        self.start()
-        self._quorum = None
+    def ask(self, version, commit_failures):
         self._question = version, commit_failures
         self._is_registered = False
         self._exchange()
-        if not wait_until(lambda: self._quorum, self._wakers, timeout):
-            raise TimeoutError("the request for a quorum has timed out")
-        return self._quorum
-
-    def status(self):
-        if not self._connect():
-            return None
-        return Status(heartbeats={name: self._kernel.now - at for name, at in self.lighthouse.heartbeats.items()})
 
     def answer(self, lighthouse, quorum):
         if lighthouse is self.lighthouse and self._is_registered:
@@ -138,7 +126,7 @@ class ManagerServer:
             self._kernel.after(self._kernel.latency(), self._exchange)
 
     def _beat(self):
-        if self._process.alive and self.is_running:
+        if self._process.alive and self.server.is_open:
             self._exchange()
             self._kernel.after(HEARTBEAT_INTERVAL, self._beat)
         elif self._process.host not in self._network.dead:
@@ -151,9 +139,8 @@ class ManagerServer:
         self.lighthouse.heartbeats[self.name] = now
         self._agent.proxy._replied[self.lighthouse.address] = now
         if self._in_flight:
-            self._quorum = self._in_flight
+            self.server.on_quorum(self._in_flight)
             self._in_flight = self._question = None
-            notify(self._wakers)
         elif self._question and not self._is_registered:
             self._is_registered = True
             self.lighthouse.register(Request(self, *self._question, now))
@@ -165,7 +152,7 @@ class ManagerServer:
     def _connect(self):
         """Returns whether data flows. A connection to a dead node stays open until the proxy drops it."""
         proxy = self._agent.proxy
-        if not _runs(self._process) or not _runs(self._agent):
+        if not runs(self._process) or not runs(self._agent):
             return False
         old = self.lighthouse
         if old and (self._connection.cancelled() or (self._has_route(old) and not old.process.alive)):
@@ -179,10 +166,22 @@ class ManagerServer:
             self.lighthouse = new
             self._connection = self._agent.loops[-1].create_future()
             proxy._tasks[self._connection] = new.address
-        return self._has_route(self.lighthouse) and _runs(self.lighthouse.process)
+        return self._has_route(self.lighthouse) and runs(self.lighthouse.process)
 
 
-def _runs(process):
+def status(network, by_address):
+    """Returns what the calling rank reads on the status page, or None."""
+    process = this_process()
+    proxy = process.agent.proxy
+    lighthouse = by_address.get(_read(proxy._address_file))
+    is_reachable = lighthouse and not proxy.fenced and network.connects(process.host, lighthouse.process.host)
+    if not is_reachable or not runs(lighthouse.process):
+        sleep(STATUS_TIMEOUT)
+        return None
+    return Status(lighthouse.steps, {name: process.kernel.now - at for name, at in lighthouse.heartbeats.items()})
+
+
+def runs(process):
     return process.alive and not process.stopped
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from tests.virtual.faults import Strike
 from tests.virtual.replicas.faults import Faults
+from tests.virtual.replicas.loops import LOOPS
 from tests.virtual.replicas.training import OUTAGE_TIMEOUT, Delay, Script, replicating
 
 FOR_GOOD = 1e6
@@ -45,6 +46,27 @@ class Plan(NamedTuple):
 
 
 def draw(seed):
+    """Returns the plan of `draw_faults` with any loop, and often with steps that are slow enough for a prefetch."""
+    script, strikes = draw_faults(seed)
+    rng = random.Random(f"loop {seed}")
+    script = replace(
+        script,
+        loop=rng.choice(["optimizer", *LOOPS]),
+        compile_seconds=rng.choice([0.0, 0.0, 2.0]),
+        transfer_latency=rng.choice([0.0, 0.02]),
+    )
+    if script.has_intervals:
+        script = replace(script, fragments=rng.choice([1, 1, 2]), delay=rng.choice([0, 0, 1]))
+    if rng.random() < 0.4:
+        script = replace(script, step_seconds=0.8 if script.has_intervals else 2.2)
+    if rng.random() < 0.3:  # the faults then strike while a replica joins
+        restart = Strike("kill rank", "begins step 2", skips=rng.randrange(20))
+        strikes = [restart, strikes[0]._replace(anchor=rng.choice(["resumes", "is being healed"])), *strikes[1:]]
+    return Plan(script, [strike._replace(skips=strike.skips * rng.choice([1, 1, 5])) for strike in strikes])
+
+
+def draw_faults(seed):
+    """Returns a plan with fast steps, whose faults gather around one of them."""
     rng = random.Random(seed)
     script = _draw_script(rng)
     last = script.steps
@@ -71,7 +93,7 @@ def _draw_script(rng):
         step_seconds=rng.choice([0.2, 0.2, 0.5]),
         write_seconds=rng.choice([0.05, 0.5, 2.0]),
         save_every=rng.choice([0, 0, 4, 5]),
-        has_own_manager=rng.random() < 0.2,
+        loop="torchft" if rng.random() < 0.2 else "optimizer",
         is_gloo=rng.random() < 0.5,
         heals_over_link=rng.random() < 0.5,
         reports_failed_steps=rng.random() < 0.5,
@@ -129,7 +151,8 @@ def main():
         except Exception as error:
             if options.story:
                 raise
-            print(f"seed {seed} ({', '.join(each.kind for each in plan.strikes)}): {error!r}", flush=True)
+            kinds = ", ".join(each.kind for each in plan.strikes)
+            print(f"seed {seed} ({plan.script.loop}; {kinds}): {error!r}", flush=True)
             continue
         injected.update(training.faults.injected)
         codes[training.code] += 1

@@ -23,6 +23,7 @@ from slurm_ft.node.rank_command import rank_argv  # noqa: E402
 from slurm_ft.train.replicas import lighthouse, local_sgd  # noqa: E402
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
 from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
+from slurm_ft.train.replicas.sync_state import Phase, SyncState  # noqa: E402
 
 SYNC = 4
 
@@ -227,8 +228,9 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
     manager = ft.Manager.__new__(ft.Manager)
     quorum = SimpleNamespace(replica_ids=list(members), max_step=max_step)
     about = {"_client": SimpleNamespace(quorum=quorum), "_step": step, "_errored": None, "_quorum_future": None}
-    manager.__dict__.update(about, _may_heal=True, _gradients=GradientGuard())
-    manager.__dict__.update(more)
+    manager.__dict__.update(about, sync_state=SyncState(Phase.REQUESTED), _gradients=GradientGuard())
+    for name, value in more.items():
+        setattr(manager, name, value)
     return manager
 
 
@@ -281,7 +283,7 @@ def test_peer_that_returns_just_after_the_quorum_costs_no_try_if_fenced(
 
 @pytest.mark.parametrize(
     ("step", "more", "ends"),
-    [(0, {}, True), (3, {}, False), (0, {"_errored": "x"}, False), (0, {"_may_heal": False}, False)],
+    [(0, {}, True), (3, {}, False), (0, {"_errored": "x"}, False), (0, {"sync_state": SyncState(Phase.REDUCING)}, False)],
 )
 def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends: bool) -> None:
     manager = bare(step, 3, ["a"], **more)

@@ -534,14 +534,10 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     from slurm_ft.train import ft
 
     manager = object.__new__(ft.Manager)
-    manager.syncs = 0
-    manager.heals = 0
     manager._errored = None
     manager._min_replica_size = 1
     manager._client = mock.Mock(quorum=None)
     manager._quorum_future = None
-    manager._may_heal = False
-    manager._commit_failures = manager._synthetic_failures = 0
     manager.report_error = mock.Mock()
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
     with (
@@ -549,7 +545,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
         expect(RuntimeError, "partly overwritten"),
     ):
         manager.should_commit()
-    manager._fatal = None
+    manager.sync_state = ft.Manager.sync_state
     manager._errored = object()  # healing was tried and failed: vote no, and try again at the next quorum
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False):
         assert manager.should_commit() is False
@@ -559,7 +555,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
         expect(RuntimeError, "partly overwritten"),
     ):
         manager.should_commit()
-    manager._fatal = None
+    manager.sync_state = ft.Manager.sync_state
     manager._checkpoint_transport.torn = False
     fabric._still_writable.set()  # a port whose close has hung
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False), expect(RuntimeError, "late write"):

@@ -33,6 +33,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.sync_state import Event
 from slurm_ft.train.runtime.progress import report_retry
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.shards import local, parameters_of
@@ -158,37 +159,42 @@ class _RetryingHook:
         torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
 
     def after_step(self, *hook_args: Any) -> None:
-        with self._sync.manager.local_step():
-            self._step_with_retries(*hook_args)
+        manager = self._sync.manager
+        with manager.local_step():
+            syncs_before = manager.syncs
+            self._hook(*hook_args)
+            if manager.syncs > syncs_before and not manager.committed:
+                self._handle_failed_vote(*hook_args)
 
-    def _step_with_retries(self, *hook_args: Any) -> None:
+    def _handle_failed_vote(self, *hook_args: Any) -> None:
+        """Retries the sync step. For torchft's `max_retries`, all its tries count as one."""
         manager = self._sync.manager
         view = ManagerView(manager)
-        syncs_before = manager.syncs
-        self._hook(*hook_args)
         failures = view.commit_failures
         limit = view.max_retries
-        tries = 0
+        view.max_retries = None
         try:
-            while manager.syncs > syncs_before and not manager.committed:
-                tries = 0 if manager.link_failed else tries + 1
-                if tries == MAX_TRIES:
-                    break
-                logger.warning("the sync step failed; retrying")
-                report_retry()
-                manager.required_members |= manager.members
-                view.max_retries = None  # the limit counts sync steps, not these retries
-                self._retry(*hook_args)
+            self._retry_until_committed(*hook_args)
         finally:
             self._uncommitted = None
             view.max_retries = limit
-        if manager.committed:
-            manager.required_members = frozenset()
-        elif manager.syncs > syncs_before:
-            manager.required_members |= manager.members
+        if not manager.committed:
             view.commit_failures = failures
-            if fragments(self._sync.target):  # DiLoCo has rolled back, and all replicas train the interval again
-                manager.contributes = True
+            if fragments(self._sync.target):  # LocalSGD keeps its work
+                manager.transition(Event.INTERVAL_DROPPED)
+
+    def _retry_until_committed(self, *hook_args: Any) -> None:
+        """Stops after MAX_TRIES failed votes in a row that no link explains."""
+        manager = self._sync.manager
+        tries = 0
+        while not manager.committed:
+            manager.transition(Event.TRY_FAILED, manager.members)
+            tries = 0 if manager.link_failed else tries + 1
+            if tries == MAX_TRIES:
+                return
+            logger.warning("the sync step failed; retrying")
+            report_retry()
+            self._retry(*hook_args)
 
     def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
         self._uncommitted = None if self._sync.manager.committed else (fragment, weights)

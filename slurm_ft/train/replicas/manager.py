@@ -3,6 +3,7 @@
     from slurm_ft.train.ft import DistributedDataParallel, Manager
 
 Both take torchft's arguments. A program that slurm-ft starts also gets them when it imports from torchft.
+sync_state.py has the phases of a sync step, and what each event changes.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ import inspect
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
+from dataclasses import replace
 from datetime import timedelta
 from math import inf
-from typing import Any
+from typing import Any, Generic, TypeVar, cast
 
 import torch
 import torch.distributed
@@ -29,7 +31,7 @@ from slurm_ft.train.notices import log_warning
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
-from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
+from slurm_ft.train.patches.torchft_internals import ManagerView, inner_group
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import fencing, lighthouse, survivors
 from slurm_ft.train.replicas.batch_digests import BatchDigests
@@ -39,10 +41,11 @@ from slurm_ft.train.replicas.healing.catch_up.directory import Directory
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner, peers_are_training
 from slurm_ft.train.replicas.healing.catch_up.provider import Provider
-from slurm_ft.train.replicas.healing.single_donor import SingleDonorClient
 from slurm_ft.train.replicas.healing.transport import PeerTransport, fabric
 from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
+from slurm_ft.train.replicas.quorum_client import QuorumClient
 from slurm_ft.train.replicas.reductions import Reductions
+from slurm_ft.train.replicas.sync_state import Event, Phase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
 from slurm_ft.train.runtime import automatic, pause, protection, rendezvous, utilization
@@ -51,9 +54,10 @@ from slurm_ft.train.runtime.progress import has_controller, report_phase, report
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
 from slurm_ft.train.state.codec import deserialize
-from slurm_ft.util.debug_log import debug
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
+
+T = TypeVar("T")
 
 DISCOVERY_TIMEOUT = 3.0
 """Seconds within which a restarted Lighthouse receives a heartbeat from every live replica."""
@@ -99,20 +103,17 @@ def _replica_id_seed(environ: Mapping[str, str]) -> str:
     return "#".join(environ.get(name, "") for name in (env.RUN, env.REPLICA, env.HOST)) if env.SOCKET in environ else ""
 
 
-class _RecordingClient(ClientProxy):
-    """Remembers the last quorum, which torchft's Manager discards."""
+class _StateField(Generic[T]):
+    """Makes a field of the Manager's SyncState an attribute that scripts can read and set."""
 
-    quorum: Any = None
-    listeners: tuple[Callable[[bool], None], ...] = ()
-    """Functions that learn of each quorum whether it heals this rank."""
+    def __init__(self, name: str) -> None:
+        self._name = name
 
-    def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
-        self.quorum = super().request_quorum(*args, **kwargs)
-        if self.quorum.heal:
-            debug(f"healing from a peer, which has the quorum's newest state: sync step {self.quorum.max_step}")
-        for listener in self.listeners:
-            listener(self.quorum.heal)
-        return self.quorum
+    def __get__(self, manager: Manager | None, owner: type[Manager]) -> T:
+        return cast("T", getattr((owner if manager is None else manager).sync_state, self._name))
+
+    def __set__(self, manager: Manager, value: Any) -> None:
+        manager.sync_state = replace(manager.sync_state, **{self._name: value})
 
 
 def _timestamp() -> Any:
@@ -158,8 +159,8 @@ class Manager(ManagerBase):
         link_failed: Whether that vote has failed, and the controller has put that down to a network link.
         required_members: IDs of replicas that may have committed a sync step that failed here. While one of them is
             alive, a quorum without it does not commit. With the run's own Lighthouse, those reported lost are exempt.
+        not_without: The former name of `required_members`.
         computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
-        warming_up: Whether the current training step is a warm-up.
         catching_up: Whether this replica started while its peers trained, and does not have their state yet.
         interval: The DiLoCo or LocalSGD that uses this Manager, if any.
         contributes: False while this replica has no finite work of its own for the average.
@@ -175,17 +176,19 @@ class Manager(ManagerBase):
     _failed_syncs: FailedSyncs | None = None
     _guard: IntervalGuard | None = None
     _server = DeferredServer()
-    _weight: float | None = None  # of this replica in the average of the current sync step, once it is known
-    _fatal: RuntimeError | None = None  # raised by the next vote, after the peers have been released
-    _outdated_weights = False  # LocalSGD has healed from a copy that is older than the last sync step
 
-    required_members: frozenset[str] = frozenset()
+    sync_state = SyncState()
+    heals = _StateField[int]("heals")
+    syncs = _StateField[int]("syncs")
+    committed = _StateField[bool]("committed")
+    link_failed = _StateField[bool]("link_failed")
+    required_members = _StateField[frozenset[str]]("required_members")
+    not_without = required_members
+    catching_up = _StateField[bool]("catching_up")
+    contributes = _StateField[bool]("contributes")
+
     computes_before_quorum = False
-    warming_up = False
-    catching_up = False
-    link_failed = False
     interval: Interval | None = None
-    contributes = True
     checks_gradients = True
     compares_batches = True  # not where slurm-ft divides the data
 
@@ -193,11 +196,7 @@ class Manager(ManagerBase):
         if not automatic.has_hooks():
             watch_own_manager()
             rendezvous.serve()
-        self.heals = 0
-        self.syncs = 0
-        self.committed = False
         self._aborted_groups: list[object] = []
-        self._may_heal = True
         self._gradients = GradientGuard()
         self._digests = BatchDigests()
         self._votes_before_save = 0
@@ -220,32 +219,36 @@ class Manager(ManagerBase):
                 stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
             super().__init__(*given.args, **given.kwargs)
         view = self._view
-        # With a reused ID, the Lighthouse sees no change in membership, and peers would keep the process group that
-        # contains the dead process. Reporting a failed commit forces a new quorum ID.
-        self._synthetic_failures = 1 if seed else 0
-        view.commit_failures = self._synthetic_failures
         if majority := os.environ.get(env.MAJORITY):
             self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
-            view.client = self._fence
-        view.client = _RecordingClient(view.client)
-        watched = survivors.watched(self)
-        if watched is not None and survivors.is_gloo(view.process_group):
-            watched.reductions = Reductions(view.process_group)
-        groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
-        if watched is not None and isinstance(view.process_group, groups):
-            self._watchdog = Watchdog(self, watched)
-        if watched is not None and directory is not None:
-            directory.transport.is_aborted = watched.is_aborted
+        view.client = QuorumClient(self._fence or view.client, reuses_id=bool(seed))
+        if watched := survivors.watched(self):
+            self._watch_collectives(watched)
         self._heal_barrier = HealBarrier(self, self._watchdog)
-        if watched is not None and has_controller():
-            self._failed_syncs = FailedSyncs(view)
         torchft_patches.log_first_error_only(self)
+        if self.joining:
+            self.transition(Event.FELL_BEHIND)
         if directory is not None:
             pause.announce(pause.PEERS)
-            self.catching_up = self.joining
             self._provider = Provider(self, directory)
             self._joiner = Joiner(self, directory) if self.joining else None
-            view.client.listeners = tuple(part.on_quorum for part in (self._provider, self._joiner) if part)
+            view.client.listeners = [part.on_quorum for part in (self._provider, self._joiner) if part]
+
+    def _watch_collectives(self, watched: survivors.WatchedManager) -> None:
+        """Creates the parts that end a wait for a lost or hung peer."""
+        group = self._view.process_group
+        if survivors.is_gloo(group):
+            watched.reductions = Reductions(group)
+        if isinstance(group, (torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL)):
+            self._watchdog = Watchdog(self, watched)
+        if self._directory is not None:
+            self._directory.transport.is_aborted = watched.is_aborted
+        if has_controller():
+            self._failed_syncs = FailedSyncs(self._view)
+
+    def transition(self, event: Event, *facts: object) -> None:
+        """Applies an event of sync_state.py. It is not for scripts."""
+        self.sync_state = self.sync_state.after(event, *facts)
 
     @property
     def _view(self) -> ManagerView:
@@ -257,23 +260,22 @@ class Manager(ManagerBase):
         return self._view.client.quorum
 
     @property
-    def not_without(self) -> frozenset[str]:
-        """The former name of `required_members`."""
-        return self.required_members
+    def warming_up(self) -> bool:
+        """Whether the current training step is a warm-up."""
+        return self.sync_state.phase is Phase.WARMING_UP
 
-    @not_without.setter
-    def not_without(self, members: frozenset[str]) -> None:
-        self.required_members = members
+    @warming_up.setter
+    def warming_up(self, value: bool) -> None:
+        if value or self.warming_up:
+            self.sync_state = replace(self.sync_state, phase=Phase.WARMING_UP if value else Phase.TRAINING)
 
     def on_healed(self) -> None:
         """Records and reports a heal. Runs in the training thread, right after torchft has loaded a peer's state."""
-        self.heals += 1
-        self.catching_up = False
+        used_copy = getattr(self._view.transport, "has_local_state", False)
+        has_outdated_weights = used_copy and self.interval is not None and self.interval.averages_weights
+        self.transition(Event.HEALED, self.interval is not None, has_outdated_weights)
         if self.interval is not None:
-            self.contributes = False
             self.interval.reset_weights()
-            used_copy = getattr(self._view.transport, "has_local_state", False)
-            self._outdated_weights = self.interval.averages_weights and used_copy
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
 
     @property
@@ -358,9 +360,8 @@ class Manager(ManagerBase):
 
     def train_in_intervals(self, interval: Interval) -> None:
         """Sets this Manager up for local steps between sync steps. Its DiLoCo or LocalSGD calls this."""
-        view = self._view
-        if self.interval is None and view.ranks_per_replica > 1:
-            view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
+        if self._view.ranks_per_replica > 1:
+            self._view.client.donor_store = self._view.store
         self.interval = interval
         self.computes_before_quorum = True
         protection.update(local_steps=True)
@@ -383,6 +384,7 @@ class Manager(ManagerBase):
             self._joiner.after_first_step(self.interval)
             self._server.start(self, NO_TIMEOUT)
         yield
+        self.transition(Event.LOCAL_STEP_ENDED)
         if self._directory is not None:
             self._directory.transport.has_local_state = False  # a later heal needs a newer one
         self.offer_state()
@@ -400,21 +402,6 @@ class Manager(ManagerBase):
         if move and can_pause:
             with self._timer.waiting():
                 pause.hold(move, self.current_step() - 1)
-
-    def _join(self) -> None:
-        """Contacts the Lighthouse, or first starts a warm-up step in which all-reduces do nothing."""
-        assert self._joiner is not None
-        has_run_a_pass = self.computes_before_quorum or self._view.quorum_future is not None
-        if self._may_heal and not has_run_a_pass and self._joiner.needs_warm_up():
-            self.warming_up = True
-            self._view.participants = 1
-            self._view.quorum_future = Future[None]()
-            self._view.quorum_future.set_result(None)
-            super().report_error(RuntimeError("this training step is a warm-up"))
-            return
-        if self._may_heal and self.interval is None:
-            self._joiner.before_first_quorum()
-        self._server.start(self, NO_TIMEOUT)
 
     def shutdown(self, wait: bool = True) -> None:
         """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""
@@ -472,34 +459,57 @@ class Manager(ManagerBase):
 
     def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
         """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
-        self._aborted_groups.clear()
-        if self.interval is None:
-            self._pause_for_move()
-        self._gradients.reset()
-        if self._failed_syncs is not None:
-            self._failed_syncs.reset()
-        if self._guard is not None:
-            self._guard.check()
-        self._may_heal = allow_heal
-        self.warming_up = False
-        self._weight = None
+        self._begin_sync_step()
         with self._timer.waiting():
-            if self.joining:
-                self._join()
-            if self.warming_up:
+            if allow_heal and self._needs_warm_up():
+                self._start_warm_up()
                 return
-            if self._watchdog is not None:
-                self._watchdog.reset()
+            self.transition(Event.QUORUM_REQUESTED, allow_heal)
+            if self.joining:
+                self._join(allow_heal)
+
+            # A joining replica waits for a whole interval of its peers, which may exceed torchft's timeout.
             patience = QUORUM_INTERVALS * self._prepare_for_joiners()
             has_timeout = len(args) >= 2 or "timeout" in kwargs
             if patience and not has_timeout and patience > self._view.timeouts["quorum_timeout"]:
                 kwargs["timeout"] = timedelta(seconds=patience)
             super().start_quorum(allow_heal, *args, **kwargs)
+
+        # Fail before the first all-reduce, so that no member of this quorum can commit.
         if not self._view.use_async_quorum and (absent := self._missing_members()):
-            # Fail before the first all-reduce, so that no member of this quorum can commit.
-            message = f"{', '.join(absent)} may have committed, and is not in this quorum"
-            self._view.logger.warn(message)
-            self.report_error(RuntimeError(message))
+            self._fail(f"{', '.join(absent)} may have committed, and is not in this quorum")
+
+    def _begin_sync_step(self) -> None:
+        """Forgets the last sync step, and checks an interval's work before a peer can heal from it."""
+        self._aborted_groups.clear()
+        if self.interval is None:
+            self._pause_for_move()
+        for part in filter(None, (self._gradients, self._failed_syncs, self._watchdog)):
+            part.reset()
+        if self._guard is not None:
+            self._guard.check()
+
+    def _needs_warm_up(self) -> bool:
+        has_run_a_pass = self.computes_before_quorum or self.sync_state.phase is not Phase.STARTED
+        return not has_run_a_pass and self._joiner is not None and self._joiner.needs_warm_up()
+
+    def _start_warm_up(self) -> None:
+        """Shows torchft a quorum that has failed, so that the all-reduces of this training step do nothing."""
+        self.transition(Event.WARM_UP_BEGAN)
+        self._view.participants = 1
+        self._view.quorum_future = Future[None]()
+        self._view.quorum_future.set_result(None)
+        super().report_error(RuntimeError("this training step is a warm-up"))
+
+    def _join(self, may_heal: bool) -> None:
+        """Starts to fetch the peers' state, and then contacts the Lighthouse."""
+        if self._joiner and may_heal and self.interval is None:
+            self._joiner.before_first_quorum()
+        self._server.start(self, NO_TIMEOUT)
+
+    def _fail(self, message: str) -> None:
+        self._view.logger.warn(message)
+        self.report_error(RuntimeError(message))
 
     def _prepare_for_joiners(self) -> float:
         """Shows joining peers that this rank trains, and offers them its state if the passes follow the quorum.
@@ -543,22 +553,24 @@ class Manager(ManagerBase):
 
     def _weigh(self, tensor: torch.Tensor) -> None:
         """Scales this replica's term of an average, so that only replicas with work of their own count."""
-        if self._weight is None:
-            count = torch.tensor([float(self.contributes)], device=tensor.device)
-            self._sum(count)
-            contributors = count.item()
-            has_failed = self.errored() or self._view.process_group.errored()
-            if not contributors and not has_failed:  # the average is then that of the weights as they are
-                if self._guard is not None:
-                    self._guard.require_finite_weights()
-                if self._outdated_weights:
-                    message = "this rank has only an old copy of the weights, and its donors are lost"
-                    self._give_up(TornStateError(message))
-            self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
-        if not self._weight:
+        if self.sync_state.weight is None:
+            self._count_contributors(tensor.device)
+        if not self.sync_state.weight:
             tensor.zero_()
-        elif self._weight != 1:
-            tensor.mul_(self._weight)
+        elif self.sync_state.weight != 1:
+            tensor.mul_(self.sync_state.weight)
+
+    def _count_contributors(self, device: torch.device) -> None:
+        count = torch.tensor([float(self.contributes)], device=device)
+        self._sum(count)
+        contributors = count.item()
+        has_failed = self.errored() or self._view.process_group.errored()
+        if not contributors and not has_failed:  # the average is then that of the weights as they are
+            if self._guard is not None:
+                self._guard.require_finite_weights()
+            if self.sync_state.has_outdated_weights:
+                self._give_up(TornStateError("this rank has only an old copy of the weights, and its donors are lost"))
+        self.transition(Event.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.
@@ -576,51 +588,50 @@ class Manager(ManagerBase):
             FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
         if self.warming_up:
-            self.warming_up = False
-            self.syncs += 1
+            self.transition(Event.VOTED, False)
             return False
+
         self._check_state()
-        if self._fatal is not None:
-            raise self._fatal
-        checked = self.checks_gradients and self.errored() is None
-        if checked and not self._gradients.accepts(self.is_participating(), self._sum):
-            self.reject("a replica has a non-finite gradient")
-        # The failure that __init__ reported does not count against max_retries.
-        self._view.commit_failures -= self._synthetic_failures
-        self._synthetic_failures = 0
-        heals = self.heals
+        if self.sync_state.fatal_error is not None:
+            raise self.sync_state.fatal_error
+        self._check_gradients()
+
+        if not timeout and self._watchdog is not None:
+            timeout = NO_TIMEOUT  # a slow heal looks like a hung rank here, so leave that to the hang detector
+        heals_before = self.heals
         with self._committing_for_save():
-            self.committed = bool(super().should_commit(timeout=timeout or (self._watchdog and NO_TIMEOUT)))
-        self.syncs += 1
+            committed = bool(super().should_commit(timeout=timeout))
+        self.transition(Event.VOTED, committed)
+
         self._after_vote()
-        if self.committed and self.compares_batches:
-            self._digests.on_commit(len(self.members))
-        self.link_failed = not self.committed and self._consult_controller()
-        self._report_utilization(typical=self.committed and self.heals == heals)
-        return self.committed
+        if not committed:
+            self._consult_controller()
+        self._report_utilization(typical=committed and self.heals == heals_before)
+        return committed
 
-    def _consult_controller(self) -> bool:
-        """Asks the controller about a failed vote, and returns whether a link was at fault.
+    def _check_gradients(self) -> None:
+        is_checked = self.checks_gradients and self.errored() is None
+        if is_checked and not self._gradients.accepts(self.is_participating(), self._sum):
+            self.reject("a replica has a non-finite gradient")
 
-        This may wait for tests of the network.
-        """
+    def _consult_controller(self) -> None:
+        """Asks the controller whether a link has made the vote fail. This may wait for tests of the network."""
         if self._failed_syncs is None or len(self.members) < 2:
-            return False
+            return
         with self._timer.waiting():
             if self._fence and self.last_quorum.heal:
                 own = fencing.version(self.current_step(), self.lineage)
                 self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
-                self.catching_up |= self._fence.is_partly_healed  # so that no rank begins a checkpoint
-            link_failed = self._failed_syncs.consult(self.last_quorum, self.current_step())
-        if link_failed and self._watchdog is not None:
+                if self._fence.is_partly_healed:
+                    self.transition(Event.FELL_BEHIND)
+            if self._failed_syncs.consult(self.last_quorum, self.current_step()):
+                self.transition(Event.LINK_BLAMED)
+        if self.link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()
-        return link_failed
 
     def _after_vote(self) -> None:
-        if self.committed:
-            self.contributes = True
-            self.catching_up = False
-            self._outdated_weights = False
+        if self.committed and self.compares_batches:
+            self._digests.on_commit(len(self.members))
         if self._watchdog is not None:
             self._watchdog.on_vote(self.committed)
         if self._provider is not None:
@@ -672,7 +683,7 @@ class Manager(ManagerBase):
 
     def _give_up(self, error: RuntimeError) -> None:
         """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
-        self._fatal = self._fatal or error
+        self.transition(Event.STATE_LOST, error)
         self.report_error(error)
 
     def _check_step(self) -> None:
@@ -682,22 +693,19 @@ class Manager(ManagerBase):
         is behind never heals.
         """
         quorum = self.last_quorum
-        may_heal = self._may_heal
-        self._may_heal = False  # check once per quorum, because a commit advances the step
-        if quorum is None or not may_heal or self.errored() is not None:
+        is_due = self.sync_state.phase is Phase.REQUESTED  # once per quorum, because a commit advances the step
+        self.transition(Event.STATE_CHECKED)
+        if quorum is None or not is_due or self.errored() is not None:
             return
-        if self.current_step() != quorum.max_step:
-            step = self.current_step()
-            quorum_step = quorum.max_step
-            raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum_step}")
+        step = self.current_step()
+        if step != quorum.max_step:
+            raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum.max_step}")
         if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
         would_start_over = not quorum.max_step and RankInfo.from_environ().is_restart
         is_confirmed = self._fence is not None  # the controller then knows who has a state
         if would_start_over and not is_confirmed and (others := self._live_outsiders()):
-            message = f"{', '.join(others)} may hold the trained state, and is not in this quorum"
-            self._view.logger.warn(message)
-            self.report_error(RuntimeError(message))
+            self._fail(f"{', '.join(others)} may hold the trained state, and is not in this quorum")
 
     def _live_outsiders(self) -> list[str]:
         """Returns the live replicas outside this quorum, which may hold the trained state.

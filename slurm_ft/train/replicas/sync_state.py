@@ -1,0 +1,178 @@
+"""The state machine of one rank's sync step. It uses no torch, no I/O and no clock.
+
+    state = TRANSITIONS[state.phase][event](state, *facts)
+
+An event that is not listed for the phase changes nothing. manager.py and local_sgd.py cause the events, in the training
+thread or during its backward pass. Other threads only read the state. They report their errors to torchft, which turns
+them into a failed vote.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+
+class Phase(enum.Enum):
+    STARTED = enum.auto()
+    """The rank has neither requested a quorum nor warmed up."""
+    WARMING_UP = enum.auto()
+    """It runs a training step without a quorum, so that no peer waits for its compilation."""
+    REQUESTED = enum.auto()
+    """It has requested a quorum, which may heal it. It must not send anything before its state is checked."""
+    REDUCING = enum.auto()
+    """It takes part in the quorum's all-reduces, unless the sync step has failed."""
+    TRAINING = enum.auto()
+    """From a vote to the next request."""
+
+
+class Event(enum.Enum):
+    WARM_UP_BEGAN = enum.auto()
+    QUORUM_REQUESTED = enum.auto()
+    HEALED = enum.auto()
+    STATE_CHECKED = enum.auto()
+    CONTRIBUTORS_COUNTED = enum.auto()
+    STATE_LOST = enum.auto()
+    VOTED = enum.auto()
+    FELL_BEHIND = enum.auto()
+    LINK_BLAMED = enum.auto()
+    TRY_FAILED = enum.auto()
+    INTERVAL_DROPPED = enum.auto()
+    LOCAL_STEP_ENDED = enum.auto()
+
+
+@dataclass(frozen=True)
+class SyncState:
+    """What a rank knows about its sync steps. The fields without a docstring are the Manager's public attributes."""
+
+    phase: Phase = Phase.STARTED
+
+    # The training state
+    heals: int = 0
+    catching_up: bool = False
+    has_outdated_weights: bool = False
+    """Whether LocalSGD has healed from a copy that is older than the last sync step."""
+    fatal_error: RuntimeError | None = None
+    """Why this rank must restart. The next vote raises it, after the peers have been released."""
+
+    # The average
+    contributes: bool = True
+    weight: float | None = None
+    """The factor of this replica's term, once the contributors are counted."""
+
+    # The votes
+    syncs: int = 0
+    committed: bool = False
+    link_failed: bool = False
+    required_members: frozenset[str] = frozenset()
+
+    def after(self, event: Event, *facts: object) -> SyncState:
+        """Returns the next state. `facts` are the further arguments of the event's handler."""
+        handler = TRANSITIONS[self.phase].get(event)
+        return handler(self, *facts) if handler else self
+
+
+# --- Joining ---------------------------------------------------------------------------------------------------------
+
+
+def _fell_behind(state: SyncState) -> SyncState:
+    """Handles a start while the peers train, or a heal in only some ranks. The state is not to be saved or offered."""
+    return replace(state, catching_up=True)
+
+
+def _warm_up_began(state: SyncState) -> SyncState:
+    return replace(state, phase=Phase.WARMING_UP)
+
+
+def _warm_up_ended(state: SyncState, committed: bool) -> SyncState:
+    """Counts the warm-up as a vote, so that the loop repeats its training step."""
+    return replace(state, phase=Phase.TRAINING, syncs=state.syncs + 1)
+
+
+# --- The sync step ---------------------------------------------------------------------------------------------------
+
+
+def _quorum_requested(state: SyncState, may_heal: bool) -> SyncState:
+    """Begins a sync step. Without heals, members may be at different steps, so there is nothing to check."""
+    return replace(state, phase=Phase.REQUESTED if may_heal else Phase.REDUCING, weight=None)
+
+
+def _healed(state: SyncState, replaces_work: bool, has_outdated_weights: bool) -> SyncState:
+    """Takes a peer's state. If that has replaced an interval's work, the donor contributes its own work itself."""
+    return replace(
+        state,
+        heals=state.heals + 1,
+        catching_up=False,
+        contributes=state.contributes and not replaces_work,
+        has_outdated_weights=has_outdated_weights,
+    )
+
+
+def _state_checked(state: SyncState) -> SyncState:
+    return replace(state, phase=Phase.REDUCING)
+
+
+def _contributors_counted(state: SyncState, contributors: float, participants: int) -> SyncState:
+    """Makes up for torchft's division by all participants. Without a contributor, all terms count as they are."""
+    return replace(state, weight=state.contributes * participants / contributors if contributors >= 1 else 1.0)
+
+
+def _state_lost(state: SyncState, error: RuntimeError) -> SyncState:
+    return replace(state, fatal_error=state.fatal_error or error)
+
+
+def _voted(state: SyncState, committed: bool) -> SyncState:
+    """Ends a sync step. After a commit this rank has the quorum's state, whether or not it was healed."""
+    voted = replace(state, phase=Phase.TRAINING, syncs=state.syncs + 1, committed=committed, link_failed=False)
+    return replace(voted, contributes=True, catching_up=False, has_outdated_weights=False) if committed else voted
+
+
+def _link_blamed(state: SyncState) -> SyncState:
+    return replace(state, link_failed=True)
+
+
+# --- The retries of DiLoCo and LocalSGD ------------------------------------------------------------------------------
+
+
+def _try_failed(state: SyncState, members: frozenset[str]) -> SyncState:
+    """Requires the members of a failed quorum in the next ones, because one of them may have committed."""
+    return replace(state, required_members=state.required_members | members)
+
+
+def _interval_dropped(state: SyncState) -> SyncState:
+    """Follows DiLoCo's rollback. All replicas train the interval again, also one that was just healed."""
+    return replace(state, contributes=True)
+
+
+def _local_step_ended(state: SyncState) -> SyncState:
+    return replace(state, required_members=frozenset()) if state.committed else state
+
+
+# --- The table -------------------------------------------------------------------------------------------------------
+
+Handlers = dict[Event, Callable[..., SyncState]]
+
+_ANY_PHASE: Handlers = {  # torchft lets a script request a quorum, reduce and vote in any order
+    Event.QUORUM_REQUESTED: _quorum_requested,
+    Event.HEALED: _healed,  # with an asynchronous quorum, torchft loads the state during the vote
+    Event.CONTRIBUTORS_COUNTED: _contributors_counted,
+    Event.STATE_LOST: _state_lost,
+    Event.VOTED: _voted,
+    Event.LOCAL_STEP_ENDED: _local_step_ended,
+}
+_WITHOUT_QUORUM: Handlers = {
+    **_ANY_PHASE,
+    Event.FELL_BEHIND: _fell_behind,
+    Event.LINK_BLAMED: _link_blamed,
+    Event.TRY_FAILED: _try_failed,
+    Event.INTERVAL_DROPPED: _interval_dropped,
+}
+
+TRANSITIONS: dict[Phase, Handlers] = {
+    Phase.STARTED: {**_WITHOUT_QUORUM, Event.WARM_UP_BEGAN: _warm_up_began},
+    Phase.WARMING_UP: {**_ANY_PHASE, Event.VOTED: _warm_up_ended},
+    Phase.REQUESTED: {**_ANY_PHASE, Event.STATE_CHECKED: _state_checked},
+    Phase.REDUCING: _ANY_PHASE,
+    Phase.TRAINING: _WITHOUT_QUORUM,
+}

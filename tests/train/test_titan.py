@@ -16,10 +16,10 @@ from tests.waiting import STARTUP
 
 STEPS = 24
 SYNC = 6
-DILOCO = ("--steps", str(STEPS), "--sync-steps", str(SYNC), "--lr", "2e-3")
 SMALL = ("--config", "narrow_llama:debugmodel")
-# A killed replica loses at most one interval of one replica's work.
-LOSS_TOLERANCE = 0.05
+RECORDED = ("--config", "recorded_titan:llama")
+PREFETCH_PAUSE = 0.4
+"""Seconds per step that make an interval long enough for a joining replica to prefetch its state."""
 
 
 def is_report(event):
@@ -60,18 +60,11 @@ def assert_equal_replicas(run, after=0):
     assert all(len(values) == 1 for (_, step), values in by_step.items() if step > after), by_step
 
 
-@pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory):
-    """The mean final loss of two replicas that nobody kills."""
-    run = replicas.Run(tmp_path_factory.mktemp("undisturbed"), 2, min_replicas=2)
-    try:
-        for replica in range(2):
-            run.start(workers.titan, *DILOCO, replica=replica)
-        assert run.join() == [0, 0], run.log(0)
-        assert_equal_replicas(run)
-        return replicas.mean_final_loss(run.agent.events, 2, STEPS, last=SYNC)
-    finally:
-        run.close()
+def assert_weights_of_plain_pytorch(run, steps, sync_steps):
+    """Returns the judge, which knows what has happened in each sync step."""
+    import diloco_judge  # needs torch
+
+    return diloco_judge.judge(run.folder, steps, sync_steps)
 
 
 def curve(run, replica):
@@ -83,12 +76,13 @@ def curve(run, replica):
 
 
 @pytest.mark.long
-def test_diloco_killed_between_sync_steps(start_run, undisturbed):
+def test_diloco_killed_between_sync_steps(start_run):
     # The others wait for the victim's return.
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
-    traced = (*DILOCO, "--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")
+    traced = (*RECORDED, f"--steps={STEPS}", f"--sync-steps={SYNC}")
+    traced += ("--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")
     [surviving] = run.start(workers.titan, *traced, replica=0)
-    [victim] = run.start(workers.titan, *traced, replica=1)
+    [victim] = run.start(workers.titan_that_waits, SYNC + 3, *traced, replica=1)
     run.agent.wait(step_of(1, SYNC + 2))
     victim.kill()
     victim.join()
@@ -103,31 +97,42 @@ def test_diloco_killed_between_sync_steps(start_run, undisturbed):
     assert [step for step in steps if step < report["step"]] in ([], [1])
     assert steps[-1] == STEPS
     assert_equal_replicas(run)
-    loss = replicas.mean_final_loss(run.agent.events, 2, STEPS, last=SYNC)
-    assert loss == pytest.approx(undisturbed, rel=LOSS_TOLERANCE)
+    assert_weights_of_plain_pytorch(run, STEPS, SYNC)
     assert "Traceback" not in run.log(0)
     assert curve(run, 0) == list(range(1, STEPS + 1))
     assert curve(run, 1) == sorted(set(curve(run, 1))) and STEPS in curve(run, 1), "one run, whatever the attempt"
 
 
-def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
+@pytest.mark.parametrize("fragments", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_diloco_has_the_weights_of_plain_pytorch_after_a_retry_a_rollback_and_a_heal(start_run, fragments):
+    """Replica 2 dies in the all-reduce of sync step 1, and returns in sync step 2, which fails until then."""
     run = start_run(3, heartbeat_timeout_ms=replicas.EXPIRY_MS)
-    options = (*DILOCO, *SMALL, "--fault_tolerance.gather_s", "120")
-    survivors = [run.start(workers.titan, *options, replica=replica)[0] for replica in range(2)]
-    [victim] = run.start(workers.titan_that_dies, 1, *options, replica=2)
+    options = (*RECORDED, f"--steps={STEPS}", f"--sync-steps={SYNC * fragments}", f"--fragments={fragments}")
+    options += ("--fault_tolerance.gather_s", "120")
+    for replica in range(2):
+        run.start(workers.titan_that_needs_all, 2, PREFETCH_PAUSE, *options, replica=replica)
+    run.start(workers.titan_that_dies, 1, *options, replica=2)
     [death] = run.agent.wait(lambda event: event["type"] == "dying")
-    assert run.join([*survivors, victim]) == [0, 0, -9], run.log(0)
+    run.agent.wait(lambda event: event["type"] == "rejected" and event["replica"] == 0, count=3)  # all its tries
+    run.start(workers.titan, *options, replica=2)
+    assert run.join() == [0, 0, -9, 0], run.log(0) + run.log(2)
 
+    judge = assert_weights_of_plain_pytorch(run, STEPS, SYNC * fragments)
+    assert [sync.contributors for sync in judge.syncs] == [{0, 1, 2}, {0, 1}, {0, 1}, {0, 1, 2}]
+    assert judge.syncs[1].retried == {0, 1}
+    assert judge.syncs[2].healed == {2}
+    assert judge.dropped == {2}, "the kill itself costs the survivors no work"
     failed = [event for event in run.agent.events if event["type"] == "commit" and not event["committed"]]
     assert failed and all(event["m"] > death["m"] for event in failed)
     for replica in range(2):
         steps = [event["step"] for event in run.agent.events if step_of(replica, 1)(event)]
-        assert steps == list(range(1, STEPS + 1))  # nobody went back
-    assert_equal_replicas(run, after=SYNC)
+        assert steps[: 3 * SYNC] == list(range(1, 3 * SYNC + 1))
+    if fragments == 1:  # otherwise a part of each replica's weights is always its own
+        assert_equal_replicas(run)
 
 
 def test_no_step_is_counted_below_the_minimum_or_after_the_end(start_run):
-    options = (*SMALL, "--steps", "4", "--sync-steps", "2", "--min-replicas", "2")
+    options = (*RECORDED, "--steps", "4", "--sync-steps", "2", "--min-replicas", "2")
     options += ("--", "--fault_tolerance.gather_s", "0")
     run = start_run(2)
     [first] = run.start(workers.titan, *options, replica=0)
@@ -137,6 +142,7 @@ def test_no_step_is_counted_below_the_minimum_or_after_the_end(start_run):
     assert run.join([first, second]) == [0, 0], run.log(0)
     assert {step for _, step in digests(run)} == {2, 4}
     assert_equal_replicas(run)
+    assert 0 in assert_weights_of_plain_pytorch(run, 4, 2).dropped
 
     assert run.join(run.start(workers.titan, *options, replica=1)) == [0], run.log(1)
     assert "nothing is left to do" in run.log(1)
@@ -171,13 +177,13 @@ def test_local_sgd_waits_below_the_minimum_heals_and_trains_nothing_twice(start_
 @pytest.mark.long
 def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     # Three replicas of two ranks: the inner optimizers of the two possible donors differ.
-    options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")
+    options = (*RECORDED, "--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")
     # The others wait for the victim's return.
     run = start_run(3, min_replicas=3, heartbeat_timeout_ms=replicas.QUICK_EXPIRY_MS)
     surviving = [
         process for replica in range(2) for process in run.start(workers.titan, *options, replica=replica, ranks=2)
     ]
-    victims = run.start(workers.titan, *options, replica=2, ranks=2)
+    victims = run.start(workers.titan_that_waits, 5, *options, replica=2, ranks=2)
     run.agent.wait(step_of(2, 4), count=2)
     for victim in victims:
         victim.kill()
@@ -186,6 +192,7 @@ def test_ranks_of_one_replica_heal_from_one_donor(start_run):
     assert run.join([*surviving, *again]) == [0] * 6, run.log(0) + run.log(2)
     assert {event["rank"] for event in run.agent.events if healed(event)} == {0, 1}
     assert_equal_replicas(run)
+    assert_weights_of_plain_pytorch(run, 9, 3)
     donors = {replica for replica in range(3) if "peers need recovery from us" in run.log(replica)}
     assert donors in ({0}, {1})
 

@@ -101,6 +101,33 @@ def titan_that_dies(manager_step: int, *arguments: str) -> None:
     titan(*arguments)
 
 
+def titan_that_needs_all(manager_step: int, pause: float, *arguments: str) -> None:
+    """`titan`, which repeats the interval of this Manager step until all replicas are in its quorum.
+
+    So the run cannot end before a replica is back. Each training step of that interval takes `pause` seconds longer.
+    """
+    from slurm_ft.train import ft
+    from slurm_ft.train.titan.trainer import Trainer
+
+    train_step = Trainer.train_step
+    should_commit = ft.Manager.should_commit
+
+    def paced(trainer: Any, batches: Any) -> None:
+        if trainer.manager.current_step() == manager_step:
+            time.sleep(pause)
+        train_step(trainer, batches)
+
+    def vote(manager: Any) -> bool:
+        if manager.current_step() == manager_step and len(manager.members) < RankInfo.from_environ().replicas:
+            manager.reject("a replica is absent")
+            send("rejected")
+        return should_commit(manager)
+
+    Trainer.train_step = paced  # type: ignore[method-assign]
+    ft.Manager.should_commit = vote  # type: ignore[method-assign]
+    titan(*arguments)
+
+
 # -- torchft alone
 
 

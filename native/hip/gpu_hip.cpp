@@ -18,6 +18,9 @@
 #include <chrono>
 #include <condition_variable>
 #include <cstdlib>
+#include <exception>
+#include <functional>
+#include <list>
 #include <thread>
 
 #include <fcntl.h>
@@ -91,6 +94,8 @@ constexpr const char* DRIVER_STEM = "libamdhip64.so";
 constexpr const char* COLLECTIVES_STEM = "librccl.so";
 constexpr int MIN_VERSION = 70000000;      // 7.0
 constexpr int IMPORT_BY_VALUE = 70100000;  // 7.1
+// RCCL 2.27.7 crashes when it frees a communicator whose setup has failed or was aborted halfway.
+constexpr bool CAN_FREE_INCOMPLETE = false;
 std::vector<std::string> rocm_paths(const std::string& name) {
     const char* root = std::getenv("ROCM_PATH");
     return {name, std::string(root != nullptr && *root != '\0' ? root : "/opt/rocm") + "/lib/" + name};
@@ -102,6 +107,7 @@ constexpr const char* PLATFORM = "cuda";
 constexpr const char* DRIVER_STEM = "libcuda.so";
 constexpr const char* COLLECTIVES_STEM = "libnccl.so";
 constexpr int MIN_VERSION = 11070;  // the first with cuMemGetHandleForAddressRange
+constexpr bool CAN_FREE_INCOMPLETE = true;
 std::vector<std::string> driver_names() { return {"libcuda.so.1"}; }
 std::vector<std::string> collectives_names() { return {"libnccl.so.2"}; }
 #endif
@@ -233,6 +239,8 @@ Fd duplicate(int fd, int status) {
 
 hipStream_t stream_of(uint64_t stream) { return reinterpret_cast<hipStream_t>(static_cast<uintptr_t>(stream)); }
 
+void wait_for_ending_communicators();
+
 class GpuMemory : public Memory {
   public:
     // Allocates memory and exports it once, because a second export may fail.
@@ -274,6 +282,7 @@ class GpuMemory : public Memory {
     }
 
     ~GpuMemory() override {
+        wait_for_ending_communicators();  // after a close that has timed out, a kernel may still use this memory
         try {
             DeviceGuard guard(device_);
             undo();
@@ -354,232 +363,84 @@ void check_nccl(nccl::Result result, const char* call, nccl::Comm comm) {
 
 #define SFT_NCCL(name, comm, ...) check_nccl(collectives.name(__VA_ARGS__), "nccl " #name, comm)
 
-// The result of a pending split or shrink. NCCL writes to it asynchronously, so it must outlive the call.
-struct PendingChild {
-    nccl::Comm created = nullptr;
-    nccl::Config config;
-    std::vector<int> excluded;
-    std::atomic<bool> settled{false};
+using Clock = std::chrono::steady_clock;
+
+Clock::time_point after(int milliseconds) { return Clock::now() + std::chrono::milliseconds(milliseconds); }
+
+// Returns the error that `body` throws, if any. For threads that have no caller to throw to.
+template <class F>
+std::exception_ptr error_of(F&& body) {
+    try {
+        body();
+        return nullptr;
+    } catch (const Error&) {
+        return std::current_exception();
+    } catch (const std::exception&) {
+        return std::current_exception();
+    }
+}
+
+class GpuCommunicator;
+
+// The communicators that have not ended, including those whose handle is closed.
+class Registry {
+  public:
+    void add(const std::shared_ptr<GpuCommunicator>& communicator) {
+        std::lock_guard<std::mutex> lock(mutex_);
+        if (owner_.exchange(getpid()) != getpid()) entries_.clear();
+        entries_.remove_if([](const auto& entry) { return entry.expired(); });
+        entries_.push_back(communicator);
+    }
+    std::vector<std::shared_ptr<GpuCommunicator>> all() {
+        std::vector<std::shared_ptr<GpuCommunicator>> found;
+        if (owner_ != getpid()) return found;  // a forked child has none of their threads
+        std::lock_guard<std::mutex> lock(mutex_);
+        for (const auto& entry : entries_)
+            if (auto communicator = entry.lock()) found.push_back(communicator);
+        return found;
+    }
+
+  private:
+    std::mutex mutex_;
+    std::atomic<pid_t> owner_{0};
+    std::list<std::weak_ptr<GpuCommunicator>> entries_;
 };
 
+Registry& registry = *new Registry;
+
+// RCCL 2.27 ignores `blocking = 0`: its calls return only when the peers have done their part. So a worker thread makes
+// the calls that set up, split, shrink and close, and another thread aborts. Callers only wait for these threads.
+//
+// Collectives are launched by the caller's thread. Otherwise they would lose their order with the caller's other
+// kernels, and ranks that launch the collectives of two groups in different orders can deadlock.
 class GpuCommunicator : public Communicator, public std::enable_shared_from_this<GpuCommunicator> {
   public:
-    GpuCommunicator(int device, const uint8_t* id, int rank, int ranks) : device_(device), rank_(rank), ranks_(ranks) {
-        DeviceGuard guard(device);
-        nccl::UniqueId unique;
-        std::memcpy(unique.bytes, id, sizeof unique.bytes);
-        nccl::Config config;
-        make_stream();
-        nccl::Comm created = nullptr;
-        SFT_NCCL(InitRankConfig, nullptr, &created, ranks, unique, rank, &config);
-        comm_ = created;
+    // After a split, only NCCL knows the rank and the size. Pass rank -1.
+    static std::shared_ptr<GpuCommunicator> start(int device, int rank, int ranks) {
+        std::shared_ptr<GpuCommunicator> self(new GpuCommunicator(device, rank, ranks));
+        registry.add(self);
+        std::thread([self] { self->work(); }).detach();
+        return self;
     }
-    // A child that its parent is still creating. After a split, only NCCL knows its rank and size.
-    GpuCommunicator(std::shared_ptr<GpuCommunicator> parent, std::shared_ptr<PendingChild> pending, int rank, int ranks)
-        : device_(parent->device_),
-          rank_(rank),
-          ranks_(ranks),
-          parent_(std::move(parent)),
-          pending_(std::move(pending)) {
-        DeviceGuard guard(device_);
-        make_stream();
-    }
-    ~GpuCommunicator() override {
-        try {
-            if (comm_ != nullptr) abort(0);
-            DeviceGuard guard(device_);
-            SFT_QUIETLY(streamDestroy, stream_);
-        } catch (const Error&) {  // the abort hangs or the driver is gone; nothing more can be done
-        }
+
+    void join(const nccl::UniqueId& id) {
+        Lock lock(mutex_);
+        post([this, id] {
+            call([&] {
+                nccl::Result result = collectives.InitRankConfig(&comm_, ranks_, id, rank_, &config_);
+                complete_ = result == nccl::SUCCESS;
+                check_nccl(result, "nccl InitRankConfig", nullptr);
+            });
+            finish_set_up();
+        });
     }
 
     int rank_count() const override { return ranks_; }
 
     int state() override {
-        std::lock_guard<std::timed_mutex> lock(mutex_);
-        return state_locked();
-    }
-
-    int wait(int milliseconds) override {
-        using namespace std::chrono;
-        auto end = steady_clock::now() + std::chrono::milliseconds(milliseconds);
-        for (auto pause = microseconds(20);; pause = std::min(pause * 2, microseconds(1000))) {
-            if (state() == SFT_OK) return SFT_OK;
-            if (steady_clock::now() >= end) fail(SFT_TIMEOUT, "the operation timed out after %d ms", milliseconds);
-            std::this_thread::sleep_for(pause);
-        }
-    }
-
-    void all_reduce(const void* send, void* receive, uint64_t count, int type, int reduction,
-                    uint64_t stream) override {
-        std::lock_guard<std::timed_mutex> lock(mutex_);
-        wait_until_idle();
-        DeviceGuard guard(device_);
-        SFT_NCCL(AllReduce, comm_, send, receive, count, type, reduction, comm_, select_stream(stream));
-    }
-
-    void broadcast(void* buffer, uint64_t count, int type, int root, uint64_t stream) override {
-        std::lock_guard<std::timed_mutex> lock(mutex_);
-        wait_until_idle();
-        DeviceGuard guard(device_);
-        SFT_NCCL(Broadcast, comm_, buffer, buffer, count, type, root, comm_, select_stream(stream));
-    }
-
-    std::shared_ptr<Communicator> split(int color, int key) override {
-        if (collectives.Split == nullptr) fail(SFT_UNSUPPORTED, "this NCCL or RCCL has no ncclCommSplit");
-        std::lock_guard<std::timed_mutex> lock(mutex_);
-        wait_until_idle();
-        DeviceGuard guard(device_);
-        auto pending = std::make_shared<PendingChild>();
-        pending_children_.push_back(pending);
-        int group = color < 0 ? nccl::SPLIT_NO_COLOR : color;
-        SFT_NCCL(Split, comm_, comm_, group, key, &pending->created, &pending->config);
-        if (color < 0) return nullptr;
-        return std::make_shared<GpuCommunicator>(shared_from_this(), pending, -1, 1);
-    }
-
-    std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) override {
-        if (collectives.Shrink == nullptr) fail(SFT_UNSUPPORTED, "this NCCL or RCCL has no ncclCommShrink");
-        if (std::binary_search(excluded.begin(), excluded.end(), rank_.load()))
-            fail(SFT_INVALID, "rank %d excludes itself", rank_.load());
-        std::lock_guard<std::timed_mutex> lock(mutex_);
-        require_alive();
-        DeviceGuard guard(device_);
-        auto pending = std::make_shared<PendingChild>();
-        pending->excluded = excluded;
-        pending_children_.push_back(pending);
-        auto count = static_cast<int>(excluded.size());
-        SFT_NCCL(Shrink, comm_, comm_, pending->excluded.data(), count, &pending->created, &pending->config,
-                 nccl::SHRINK_ABORT);
-        auto below = std::lower_bound(excluded.begin(), excluded.end(), rank_.load()) - excluded.begin();
-        return std::make_shared<GpuCommunicator>(shared_from_this(), pending, rank_ - static_cast<int>(below),
-                                                 ranks_ - count);
-    }
-
-    // NCCL's abort can itself hang, so it runs in a separate thread with a timeout.
-    void abort(int milliseconds) override {
-        {
-            // Continue without the lock if necessary: its holder may be stuck in the call that is being aborted.
-            std::unique_lock<std::timed_mutex> lock(mutex_, std::chrono::milliseconds(std::min(milliseconds, 100)));
-            if (aborted_.exchange(true)) return;
-        }
-        nccl::Comm comm = comm_.exchange(nullptr);
-        if (comm == nullptr) return;
-        shut_down(collectives.Abort, comm, milliseconds, "abort");
-    }
-
-    void close(int milliseconds) override {
-        if (aborted_) return;
-        auto begin = std::chrono::steady_clock::now();
-        try {
-            wait(milliseconds);
-            {
-                std::lock_guard<std::timed_mutex> lock(mutex_);
-                DeviceGuard guard(device_);
-                SFT_NCCL(Finalize, comm_, comm_);
-            }
-            auto spent =
-                std::chrono::duration_cast<std::chrono::milliseconds>(std::chrono::steady_clock::now() - begin);
-            wait(std::max(milliseconds - static_cast<int>(spent.count()), 1));
-        } catch (const Error&) {
-            abort(std::max(milliseconds, ABORT_MILLISECONDS));
-            return;
-        }
-        if (aborted_.exchange(true)) return;
-        if (nccl::Comm comm = comm_.exchange(nullptr))
-            shut_down(collectives.Destroy, comm, std::max(milliseconds, ABORT_MILLISECONDS), "destroy");
-    }
-
-  private:
-    static constexpr int ABORT_MILLISECONDS = 5000;
-    static constexpr auto BUSY_TIMEOUT = std::chrono::seconds(10);
-
-    struct Shutdown {
-        std::mutex mutex;
-        std::condition_variable changed;
-        bool done = false;
-        nccl::Result result = nccl::SUCCESS;
-    };
-
-    void shut_down(nccl::Abort* end, nccl::Comm comm, int milliseconds, const char* what) {
-        auto outcome = std::make_shared<Shutdown>();
-        std::thread([outcome, end, comm, device = device_] {
-            nccl::Result result = nccl::SUCCESS;
-            try {
-                DeviceGuard guard(device);
-                result = end(comm);
-            } catch (const Error&) {  // the device is gone, so there is nothing to shut down
-            }
-            std::lock_guard<std::mutex> lock(outcome->mutex);
-            outcome->result = result;
-            outcome->done = true;
-            outcome->changed.notify_all();
-        }).detach();
-        std::unique_lock<std::mutex> lock(outcome->mutex);
-        if (!outcome->changed.wait_for(lock, std::chrono::milliseconds(milliseconds), [&] { return outcome->done; }))
-            fail(SFT_TIMEOUT, "the NCCL or RCCL %s call hangs; this process must exit", what);
-        check_nccl(outcome->result, what, nullptr);
-    }
-
-    void make_stream() {
-        hipStream_t stream = nullptr;
-        SFT_CALL(streamCreate, &stream, hipStreamNonBlocking);
-        stream_ = stream;
-        last_ = stream;
-    }
-
-    // Operations run in call order even across streams, so only the last stream needs to be queried.
-    nccl::Stream select_stream(uint64_t stream) {
-        last_ = stream == 0 ? stream_ : stream_of(stream);
-        return last_;
-    }
-
-    void require_alive() {
-        if (aborted_ || (comm_ == nullptr && pending_ == nullptr))
-            fail(SFT_ABORTED, "the communicator was aborted or closed");
-    }
-
-    // In non-blocking mode, NCCL rejects a call until the previous one has been enqueued.
-    void wait_until_idle() {
-        using namespace std::chrono;
-        for (auto end = steady_clock::now() + BUSY_TIMEOUT; busy(); std::this_thread::sleep_for(microseconds(20))) {
-            if (!set_up_) fail(SFT_INVALID, "the communicator is still being set up: wait for it first");
-            if (steady_clock::now() > end) fail(SFT_TIMEOUT, "NCCL or RCCL is still busy with the previous call");
-        }
-    }
-
-    bool busy() {
-        require_alive();
-        if (comm_ == nullptr && !adopt_from_parent()) return true;
-        nccl::Result result = nccl::SUCCESS;
-        SFT_NCCL(GetAsyncError, comm_, comm_, &result);
-        if (result == nccl::IN_PROGRESS) return true;
-        for (auto& pending : pending_children_) pending->settled = true;
-        pending_children_.clear();
-        check_nccl(result, "asynchronous error", comm_);
-        if (!set_up_ && rank_ < 0) {
-            int rank = 0, ranks = 0;
-            SFT_NCCL(UserRank, comm_, comm_, &rank);
-            SFT_NCCL(Count, comm_, comm_, &ranks);
-            rank_ = rank;
-            ranks_ = ranks;
-        }
-        set_up_ = true;
-        return false;
-    }
-
-    // Takes the new communicator from the parent. Returns false if it is not ready.
-    bool adopt_from_parent() {
-        if (!pending_->settled) parent_->state();
-        if (!pending_->settled) return false;
-        if (pending_->created == nullptr) fail(SFT_COLLECTIVE, "the split or shrink returned no communicator");
-        comm_ = pending_->created;
-        parent_.reset();
-        return true;
-    }
-
-    int state_locked() {
-        if (busy()) return SFT_IN_PROGRESS;
+        if (worker_is_busy()) return SFT_IN_PROGRESS;
+        CallLock calling(call_mutex_, POLL_INTERVAL);
+        if (!calling || nccl_is_busy()) return SFT_IN_PROGRESS;
         DeviceGuard guard(device_);
         hipError_t query = driver.streamQuery(last_);
         if (query == hipErrorNotReady) {
@@ -587,20 +448,375 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
             return SFT_IN_PROGRESS;
         }
         check(query, Driver::streamQueryText);
+        require_alive();  // an aborted kernel also leaves its stream idle
         return SFT_OK;
+    }
+
+    int wait(int milliseconds) override {
+        auto end = after(milliseconds);
+        for (auto pause = FIRST_POLL_INTERVAL;; pause = std::min(pause * 2, POLL_INTERVAL)) {
+            if (state() == SFT_OK) return SFT_OK;
+            if (Clock::now() >= end) fail(SFT_TIMEOUT, "the operation timed out after %d ms", milliseconds);
+            std::this_thread::sleep_for(pause);
+        }
+    }
+
+    void all_reduce(const void* send, void* receive, uint64_t count, int type, int reduction,
+                    uint64_t stream) override {
+        launch([&] { SFT_NCCL(AllReduce, comm_, send, receive, count, type, reduction, comm_, use_stream(stream)); });
+    }
+
+    void broadcast(void* buffer, uint64_t count, int type, int root, uint64_t stream) override {
+        launch([&] { SFT_NCCL(Broadcast, comm_, buffer, buffer, count, type, root, comm_, use_stream(stream)); });
+    }
+
+    std::shared_ptr<Communicator> split(int color, int key) override {
+        if (collectives.Split == nullptr) fail(SFT_UNSUPPORTED, "this NCCL or RCCL has no ncclCommSplit");
+        Lock lock(mutex_);
+        require_set_up();
+        auto child = color < 0 ? nullptr : start(device_, -1, 1);
+        int group = color < 0 ? nccl::SPLIT_NO_COLOR : color;
+        post([this, child, group, key] {
+            derive(child, [&](nccl::Comm* created) {
+                settle();
+                call([&] { SFT_NCCL(Split, comm_, comm_, group, key, created, &config_); });
+            });
+        });
+        return child;
+    }
+
+    std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) override {
+        if (collectives.Shrink == nullptr) fail(SFT_UNSUPPORTED, "this NCCL or RCCL has no ncclCommShrink");
+        if (std::binary_search(excluded.begin(), excluded.end(), rank_.load()))
+            fail(SFT_INVALID, "rank %d excludes itself", rank_.load());
+        Lock lock(mutex_);
+        require_set_up();
+        auto count = static_cast<int>(excluded.size());
+        auto below = std::lower_bound(excluded.begin(), excluded.end(), rank_.load()) - excluded.begin();
+        auto child = start(device_, rank_ - static_cast<int>(below), ranks_ - count);
+        post([this, child, ranks = excluded, count]() mutable {
+            derive(child, [&](nccl::Comm* created) {
+                call([&] {
+                    SFT_NCCL(Shrink, comm_, comm_, ranks.data(), count, created, &config_, nccl::SHRINK_ABORT);
+                });
+            });
+        });
+        return child;
+    }
+
+    void abort(int milliseconds) override {
+        Lock lock(mutex_);
+        begin_abort();
+        // An unfinished setup has no kernels and no buffers, so the process can go on beside it.
+        if (!wait_for_end(lock, after(milliseconds)) && set_up_)
+            fail(SFT_TIMEOUT, "NCCL or RCCL has not aborted within %d ms; if it hangs, this process must exit",
+                 milliseconds);
+        if (end_error_) std::rethrow_exception(std::exchange(end_error_, nullptr));
+    }
+
+    int close(int milliseconds) override {
+        auto end = after(milliseconds);
+        bool finished = !error_of([&] { wait(milliseconds); });
+        Lock lock(mutex_);
+        if (finished && !ending_) {
+            post([this] { leave(); });
+            wait_for_end(lock, end);
+        }
+        begin_abort();
+        if (!wait_for_end(lock, end)) return SFT_IN_PROGRESS;
+        if (end_error_) std::rethrow_exception(end_error_);
+        return SFT_OK;
+    }
+
+    void abort_if_connecting() {
+        Lock lock(mutex_);
+        if (!tasks_.empty()) begin_abort();
+    }
+
+    void wait_if_ending() {
+        Lock lock(mutex_);
+        if (ending_) wait_for_end(lock, ending_since_ + END_TIMEOUT);
+    }
+
+  private:
+    using Lock = std::unique_lock<std::mutex>;
+    using CallLock = std::unique_lock<std::timed_mutex>;
+
+    static constexpr auto FIRST_POLL_INTERVAL = std::chrono::microseconds(20);
+    static constexpr auto POLL_INTERVAL = std::chrono::microseconds(1000);
+    static constexpr auto BLOCKED_AFTER = std::chrono::milliseconds(100);
+    static constexpr auto END_TIMEOUT = std::chrono::seconds(5);
+    static constexpr auto BUSY_TIMEOUT = std::chrono::seconds(10);
+
+    GpuCommunicator(int device, int rank, int ranks) : device_(device), rank_(rank), ranks_(ranks) {}
+
+    // --- with mutex_ held ---
+
+    void post(std::function<void()> task) {
+        tasks_.push_back(std::move(task));
+        changed_.notify_all();
+    }
+
+    void require_set_up() {
+        require_alive();
+        if (set_up_) return;
+        if (error_) std::rethrow_exception(error_);
+        fail(SFT_INVALID, "the communicator is still being set up: wait for it first");
+    }
+
+    // Returns true for the one caller that must end the communicator.
+    bool begin_end() {
+        if (ending_.exchange(true)) return false;
+        ending_since_ = Clock::now();
+        return true;
+    }
+
+    void begin_abort() {
+        if (!begin_end()) return;
+        std::thread([self = shared_from_this()] { self->end_with([&] { self->abort_in_nccl(); }); }).detach();
+    }
+
+    bool wait_for_end(Lock& lock, Clock::time_point end) {
+        return changed_.wait_until(lock, end, [&] { return ended_; });
+    }
+
+    // --- with call_mutex_ held ---
+
+    // In non-blocking mode, NCCL rejects a call until it is done with the previous one.
+    bool nccl_is_busy() {
+        require_alive();
+        nccl::Result result = nccl::SUCCESS;
+        SFT_NCCL(GetAsyncError, comm_, comm_, &result);
+        check_nccl(result, "asynchronous error", comm_);
+        return result == nccl::IN_PROGRESS;
+    }
+
+    // Operations run in call order even across streams, so only the last stream needs to be queried.
+    nccl::Stream use_stream(uint64_t stream) {
+        last_ = stream == 0 ? stream_ : stream_of(stream);
+        return last_;
+    }
+
+    template <class F>
+    void call_locked(F&& body) {
+        require_alive();
+        DeviceGuard guard(device_);
+        auto error = error_of(body);
+        require_alive();  // an interrupted call fails with an internal error
+        if (error) std::rethrow_exception(error);
+    }
+
+    // --- in the caller's thread ---
+
+    void require_alive() {
+        if (ending_) fail(SFT_ABORTED, "the communicator was aborted or closed");
+    }
+
+    // Throws the error of an earlier task.
+    bool worker_is_busy() {
+        Lock lock(mutex_);
+        require_alive();
+        if (error_) std::rethrow_exception(error_);
+        return !set_up_ || !tasks_.empty();
+    }
+
+    template <class F>
+    void launch(F&& collective) {
+        {
+            Lock lock(mutex_);
+            require_set_up();
+        }
+        for (auto end = Clock::now() + BUSY_TIMEOUT;; std::this_thread::sleep_for(FIRST_POLL_INTERVAL)) {
+            bool is_next = !worker_is_busy();
+            CallLock calling(call_mutex_, BLOCKED_AFTER);
+            if (!calling) {
+                end = Clock::now() + BUSY_TIMEOUT;  // a split may wait for a healthy peer for any time
+            } else if (is_next && !nccl_is_busy()) {
+                return call_locked(collective);
+            } else if (Clock::now() > end) {
+                fail(SFT_TIMEOUT, "NCCL or RCCL is still busy with the previous call");
+            }
+        }
+    }
+
+    // --- in the worker ---
+
+    // The thread stays until the end, because some releases keep a non-blocking call's state in thread-local storage.
+    void work() {
+        Lock lock(mutex_);
+        for (;;) {
+            changed_.wait(lock, [&] { return ended_ || !tasks_.empty(); });
+            if (tasks_.empty()) return;
+            auto& task = tasks_.front();
+            lock.unlock();
+            auto error = error_of(task);
+            lock.lock();
+            if (!error_) error_ = error;
+            tasks_.pop_front();
+        }
+    }
+
+    template <class F>
+    void call(F&& body) {
+        CallLock calling(call_mutex_);
+        call_locked(body);
+    }
+
+    // Waits until NCCL is done with the last call.
+    void settle() {
+        for (;; std::this_thread::sleep_for(POLL_INTERVAL)) {
+            CallLock calling(call_mutex_);
+            if (!nccl_is_busy()) return;
+        }
+    }
+
+    void finish_set_up() {
+        settle();
+        call([&] {
+            complete_ = true;
+            hipStream_t stream = nullptr;
+            SFT_CALL(streamCreate, &stream, hipStreamNonBlocking);
+            stream_ = last_ = stream;
+            if (rank_ >= 0) return;
+            int rank = 0, ranks = 0;
+            SFT_NCCL(UserRank, comm_, comm_, &rank);
+            SFT_NCCL(Count, comm_, comm_, &ranks);
+            rank_ = rank;
+            ranks_ = ranks;
+        });
+        Lock lock(mutex_);
+        set_up_ = true;
+    }
+
+    // Runs a split or a shrink, and gives the result to `child`, which is null for a rank that joins no group.
+    template <class F>
+    void derive(const std::shared_ptr<GpuCommunicator>& child, F&& create) {
+        nccl::Comm created = nullptr;
+        auto error = error_of([&] {
+            nccl::Comm* slot = nullptr;
+            call([&] { slot = &unfinished_children_.emplace_back(nullptr); });
+            create(slot);
+            settle();
+            call([&] {
+                created = *slot;
+                unfinished_children_.pop_back();
+            });
+            if (child && created == nullptr) fail(SFT_COLLECTIVE, "the split or shrink returned no communicator");
+        });
+        bool adopted = child && child->adopt(created, error);
+        if (!adopted && created != nullptr) {
+            DeviceGuard guard(device_);
+            collectives.Abort(created);
+        }
+        if (error) std::rethrow_exception(error);
+    }
+
+    // Called by the parent's worker. Returns false if this communicator was aborted meanwhile.
+    bool adopt(nccl::Comm created, std::exception_ptr error) {
+        Lock lock(mutex_);
+        if (ending_) return false;
+        comm_ = created;
+        complete_ = !error;
+        error_ = error;
+        if (!error) post([this] { finish_set_up(); });
+        return true;
+    }
+
+    void leave() {
+        auto error = error_of([&] {
+            call([&] { SFT_NCCL(Finalize, comm_, comm_); });
+            settle();
+        });
+        Lock lock(mutex_);
+        if (error) begin_abort();
+        if (!begin_end()) return;
+        lock.unlock();
+        end_with([&] {
+            CallLock calling(call_mutex_);
+            SFT_NCCL(Destroy, nullptr, comm_);
+        });
+    }
+
+    // --- in the thread that ends the communicator ---
+
+    template <class F>
+    void end_with(F&& release) {
+        std::exception_ptr error;
+        // If the guard fails, the device is gone, and there is nothing to release.
+        error_of([&] {
+            DeviceGuard guard(device_);
+            error = error_of(release);
+            CallLock calling(call_mutex_);
+            // After the parent, whose abort writes to the abort flag of such a child.
+            for (nccl::Comm child : unfinished_children_)
+                if (child != nullptr) abort_incomplete(child);
+            if (stream_ != nullptr) SFT_QUIETLY(streamDestroy, stream_);
+        });
+        Lock lock(mutex_);
+        end_error_ = error;
+        ended_ = true;
+        changed_.notify_all();
+    }
+
+    void abort_in_nccl() {
+        CallLock calling(call_mutex_, std::defer_lock);
+        for (;;) {
+            // The setup stores the handle before it waits for the peers.
+            bool has_handle = __atomic_load_n(&comm_, __ATOMIC_ACQUIRE) != nullptr;
+            if (calling.try_lock_for(BLOCKED_AFTER)) break;
+            if (has_handle) return interrupt(calling);
+        }
+        if (complete_) {
+            SFT_NCCL(Abort, nullptr, comm_);
+        } else if (comm_ != nullptr) {
+            abort_incomplete(comm_);
+        }
+    }
+
+    // In a group that never ends, the abort stops the communicator's threads and frees nothing. Groups are per thread.
+    static void abort_incomplete(nccl::Comm comm) {
+        if (!CAN_FREE_INCOMPLETE) collectives.GroupStart();
+        collectives.Abort(comm);
+    }
+
+    // Aborts while another thread is blocked in NCCL. A plain abort would free the communicator under that thread.
+    // Within a group, it only sets the flag that makes the call return, and the end of the group does the freeing.
+    void interrupt(CallLock& calling) {
+        check_nccl(collectives.GroupStart(), "nccl GroupStart", nullptr);
+        nccl::Result result = collectives.Abort(comm_);
+        calling.lock();
+        if (complete_ || CAN_FREE_INCOMPLETE) check_nccl(collectives.GroupEnd(), "nccl GroupEnd", nullptr);
+        check_nccl(result, "nccl Abort", nullptr);
     }
 
     const int device_;
     std::atomic<int> rank_, ranks_;
-    std::timed_mutex mutex_;
-    std::atomic<nccl::Comm> comm_{nullptr};
-    std::atomic<bool> aborted_{false};
-    bool set_up_ = false;
-    std::shared_ptr<GpuCommunicator> parent_;
-    std::shared_ptr<PendingChild> pending_;
-    std::vector<std::shared_ptr<PendingChild>> pending_children_;
+    std::atomic<bool> ending_{false};  // from now on, only the thread that ends the communicator starts calls
+
+    std::mutex mutex_;  // never held during a call into NCCL or the driver
+    std::condition_variable changed_;
+    std::list<std::function<void()>> tasks_;  // the first one is running
+    bool set_up_ = false, ended_ = false;
+    Clock::time_point ending_since_;
+    std::exception_ptr error_, end_error_;
+
+    std::timed_mutex call_mutex_;  // held during those calls
+    nccl::Comm comm_ = nullptr;
+    bool complete_ = false;  // NCCL has finished the setup of comm_
+    nccl::Config config_;
+    std::list<nccl::Comm> unfinished_children_;  // NCCL may write these after its call has returned
     hipStream_t stream_ = nullptr, last_ = nullptr;
 };
+
+void wait_for_ending_communicators() {
+    for (const auto& communicator : registry.all()) communicator->wait_if_ending();
+}
+
+// A thread that is inside the vendor's libraries while their destructors run can crash the process.
+void stop_threads_at_exit() {
+    for (const auto& communicator : registry.all()) error_of([&] { communicator->abort_if_connecting(); });
+    wait_for_ending_communicators();
+}
 
 // --- the backend ---
 
@@ -707,7 +923,12 @@ class GpuBackend : public Backend {
 
     std::shared_ptr<Communicator> join(int device, const uint8_t* id, int rank, int ranks) override {
         require_collectives();
-        return std::make_shared<GpuCommunicator>(device, id, rank, ranks);
+        [[maybe_unused]] static int registered = std::atexit(stop_threads_at_exit);
+        nccl::UniqueId unique;
+        std::memcpy(unique.bytes, id, sizeof unique.bytes);
+        auto communicator = GpuCommunicator::start(device, rank, ranks);
+        communicator->join(unique);
+        return communicator;
     }
 
   private:

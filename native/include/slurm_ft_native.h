@@ -136,9 +136,10 @@ SFT_API int sft_comm_broadcast(uint64_t comm, void* buffer, uint64_t count, int 
 SFT_API int sft_comm_split(uint64_t comm, int color, int key, uint64_t* child);
 /* Creates a communicator of the remaining ranks, in order. All of them pass the same list. Works after an error. */
 SFT_API int sft_comm_shrink(uint64_t comm, const int* excluded, int count, uint64_t* child);
-/* Aborts running operations. SFT_TIMEOUT means that NCCL or RCCL hangs in its abort, and the process must exit. */
+/* Aborts running operations. After SFT_TIMEOUT, the abort goes on, and another call waits for it again. */
 SFT_API int sft_comm_abort(uint64_t comm, int milliseconds);
-/* Waits for running operations, aborts them on timeout, and leaves the group. Always invalidates the handle. */
+/* Waits for running operations, aborts them on timeout, and leaves the group. Always invalidates the handle.
+ * After SFT_IN_PROGRESS, buffers are in use until sft_comm_abort of that handle returns other than SFT_TIMEOUT. */
 SFT_API int sft_comm_close(uint64_t comm, int milliseconds);
 
 #ifdef __cplusplus

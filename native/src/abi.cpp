@@ -286,7 +286,7 @@ int sft_comm_shrink(uint64_t comm, const int* excluded, int count, uint64_t* chi
 int sft_comm_abort(uint64_t comm, int milliseconds) {
     return guarded([&] {
         require_milliseconds(milliseconds);
-        communicators().get(comm)->abort(milliseconds);
+        communicators().get_even_if_closed(comm)->abort(milliseconds);
         return SFT_OK;
     });
 }
@@ -294,8 +294,7 @@ int sft_comm_abort(uint64_t comm, int milliseconds) {
 int sft_comm_close(uint64_t comm, int milliseconds) {
     return guarded([&] {
         require_milliseconds(milliseconds);
-        communicators().take(comm)->close(milliseconds);
-        return SFT_OK;
+        return communicators().take(comm)->close(milliseconds);
     });
 }
 }

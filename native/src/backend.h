@@ -36,7 +36,8 @@ class Communicator {
     // Ranks are sorted, unique, in range, and this one is not among them.
     virtual std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) = 0;
     virtual void abort(int milliseconds) = 0;
-    virtual void close(int milliseconds) = 0;
+    // Returns SFT_IN_PROGRESS if a thread, which keeps this object alive, is still ending it.
+    virtual int close(int milliseconds) = 0;
 };
 
 class Backend {

@@ -176,7 +176,10 @@ class HostCommunicator : public Communicator {
         shared_->changed.wait_for(lock, std::chrono::milliseconds(milliseconds), [&] { return shared_->ended; });
     }
 
-    void close(int milliseconds) override { finish(milliseconds); }
+    int close(int milliseconds) override {
+        finish(milliseconds);
+        return SFT_OK;
+    }
 
   private:
     using Task = std::function<void(SharedGroup&)>;

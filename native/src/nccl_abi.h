@@ -44,6 +44,8 @@ using InitRankConfig = Result(Comm*, int, UniqueId, int, Config*);
 using GetAsyncError = Result(Comm, Result*);
 using AllReduce = Result(const void*, void*, size_t, int, int, Comm, Stream);
 using Broadcast = Result(const void*, void*, size_t, int, int, Comm, Stream);
+using GroupStart = Result();
+using GroupEnd = Result();
 using Abort = Result(Comm);
 using Finalize = Result(Comm);
 using Destroy = Result(Comm);
@@ -62,6 +64,8 @@ using Shrink = Result(Comm, int*, int, Comm*, Config*, int);
     _(GetAsyncError, ncclCommGetAsyncError)   \
     _(AllReduce, ncclAllReduce)               \
     _(Broadcast, ncclBroadcast)               \
+    _(GroupStart, ncclGroupStart)             \
+    _(GroupEnd, ncclGroupEnd)                 \
     _(Abort, ncclCommAbort)                   \
     _(Finalize, ncclCommFinalize)             \
     _(Destroy, ncclCommDestroy)               \

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <cstdio>
 #include <cstring>
+#include <list>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -77,7 +78,18 @@ class Table {
         if (found == objects_.end()) missing(handle);
         auto object = std::move(found->second);
         objects_.erase(found);
+        closed_.remove_if([](const auto& entry) { return entry.second.expired(); });
+        closed_.emplace_back(handle, object);
         return object;
+    }
+    // Also finds the object of a closed handle, while another thread is still using it.
+    std::shared_ptr<T> get_even_if_closed(uint64_t handle) {
+        {
+            std::lock_guard<std::mutex> lock(mutex_);
+            for (const auto& [closed, entry] : closed_)
+                if (auto object = closed == handle ? entry.lock() : nullptr) return object;
+        }
+        return get(handle);
     }
 
   private:
@@ -89,6 +101,7 @@ class Table {
 
     std::mutex mutex_;
     std::unordered_map<uint64_t, std::shared_ptr<T>> objects_;
+    std::list<std::pair<uint64_t, std::weak_ptr<T>>> closed_;
     uint64_t last_ = 0;
 };
 

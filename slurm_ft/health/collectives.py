@@ -156,6 +156,7 @@ def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size:
                     with pair_comm:
                         pair_comm.wait(TIMEOUT)
                         results.append(measure_all_reduce(pair_comm, memory, rank, pairs[colors[rank]]))
+                comm.wait(TIMEOUT)  # a GPU without a pair takes part in the split, too
             return results
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
+import threading
 import weakref
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft.native.errors import InvalidUse, Status
+from slurm_ft.native.errors import InvalidUse, NativeError, Status
 from slurm_ft.native.library import Library
 from slurm_ft.native.region import TYPES, region_of
 
@@ -20,6 +22,7 @@ REDUCTIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
 
 ID_BYTES = 128
 DEFAULT_TIMEOUT = 10.0
+MAX_MILLISECONDS = (1 << 31) - 1
 
 
 def unique_id(library: Library) -> bytes:
@@ -39,13 +42,16 @@ def unique_id(library: Library) -> bytes:
 
 
 class Communicator:
-    """One rank's handle for a group of ranks. It behaves the same on all platforms.
+    """One rank's handle for a group of ranks.
 
-    `create` and the collectives return immediately. Follow them with `wait`, which always has a timeout. The
-    communicator keeps the buffers of running operations alive until `wait` succeeds or it is closed.
+    `create`, `split`, `shrink` and the collectives only start their work. Follow them with `wait`, which always has a
+    timeout. The communicator keeps the buffers of operations alive while they run.
 
-    After `PeerLost` or `TimedOut`, call `abort` and `close`, then create a communicator with a new ID. If the library
-    has `Feature.SHRINK`, `shrink` can drop the lost ranks instead.
+    On GPUs, starting a collective blocks behind an unfinished `split` or `shrink`, and while RCCL connects on demand.
+    An `abort` from another thread ends that.
+
+    The host library reports a lost peer as `PeerLost`. On GPUs, there may be only `TimedOut`. After either, call
+    `abort` and `close`, then create a communicator with a new ID.
 
     Attributes:
         library: The native library that runs the collectives.
@@ -101,7 +107,7 @@ class Communicator:
 
         Raises:
             TimedOut: The timeout expired. The operations keep running.
-            PeerLost: Another rank died, left or aborted.
+            PeerLost: Another rank died, left or aborted. RCCL does not notice that within a node.
             Aborted: This communicator was aborted.
         """
         self.library.call("sft_comm_wait", self._handle, _milliseconds(seconds))
@@ -147,6 +153,8 @@ class Communicator:
     def split(self, colour: int, key: int = 0) -> Communicator | None:
         """Splits the group, like `ncclCommSplit`. All ranks must call it.
 
+        Call `wait` on the result, or on this communicator if there is none, before you abort or close this one.
+
         Args:
             colour: Ranks that pass the same value form a new group. -1 joins none.
             key: Determines the rank order in the new group.
@@ -162,9 +170,10 @@ class Communicator:
         return Communicator(self.library, child.value) if child.value else None
 
     def shrink(self, excluded: Collection[int]) -> Communicator:
-        """Returns a communicator without the excluded ranks. It also works after an error.
+        """Starts creating a communicator without the excluded ranks, and returns it.
 
-        All remaining ranks must call it. They keep their relative order.
+        All remaining ranks must call it. They keep their relative order. Call `wait` on the result before you abort or
+        close this communicator. On GPUs, that may time out if a collective is stuck: then abort and close both.
 
         Args:
             excluded: The ranks to remove, the same for every caller.
@@ -178,13 +187,15 @@ class Communicator:
         return Communicator(self.library, child.value)
 
     def abort(self, seconds: float = DEFAULT_TIMEOUT) -> None:
-        """Aborts this rank's operations. Peers that wait for it get an error. May be called from any thread.
+        """Aborts this rank's setup or operations. May be called from any thread.
+
+        On GPUs, peers may get no error, so each rank must abort.
 
         Args:
             seconds: The timeout.
 
         Raises:
-            TimedOut: NCCL or RCCL hangs in its abort call. The process must exit.
+            TimedOut: The abort is still running. If NCCL or RCCL hangs in it, the process must exit.
         """
         self.library.call("sft_comm_abort", self._handle, _milliseconds(seconds))
 
@@ -192,16 +203,14 @@ class Communicator:
         """Waits for running operations and leaves the group.
 
         Args:
-            seconds: The timeout after which running operations are aborted.
+            seconds: The timeout after which running operations are aborted. That abort finishes in the background.
 
         Raises:
             InvalidUse: The communicator is already closed.
         """
+        milliseconds = _milliseconds(seconds)
         self._finalizer.detach()
-        try:
-            self.library.call("sft_comm_close", self._handle, _milliseconds(seconds))
-        finally:
-            self._buffers.clear()
+        _close(self.library, self._handle, self._buffers, milliseconds)
 
     def _start(self, name: str, arguments: tuple[int, ...], buffers: tuple[Any, ...]) -> None:
         self._buffers.extend(buffers)
@@ -223,5 +232,18 @@ def _milliseconds(seconds: float) -> int:
 def _finalize(library: Library, handle: int, owner: int, buffers: list[Any]) -> None:
     """Finalizes a Communicator that was not closed. Aborts its operations before releasing their buffers."""
     if os.getpid() == owner:
-        library.call("sft_comm_close", handle, 0)
+        _close(library, handle, buffers, 0)
+
+
+def _close(library: Library, handle: int, buffers: list[Any], milliseconds: int) -> None:
+    in_use = buffers.copy()
     buffers.clear()
+    if library.call("sft_comm_close", handle, milliseconds) is Status.IN_PROGRESS and in_use:
+        arguments = library, handle, in_use
+        threading.Thread(target=_hold_until_aborted, args=arguments, name="slurm-ft-close", daemon=True).start()
+
+
+def _hold_until_aborted(library: Library, handle: int, buffers: list[Any]) -> None:
+    """Keeps `buffers` alive, because a kernel may write to them until the abort has finished."""
+    with contextlib.suppress(NativeError):  # it has finished already
+        library.call("sft_comm_abort", handle, MAX_MILLISECONDS)

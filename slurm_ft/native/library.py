@@ -172,14 +172,7 @@ class Library:
         Raises:
             NativeError: The driver is missing, too old or fails to initialize.
         """
-        try:
-            self.call("sft_open")
-        except Unavailable:
-            if self.platform != "rocm" or not load_collectives(self.platform):  # torch's ROCm wheel includes HIP
-                raise
-        else:
-            if Feature.COLLECTIVES in self.features or not load_collectives(self.platform):
-                return
+        load_collectives(self.platform)  # first, or a later `import torch` would add its copies to the system's
         self.call("sft_open")
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import os
 from pathlib import Path
 
 from slurm_ft.util.own_python import user_path
@@ -12,14 +13,19 @@ PATTERNS = {
     "cuda": ("nvidia/*/lib/libnccl.so.2", "torch/lib/libnccl.so*"),
     "rocm": ("torch/lib/librccl.so*", "_rocm_sdk_*/lib/librccl.so*"),
 }
+SONAMES = {"cuda": "libnccl.so.2", "rocm": "librccl.so.1"}
 
 
-def load_collectives(platform: str) -> bool:
-    """Loads the library, with the HIP runtime that RCCL links to. Returns whether there is one."""
+def load_collectives(platform: str) -> None:
+    """Loads the library, with the HIP runtime that RCCL links to, unless the process has a copy already."""
+    if platform not in SONAMES:
+        return
+    with contextlib.suppress(OSError):
+        ctypes.CDLL(SONAMES[platform], os.RTLD_NOLOAD)
+        return
     for directory in user_path():
-        for pattern in PATTERNS.get(platform, ()):
+        for pattern in PATTERNS[platform]:
             for path in sorted(Path(directory).glob(pattern)):
                 with contextlib.suppress(OSError):
                     ctypes.CDLL(str(path))
-                    return True
-    return False
+                    return

@@ -97,7 +97,7 @@ def test_slow_and_cut_nodes_are_isolated(short_folder, slurm_root):
 
 @pytest.mark.long
 def test_pairs_use_the_collective_library_on_each_gpu(short_folder, slurm_root):
-    fake = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_GPUS=2, FAKE_NCCL_ROOT=1)
+    fake = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_GPUS=2)
     with DevCluster(hosts=2, gpus=2, folder=short_folder, slurm_root=slurm_root) as cluster:
         job = allocate(cluster, "--gres=gpu:2") | fake | {"SLURM_GPUS_ON_NODE": "2"}
         assert collectives(cluster, **job) == []

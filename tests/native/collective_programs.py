@@ -1,7 +1,10 @@
-"""Collective scenarios on fake devices. Each runs in a subprocess and either fails or prints its result."""
+"""Collective scenarios. Each runs in a subprocess and either fails or prints its result."""
 
+import array
+import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 
 from slurm_ft.native import (
@@ -30,20 +33,16 @@ def raises(kind: type[NativeError], call: Callable[[], object], message: str = "
 
 def single_rank(library: Library) -> Communicator:
     comm = Communicator.create(library, unique_id(library), 0, 1)
-    comm.wait()
+    comm.wait(60)
     return comm
-
-
-def print_id(library: Library) -> None:
-    print(unique_id(library).hex())
 
 
 def pair(library: Library) -> tuple[Communicator, Communicator]:
     group = unique_id(library)
     one = Communicator.create(library, group, 0, 2)
-    two = Communicator.create(library, group, 1, 2)
-    one.wait()
-    two.wait()
+    two = Communicator.create(library, group, 1, 2, device=1)
+    one.wait(60)
+    two.wait(60)
     return one, two
 
 
@@ -80,7 +79,7 @@ def wrong_calls(library: Library) -> None:
         assert child is None
     raises(InvalidUse, comm.ready, "already closed")
     raises(InvalidUse, comm.close, "already closed")
-    raises(InvalidUse, lambda: Communicator.create(library, unique_id(library), 0, 1, device=2))
+    raises(InvalidUse, lambda: Communicator.create(library, unique_id(library), 0, 1, device=library.device_count()))
     print("fine")
 
 
@@ -95,10 +94,52 @@ def several_streams(library: Library) -> None:
     print("fine")
 
 
+def end_hang() -> None:
+    os.unlink(os.environ["FAKE_NCCL_HANG_FILE"])
+
+
 def abort_hangs(library: Library) -> None:
     comm = single_rank(library)
     raises(TimedOut, lambda: comm.abort(0.05), "this process must exit")
-    print("fine", flush=True)
+    end_hang()
+    comm.abort(60)
+    print("fine")
+
+
+def close_hangs(library: Library) -> None:
+    single_rank(library).close(0.05)
+    end_hang()
+    print("fine")
+
+
+def set_up_hangs(library: Library) -> None:
+    """The call hangs before it has stored a handle that could be aborted."""
+    comm = Communicator.create(library, unique_id(library), 0, 1)
+    raises(TimedOut, lambda: comm.wait(0.05))
+    comm.abort(0.05)
+    raises(Aborted, comm.wait)
+    comm.close(0.05)
+    end_hang()
+    print("fine")
+
+
+def buffers_outlive_close(library: Library) -> None:
+    """Neither a buffer nor device memory goes away while the kernels of a closed communicator run."""
+    one, _two = pair(library)
+    memory = Memory.create(library, 4)
+    data = array.array("i", [1])
+    released = threading.Event()
+    weakref.finalize(data, released.set)
+    one.all_reduce(data, memory.region("int32"))
+    del data
+    one.close(0)
+    unmapping = threading.Thread(target=memory.close)
+    unmapping.start()
+    assert not released.wait(0.1)
+    assert unmapping.is_alive()
+    end_hang()
+    assert released.wait(60)
+    print("fine")
 
 
 def life_cycle(library: Library) -> None:

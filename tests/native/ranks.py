@@ -8,7 +8,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
-from slurm_ft.native import Communicator, Library, NativeError
+from slurm_ft.native import Communicator, Library, NativeError, unique_id
 from tests.native.groups import open_library
 
 Pipe = Connection
@@ -19,15 +19,18 @@ def in_group(
     rank: int,
     pipe: Pipe,
     library_args: tuple[str, str],
-    group: bytes,
+    group: bytes | None,
     ranks: int,
     body: Callable[..., Any],
     rest: tuple[Any, ...],
 ) -> None:
-    """Joins the group and sends the result of `body`."""
+    """Joins the group and sends the result of `body`. Without `group`, rank 0 sends a new ID, and all receive it."""
     library = open_library(*library_args)
+    if group is None and rank == 0:
+        pipe.send(unique_id(library))
+    device = 0 if library.platform == "host" else rank
     try:
-        with Communicator.create(library, group, rank, ranks) as comm:
+        with Communicator.create(library, group or pipe.recv(), rank, ranks, device) as comm:
             comm.wait(TIMEOUT)
             pipe.send(body(library, comm, rank, ranks, pipe, *rest))
             pipe.poll(TIMEOUT)  # stay until the test is done with this rank

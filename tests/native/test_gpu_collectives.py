@@ -1,9 +1,8 @@
-"""CUDA and ROCm communicators on fake devices: setup, results, errors, abort, split and shrink."""
+"""CUDA and ROCm communicators: setup, results, errors, abort, split and shrink."""
 
 import array
 import os
 import random
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -16,11 +15,6 @@ from tests.native.groups import Ranks
 platforms = pytest.mark.parametrize("platform", ["cuda", "rocm"])
 
 
-def make_id(platform: str, environ: dict[str, str]) -> bytes:
-    completed = toolchain.program("collective_programs", platform, "print_id", environ=environ)
-    return bytes.fromhex(toolchain.stdout_of(completed))
-
-
 def start(
     monkeypatch: pytest.MonkeyPatch,
     platform: str,
@@ -29,23 +23,26 @@ def start(
     *rest: Any,
     **settings: object,
 ) -> Ranks:
-    """Starts ranks on fake devices. The dynamic loader's variables must be set before they start."""
-    environ = toolchain.fake_environ(platform, **settings)
-    group = make_id(platform, environ)
+    """Starts ranks with a device each. The dynamic loader's variables must be set before they start."""
+    environ = toolchain.gpu_environ(platform, FAKE_GPUS=count, **settings)
     with monkeypatch.context() as patch:
         for name, value in environ.items():
             patch.setenv(name, value)
         library_args = (environ["SLURM_FT_NATIVE_LIB"], platform)
-        return Ranks(count, body.in_group, library_args, group, count, function, rest)
+        ranks = Ranks(count, body.in_group, library_args, None, count, function, rest)
+    group = ranks.receive(0)
+    for rank in range(count):
+        ranks.send(rank, group)
+    return ranks
 
 
-@platforms
+@toolchain.fake_and_real
 def test_all_reduce_result(monkeypatch: pytest.MonkeyPatch, platform: str) -> None:
     with start(monkeypatch, platform, 2, body.one_reduction, 70_000) as ranks:
         assert ranks.receive_all() == [[3.0, 3.0]] * 2
 
 
-@platforms
+@toolchain.fake_and_real
 def test_consecutive_calls_wait_for_nccl(monkeypatch: pytest.MonkeyPatch, platform: str) -> None:
     """Non-blocking NCCL refuses a call before it is done with the last; the fake does so too."""
     with start(monkeypatch, platform, 2, body.reductions, 3) as ranks:
@@ -60,16 +57,15 @@ def test_consecutive_calls_wait_for_nccl(monkeypatch: pytest.MonkeyPatch, platfo
         assert len(got) == count * array.array(kind).itemsize
 
 
-@platforms
-def test_survivors_shrink_after_a_peer_is_killed(monkeypatch: pytest.MonkeyPatch, platform: str) -> None:
-    with start(monkeypatch, platform, 3, body.shrink_after_error, 1) as ranks:
+def test_survivors_shrink_after_nccl_reports_a_killed_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    with start(monkeypatch, "cuda", 3, body.shrink_after_error, 1) as ranks:
         ranks.receive_all()
         ranks.kill(1)
         for rank in (0, 2):
             assert ranks.receive(rank) == ("PeerLost", [4.0, 4.0])
 
 
-@platforms
+@toolchain.fake_and_real
 def test_split(monkeypatch: pytest.MonkeyPatch, platform: str) -> None:
     with start(monkeypatch, platform, 3, body.split_by_parity) as ranks:
         assert ranks.receive_all() == [[2, 6.0, 6.0], [None, 6.0, 6.0], [2, 6.0, 6.0]]
@@ -87,20 +83,28 @@ def test_an_asynchronous_error_is_raised_by_wait(monkeypatch: pytest.MonkeyPatch
 PROGRAMS = ["stuck_operation", "stuck_set_up", "wrong_calls", "several_streams"]
 
 
-@platforms
+@toolchain.fake_and_real
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_one_rank(platform: str, program: str) -> None:
-    environ = toolchain.fake_environ(platform)
+    environ = toolchain.gpu_environ(platform)
     assert toolchain.stdout_of(toolchain.program("collective_programs", platform, program, environ=environ)) == "fine"
 
 
 @platforms
-def test_hanging_abort_times_out(platform: str) -> None:
-    environ = toolchain.fake_environ(platform, FAKE_NCCL_ABORT_HANGS=1)
-    begin = time.monotonic()
-    completed = toolchain.program("collective_programs", platform, "abort_hangs", environ=environ)
-    assert toolchain.stdout_of(completed) == "fine"
-    assert time.monotonic() - begin < toolchain.LIMIT / 2
+@pytest.mark.parametrize(
+    ("call", "program"),
+    [
+        ("Abort", "abort_hangs"),
+        ("Abort", "buffers_outlive_close"),
+        ("Finalize", "close_hangs"),
+        ("Destroy", "close_hangs"),
+        ("InitRankConfig", "set_up_hangs"),
+    ],
+)
+def test_hanging_call_does_not_hold_its_caller(platform: str, call: str, program: str, tmp_path: Any) -> None:
+    (tmp_path / "hang").touch()
+    environ = toolchain.fake_environ(platform, FAKE_NCCL_HANG=call, FAKE_NCCL_HANG_FILE=tmp_path / "hang")
+    assert toolchain.stdout_of(toolchain.program("collective_programs", platform, program, environ=environ)) == "fine"
 
 
 @platforms

@@ -20,7 +20,7 @@ from tests.native import toolchain
 
 HIP_7_0 = 70053211
 HIP_7_2 = 70253211
-KINDS = [("cuda", 13000), ("rocm", HIP_7_0), ("rocm", HIP_7_2)]
+KINDS = [("cuda", 13000), ("rocm", HIP_7_0), pytest.param("rocm", HIP_7_2, marks=pytest.mark.real_rocm)]
 FAULTS = "export_once,access_needs_fd"
 kinds = pytest.mark.parametrize(("platform", "version"), KINDS)
 platforms = pytest.mark.parametrize("platform", ["cuda", "rocm"])
@@ -28,20 +28,20 @@ platforms = pytest.mark.parametrize("platform", ["cuda", "rocm"])
 
 @kinds
 def test_memory_life_cycle(platform: str, version: int) -> None:
-    environ = toolchain.fake_environ(platform, FAKE_VERSION=version)
+    environ = toolchain.gpu_environ(platform, FAKE_VERSION=version)
     assert toolchain.stdout_of(toolchain.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
 
 
 @kinds
 def test_known_rocm_bugs_are_worked_around(platform: str, version: int) -> None:
-    environ = toolchain.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
+    environ = toolchain.gpu_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
     assert toolchain.stdout_of(toolchain.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
 
 
 @kinds
 def test_memory_outlives_a_process_that_is_killed(platform: str, version: int) -> None:
     """The test plays the keeper: it holds a descriptor and loads no GPU library."""
-    environ = toolchain.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
+    environ = toolchain.gpu_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         number = theirs.fileno()

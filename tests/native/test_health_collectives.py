@@ -35,9 +35,7 @@ main()
     ids=["all healthy", "one produces wrong all-reduce results", "one is slow", "one of two", "the library fails"],
 )
 def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
-    environ = toolchain.fake_environ(
-        "rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, "FAKE_NCCL_ROOT": 1, **settings}
-    )
+    environ = toolchain.fake_environ("rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, **settings})
     program = [sys.executable, "-c", WITH_SMALL_BUFFERS] if "FAKE_NCCL_SLOW" in settings else [SLURM_FT]
     command = [*program, "check", "--collectives", "--gpus", "4"]
     completed = subprocess.run(command, env={**os.environ, **environ}, capture_output=True, text=True, timeout=60)

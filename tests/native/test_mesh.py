@@ -8,17 +8,20 @@ import time
 import pytest
 
 from slurm_ft import Actor, Allocation, Policy, endpoint
-from slurm_ft.mesh import ActorError, context, current_mesh, lasting_memory
-from slurm_ft.native import Memory
+from slurm_ft.mesh import ActorError, MeshError, context, current_mesh, lasting_memory
+from slurm_ft.native import Communicator, Memory
 from tests.native import toolchain
 from tests.processes import parent
 from tests.waiting import wait_until
 
+ROCM = pytest.param("rocm", marks=pytest.mark.real_rocm)
+
 
 def start(platform, hosts=2, **options):
-    environment = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent)}
-    if platform != "host":
-        environment = toolchain.fake_environ(platform)
+    if platform == "host":
+        environment = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent)}
+    else:
+        environment = toolchain.gpu_environ(platform)
     return Allocation.local(hosts).processes(
         {"gpu": 2}, environment=environment | {"GPU_PLATFORM": platform}, **options
     )
@@ -27,8 +30,20 @@ def start(platform, hosts=2, **options):
 class Member(Actor):
     @endpoint
     def join(self, dimension):
-        self.communicator = current_mesh().communicator(dimension)
+        self.communicator = current_mesh().communicator(dimension, timeout=600)
         return self.communicator.library.platform
+
+    @endpoint
+    def die_in_next_setup(self, after_rendezvous):
+        class NeverJoins:
+            def __init__(self, *_):
+                if not after_rendezvous:
+                    self.wait()
+
+            def wait(self, *_):
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        Communicator.create = NeverJoins
 
     @endpoint
     def add(self):
@@ -43,7 +58,7 @@ class Member(Actor):
         return os.getpid()
 
 
-@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), "rocm"])
+@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), ROCM])
 def test_collectives_fail_when_a_member_is_lost_and_work_after_its_restart(platform):
     with start(platform) as mesh:
         members = mesh.spawn("members", Member)
@@ -60,6 +75,20 @@ def test_collectives_fail_when_a_member_is_lost_and_work_after_its_restart(platf
         wait_until(lambda: mesh.generation > 0)  # the library can notice the loss before the mesh does
         members.slice(host=0).join.call("gpu").get(60).check()
         assert list(members.add.call().get(60).values()) == [11, 11, 1100, 1100]
+
+
+@pytest.mark.real_rocm
+def test_setup_fails_when_a_member_is_lost_and_works_after_its_restart():
+    with start("rocm", hosts=1) as mesh:
+        members = mesh.spawn("members", Member)
+        for gpu, after_rendezvous in ((1, False), (0, True)):
+            generation = mesh.generation
+            members.slice(gpu=gpu).die_in_next_setup.call_one(after_rendezvous).get(60)
+            with pytest.raises(MeshError):
+                members.join.call("gpu").get(60).check()
+            wait_until(lambda before=generation: mesh.generation > before)
+            members.join.call("gpu").get(60).check()
+            assert list(members.add.call().get(60).values()) == [11, 11]
 
 
 def test_collective_across_nodes_is_aborted_when_a_node_falls_silent():
@@ -101,7 +130,7 @@ class Counter(Actor):
         return count, self.memory.imported
 
 
-@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), "rocm"])
+@pytest.mark.parametrize("platform", [pytest.param("host", marks=pytest.mark.long), ROCM])
 def test_memory_outlasts_the_restart_of_its_process(platform):
     with start(platform, hosts=1) as mesh:
         counters = mesh.spawn("counters", Counter)

@@ -19,9 +19,16 @@ from typing import Any
 
 import pytest
 
+from slurm_ft.native import wheels
+
 ROOT = Path(__file__).resolve().parents[2]
 NATIVE = ROOT / "native"
 LIMIT = 120
+
+REAL_ROCM = os.environ.get("SLURM_FT_TEST_REAL_ROCM") == "1"
+"""Whether tests marked `real_rocm` use this environment's bridge, HIP and RCCL. They need three devices."""
+
+fake_and_real = pytest.mark.parametrize("platform", ["cuda", pytest.param("rocm", marks=pytest.mark.real_rocm)])
 
 
 def load_file(path: Path, name: str) -> ModuleType:
@@ -164,8 +171,18 @@ def fake_fabric() -> Path:
 
 def fake_environ(platform: str, **settings: object) -> dict[str, str]:
     """Returns the environment variables that give `platform` fake devices."""
+    if any(any(Path(entry).glob(pattern)) for entry in sys.path for pattern in wheels.PATTERNS[platform]):
+        pytest.skip(f"the bridge would prefer the libraries of this torch for {platform} to the fakes")
     environ = {"SLURM_FT_NATIVE_LIB": str(library(platform).parent), "LD_LIBRARY_PATH": str(fakes(platform))}
     return environ | {name: str(value) for name, value in settings.items()}
+
+
+def gpu_environ(platform: str, **settings: object) -> dict[str, str]:
+    """Like `fake_environ`, for tests that also run on the real libraries, which ignore the fakes' settings."""
+    if REAL_ROCM and platform == "rocm":
+        inherited = {"SLURM_FT_NATIVE_LIB": os.environ["SLURM_FT_NATIVE_LIB"]}
+        return inherited | {name: str(value) for name, value in settings.items()}
+    return fake_environ(platform, **settings)
 
 
 def program(module: str, *arguments: object, environ: Mapping[str, str] | None = None, **more: Any) -> Any:

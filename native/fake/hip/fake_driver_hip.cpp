@@ -18,6 +18,7 @@
 #include <mutex>
 #include <string>
 
+#include <dirent.h>
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
@@ -31,7 +32,8 @@
 
 namespace {
 
-constexpr size_t GRANULARITY = 65536;
+constexpr size_t GRANULARITY = 4096;
+constexpr size_t RUNTIME_BYTES = size_t{145} << 20;  // what HIP 7.2.4 takes for itself at the first allocation
 constexpr size_t DEVICE_BYTES = size_t{1} << 34;
 
 struct Allocation {
@@ -49,6 +51,7 @@ std::mutex mutex;
 std::map<Allocation*, int> allocations;  // reference counts: one for the handle, one for the mapping
 std::map<uintptr_t, Range> ranges;
 std::map<std::string, int> calls;
+std::atomic<size_t> runtime_bytes{0}, streams{0};
 thread_local hipError_t sticky = hipSuccess;
 thread_local int current = 0;
 #ifndef USE_ROCM
@@ -112,6 +115,35 @@ std::map<uintptr_t, Range>::iterator find_range(uintptr_t address) {
     if (next == ranges.begin()) return ranges.end();
     --next;
     return address < next->first + next->second.bytes ? next : ranges.end();
+}
+
+// An allocation counts for as long as this process has any descriptor of it. Streams count so that a leak shows.
+size_t used_bytes() {
+    std::map<ino_t, size_t> sizes;
+    DIR* descriptors = opendir("/proc/self/fd");
+    while (dirent* entry = readdir(descriptors)) {
+        char target[64] = "";
+        struct stat stats{};
+        bool is_allocation = readlinkat(dirfd(descriptors), entry->d_name, target, sizeof target - 1) > 0 &&
+                             std::strstr(target, "memfd:fake-gpu") != nullptr;
+        if (is_allocation && fstat(std::atoi(entry->d_name), &stats) == 0)
+            sizes[stats.st_ino] = static_cast<size_t>(stats.st_size);
+    }
+    closedir(descriptors);
+    size_t used = runtime_bytes + streams * GRANULARITY;
+    for (auto& [inode, bytes] : sizes) used += bytes;
+    return used;
+}
+
+// The texts of HIP 7.2.4.
+const char* text_of(hipError_t error) {
+    if (error == hipErrorInvalidValue) return "invalid argument";
+    if (error == hipErrorMemoryAllocation) return "out of memory";
+    if (error == hipErrorInvalidDevice) return "invalid device ordinal";
+#ifdef USE_ROCM
+    if (error == hipErrorNoDevice) return "no ROCm-capable device is detected";
+#endif
+    return "a fake error";
 }
 
 // Names that hipify translates wrongly, see gpu.cpp.
@@ -193,7 +225,7 @@ hipError_t hipDeviceGetAttribute(int* value, hipDeviceAttribute_t, hipDevice_t) 
 
 hipError_t hipDrvGetErrorString(hipError_t error, const char** text) {
     FAKE(errorString);
-    *text = error == hipErrorUnknown ? "made to fail" : "a fake error";
+    *text = error == hipErrorUnknown ? "made to fail" : text_of(error);
     return hipSuccess;
 }
 
@@ -201,7 +233,7 @@ hipError_t hipMemGetInfo(size_t* free_bytes, size_t* bytes) {
     FAKE(memInfo);
     if (require_context() != hipSuccess) return require_context();
     *bytes = DEVICE_BYTES;
-    *free_bytes = DEVICE_BYTES / 2;
+    *free_bytes = DEVICE_BYTES - used_bytes();
     return hipSuccess;
 }
 
@@ -221,6 +253,7 @@ hipError_t hipMemCreate(hipMemGenericAllocationHandle_t* handle, size_t bytes, c
                 prop->requestedHandleTypes == hipMemHandleTypePosixFileDescriptor;
     if (!good) return leave(hipErrorInvalidValue);
     if (bytes > DEVICE_BYTES) return leave(hipErrorMemoryAllocation);
+    runtime_bytes = RUNTIME_BYTES;
     int memory = static_cast<int>(syscall(SYS_memfd_create, "fake-gpu", MFD_CLOEXEC));
     if (memory < 0 || ftruncate(memory, static_cast<off_t>(bytes)) != 0) return leave(hipErrorMemoryAllocation);
     auto* created = new Allocation{memory};
@@ -377,11 +410,13 @@ hipError_t FAKE_STREAM_CREATE(hipStream_t* stream, unsigned int) {
     FAKE(streamCreate);
     if (require_context() != hipSuccess) return require_context();
     *stream = reinterpret_cast<hipStream_t>(new FakeStream);
+    streams += 1;
     return hipSuccess;
 }
 
 hipError_t hipStreamDestroy(hipStream_t stream) {
     FAKE(streamDestroy);
+    streams -= 1;
     reinterpret_cast<FakeStream*>(stream)->magic = 0;  // leaked: operations may still complete on it
     return hipSuccess;
 }

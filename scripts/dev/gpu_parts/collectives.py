@@ -152,7 +152,9 @@ def abort_of_a_stuck_collective(name: str, size: int) -> str:
 
 
 def survive(rank: int, pipe: Connection, name: str, group_id: bytes, count: int) -> None:
+    begin = time.perf_counter()
     comm = join(name, group_id, rank, count)
+    patience = 2 + 2 * (time.perf_counter() - begin)  # a shrink sets up a group, too
     pipe.send(os.getpid())
     if rank == 1:
         signal.pause()
@@ -161,14 +163,14 @@ def survive(rank: int, pipe: Connection, name: str, group_id: bytes, count: int)
         error_name = "nothing"
         try:
             comm.all_reduce(memory.region("float32"))
-            comm.wait(30)
+            comm.wait(patience)
         except (PeerLost, TimedOut, NativeError) as error:
             error_name = type(error).__name__
         detection_time = time.perf_counter() - begin
         try:
             smaller = comm.shrink([1]) if count > 1 else None
             ensure(smaller, "no communicator")
-            smaller.wait(60)
+            smaller.wait(patience)
             smaller.all_reduce(memory.region("float32"))
             smaller.wait(60)
             smaller.close()
@@ -184,7 +186,7 @@ def survive(rank: int, pipe: Connection, name: str, group_id: bytes, count: int)
 
 @part
 def a_peer_is_killed(name: str, size: int) -> str:
-    """Runs within one node, and gives the library 30 s to detect the loss."""
+    """Runs within one node, where RCCL may neither detect the loss nor shrink. The abort must work."""
     count = ranks_of(name)
     with Group(name, count, survive) as ranks:
         pids = [ranks.receive(rank) for rank in range(count)]

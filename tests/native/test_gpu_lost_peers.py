@@ -1,0 +1,213 @@
+"""No call of a GPU communicator blocks when a peer is missing, and aborts leave nothing behind."""
+
+import contextlib
+import time
+
+import pytest
+
+from slurm_ft.native import Aborted, NativeError, TimedOut
+from tests.native import toolchain
+from tests.native.members import Members
+from tests.waiting import wait_until
+
+MOMENT = 1.0 if toolchain.REAL_ROCM else 0.05
+"""Seconds in which a call usually gets to where it waits for its peers."""
+
+
+@pytest.fixture
+def start(monkeypatch):
+    def start_members(platform="rocm", count=2, **settings):
+        environ = toolchain.gpu_environ(platform, FAKE_GPUS=count, FAKE_NCCL_OWN_DEVICE=1, **settings)
+        for name, value in environ.items():
+            monkeypatch.setenv(name, value)
+        return stack.enter_context(Members(platform, count))
+
+    with contextlib.ExitStack() as stack:
+        yield start_members
+
+
+def check_stuck(members, name, rank=0):
+    with pytest.raises(TimedOut):
+        members.one(rank, "wait", name, MOMENT)
+
+
+def join_alone(members, name):
+    group = members.one(0, "new_id")
+    members.one(0, "create", name, group, 2)
+    check_stuck(members, name)
+    return group
+
+
+@toolchain.fake_and_real
+def test_new_group_works_beside_an_abandoned_setup_and_an_abort_ends_that(start, platform):
+    members = start(platform)
+    group = join_alone(members, "old")
+    members.check_new_group()
+
+    members.one(0, "abort", "old")
+    wait_until(lambda: members.one(0, "is_idle"))
+
+    members.one(1, "create", "old", group, 2)  # too late
+    with pytest.raises(NativeError):
+        members.one(1, "wait", "old", MOMENT)
+    with pytest.raises(Aborted):
+        members.one(0, "wait", "old")
+    members.both("close", "old", 0)
+    members.check_new_group()
+
+
+@toolchain.fake_and_real
+def test_late_peer_can_join_after_a_wait_has_timed_out(start, platform):
+    members = start(platform)
+    members.one(1, "create", "group", join_alone(members, "group"), 2)
+    members.both("wait", "group")
+    members.check_sum("group")
+
+
+@pytest.mark.real_rocm
+def test_setup_can_be_aborted_at_any_point(start):
+    members = start()
+    members.check_new_group()
+    began = time.monotonic()
+    members.connect("timed")
+    duration = time.monotonic() - began
+    for tenth in range(10):
+        members.both("create", "group", members.one(0, "new_id"), 2)
+        time.sleep(duration * tenth / 10)
+        members.both("abort", "group")
+        members.both("close", "group")
+    members.check_new_group()
+
+
+@pytest.mark.real_rocm
+@pytest.mark.parametrize("stuck", ["setup", "collective"])
+@pytest.mark.parametrize("closed", [False, True], ids=["open", "closed"])
+def test_process_exits_beside_a_stuck_group(start, stuck, closed):
+    members = start()
+    if stuck == "setup":
+        join_alone(members, "group")
+    else:
+        members.connect("group")
+        members.one(0, "add", "group")
+    if closed:
+        members.one(0, "close", "group", 0)
+    assert members.exit(0) == 0
+
+
+@toolchain.fake_and_real
+def test_split_without_a_peer_can_be_aborted(start, platform):
+    members = start(platform)
+    members.connect("parent")
+    members.one(0, "split", "parent", "child", 0)
+    check_stuck(members, "child")
+    members.one(0, "abort", "child")
+    members.both("abort", "parent")
+    members.check_new_group()
+
+
+@pytest.mark.long
+@pytest.mark.real_rocm
+def test_collective_behind_a_split_waits_for_a_slow_peer(start):
+    members = start()
+    members.connect("parent")
+    members.one(0, "split", "parent", "child", 0)
+    members.send(0, ("add", "parent"))
+    assert not members.pipes[0].poll(11)  # beyond BUSY_TIMEOUT in gpu.cpp
+    members.one(1, "split", "parent", "child", 0)
+    members.one(1, "add", "parent")
+    members.receive(0)
+    assert members.both("take_sum", "parent") == [11, 11]
+
+
+@toolchain.fake_and_real
+def test_idle_group_shrinks_after_a_kill(start, platform):
+    members = start(platform, 3)
+    members.connect("parent", 3)
+    members.kill(2)
+    members.one(0, "shrink", "parent", "child", [2])
+    check_stuck(members, "child")
+    members.one(1, "shrink", "parent", "child", [2])
+    members.both("wait", "child")
+    members.both("abort", "parent")
+    members.check_sum("child")
+
+
+@pytest.mark.real_rocm
+def test_kill_causes_no_error_and_a_shrink_behind_the_stuck_collective_can_be_aborted(start):
+    members = start(count=3)
+    members.connect("parent", 3)
+    members.kill(2)
+    members.both("add", "parent")
+    check_stuck(members, "parent")
+    members.both("shrink", "parent", "child", [2])
+    check_stuck(members, "child")
+    members.both("abort", "parent")
+    with pytest.raises(Aborted):
+        members.one(0, "wait", "child")
+    members.check_new_group()
+
+
+def test_collective_that_blocks_to_connect_can_be_aborted(start):
+    members = start(FAKE_NCCL_LAZY=1)
+    members.connect("group")
+    members.one(0, "abort_soon", "group")
+    with pytest.raises(Aborted):
+        members.one(0, "add", "group")
+    members.check_new_group()
+
+
+@pytest.mark.real_rocm
+def test_new_group_beside_a_stuck_collective_connects_once_that_is_aborted(start):
+    members = start()
+    members.connect("old")
+    members.one(0, "add", "old")
+    members.both("create", "new", members.one(0, "new_id"), 2)
+    with contextlib.suppress(TimedOut):  # RCCL's setup may wait for the stuck kernel
+        members.one(0, "wait", "new", 5 * MOMENT)
+    members.both("abort", "old")
+    members.both("wait", "new")
+    members.check_sum("new")
+
+
+def growth(members, cycle, count):
+    """Returns by how much the usage of rank 0 grows in `count` cycles, after the libraries have filled their pools."""
+    for _ in range(5):
+        cycle()
+    before = members.one(0, "usage")
+    for _ in range(count):
+        cycle()
+    grown = {name: value - before[name] for name, value in members.one(0, "usage").items()}
+    print(f"growth in {count} cycles: {grown}")
+    return grown
+
+
+@toolchain.fake_and_real
+def test_fifty_aborts_and_new_groups_leak_nothing(start, platform):
+    def cycle():
+        members.connect("group")
+        members.check_sum("group")
+        members.one(0, "add", "group")
+        members.both("abort", "group")
+        members.both("close", "group")
+
+    members = start(platform)
+    grown = growth(members, cycle, 50)
+    assert grown["threads"] <= 2  # those of the last group may still be exiting
+    assert grown["descriptors"] <= 0
+    assert grown["device KiB"] <= 0
+    assert grown["host KiB"] < 1024
+
+
+@pytest.mark.real_rocm
+def test_aborted_setups_leak_only_what_rccl_keeps(start):
+    def cycle():
+        join_alone(members, "group")
+        members.one(0, "abort", "group")
+        members.one(0, "close", "group")
+
+    members = start(count=1)
+    grown = growth(members, cycle, 10)
+    wait_until(lambda: members.one(0, "is_idle"))
+    # RCCL keeps the sleeping thread that serves the ID, and the sockets and memory of the incomplete communicator.
+    assert grown["threads"] <= 2 + (10 if toolchain.REAL_ROCM else 0)
+    assert grown["descriptors"] <= 10 * (10 if toolchain.REAL_ROCM else 1)

@@ -134,14 +134,20 @@ def _fetch(release: Release, directory: Path, mirrors: Mapping[str, str], packag
 
 
 class Apt:
-    """apt with private state: it sees one suite of one mirror, and no installed packages."""
+    """apt with private state: it sees the given suites of one mirror, and no installed packages.
 
-    def __init__(self, folder: Path, mirror: str, release: Release, keys: Path) -> None:
+    Creating it fetches their lists. All calls raise LaunchError with apt's message.
+    """
+
+    def __init__(
+        self, folder: Path, mirror: str, release: Release, keys: Path, other_suites: Sequence[str] = ()
+    ) -> None:
         self.archives = folder / "cache" / "archives"
         for name in ("state/lists/partial", "cache/archives/partial"):
             (folder / name).mkdir(parents=True)
         (folder / "state" / "status").touch()
-        sources = f"deb [signed-by={keys}] {mirror} {release.suite} {release.components}\n"
+        suites = (release.suite, *other_suites)
+        sources = "".join(f"deb [signed-by={keys}] {mirror} {suite} {release.components}\n" for suite in suites)
         (folder / "sources.list").write_text(sources)
         settings = {
             "Dir::State": folder / "state",
@@ -155,11 +161,21 @@ class Apt:
         }
         (folder / "apt.conf").write_text("".join(f'{name} "{value}";\n' for name, value in settings.items()))
         self._environment = {"APT_CONFIG": str(folder / "apt.conf")}
+        # By default, an unreachable mirror is only a warning, and its packages then seem not to exist.
+        _run(["apt-get", "update", "-qq", "-o", "APT::Update::Error-Mode=any"], self._environment)
 
-    def download(self, packages: Sequence[str]) -> None:
-        """Downloads the packages and their dependencies. Raises LaunchError with apt's message."""
-        _run(["apt-get", "update", "-qq"], self._environment)
-        _run(["apt-get", "install", "-qq", "--yes", "--download-only", *packages], self._environment)
+    def versions(self, package: str) -> list[str]:
+        """Returns the versions that the suites offer, newest first."""
+        rows = _run(["apt-cache", "madison", package], self._environment).splitlines()
+        return [row.split("|")[1].strip() for row in rows]
+
+    def download(self, packages: Sequence[str], seconds: float = SECONDS) -> None:
+        """Downloads the packages and their dependencies."""
+        _run(["apt-get", "install", "-qq", "--yes", "--download-only", *packages], self._environment, seconds=seconds)
+
+    def download_alone(self, packages: Sequence[str]) -> None:
+        """Downloads the packages without their dependencies."""
+        _run(["apt-get", "download", "-qq", *packages], self._environment, cwd=self.archives)
 
 
 def keyring(origin: str, directory: Path, mirrors: Mapping[str, str]) -> Path:
@@ -228,15 +244,15 @@ def _read(path: Path) -> dict[str, object]:
     return record if isinstance(record, dict) else {}
 
 
-def _run(argv: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None) -> str:
+def _run(argv: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None, seconds: float = SECONDS) -> str:
     quiet = {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C", "SLURM_CONF": os.devnull}
     try:
         result = subprocess.run(
             argv, env={**os.environ, **quiet, **environment}, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True,
-            text=True, errors="replace", timeout=SECONDS,
+            text=True, errors="replace", timeout=seconds,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        raise LaunchError(f"`{' '.join(argv[:2])}` timed out after {SECONDS:.0f} s", "is the mirror slow?") from None
+        raise LaunchError(f"`{' '.join(argv[:2])}` timed out after {seconds:.0f} s", "is the mirror slow?") from None
     except OSError as error:
         raise LaunchError(f"`{argv[0]}` cannot be run: {error.strerror}", "this needs Debian or Ubuntu") from None
     if result.returncode:

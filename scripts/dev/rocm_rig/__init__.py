@@ -1,0 +1,1 @@
+"""The parts of scripts/dev/rocm_check. See README.md."""

@@ -6,10 +6,8 @@ One process, the controller, does this for all keepers. It knows who has which p
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
@@ -20,12 +18,15 @@ from slurm_ft.keeper.sending import SnapshotOverwritten
 from slurm_ft.run_folder import jit_files
 from slurm_ft.run_folder.jit_files import Manifest
 from slurm_ft.util.capacity import free_bytes
+from slurm_ft.util.threads import in_thread
 from slurm_ft.util.units import format_bytes
 
 STREAMS = 4
 """Files that a keeper writes at once. One stream rarely fills a node's link to a parallel file system."""
 MAX_SHARE_OF_FREE_SPACE = 0.5
 """While the run goes on, the rest is left to the script, which would fail on a full disk."""
+
+_in_thread = partial(in_thread, "write-behind")
 
 Holders = Mapping[str, Sequence[str]]
 
@@ -130,19 +131,3 @@ def _remove_own(place: Path, manifest: Manifest, pieces: set[str]) -> None:
     for piece in pieces:
         with contextlib.suppress(OSError):
             (place / piece).unlink()
-
-
-def _in_thread(call: Callable[[], None]) -> Future[None]:
-    """The thread is a daemon, unlike an executor's, so a stalled node cannot keep the process from exiting."""
-    future: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            call()
-        except Exception as error:
-            future.set_exception(error)
-        else:
-            future.set_result(None)
-
-    threading.Thread(target=run, name="write-behind", daemon=True).start()
-    return future

@@ -110,12 +110,11 @@ def titan_joiner(replicas, *arguments):
     join = ft.Manager._join
     receive = ft.PeerTransport.recv_checkpoint
 
-    def announce(manager):
-        join(manager)
-        if not manager.joining:
-            manager._joiner._poll(prefetch=True)
-            train_workers._gather(replicas)
-            Path(os.environ["SLURM_FT_RUN"], "joined").touch()
+    def announce(manager, may_heal):
+        join(manager, may_heal)
+        manager._joiner._poll(prefetch=True)
+        train_workers._gather(replicas)
+        Path(os.environ["SLURM_FT_RUN"], "joined").touch()
 
     def slow_receive(transport, *args, **kwargs):
         _wait_for("computed")

@@ -23,6 +23,7 @@ from slurm_ft.node.rank_command import rank_argv  # noqa: E402
 from slurm_ft.train.replicas import lighthouse, local_sgd  # noqa: E402
 from slurm_ft.train.replicas import manager as ft  # noqa: E402
 from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
+from slurm_ft.train.replicas.quorum_client import QuorumClient  # noqa: E402
 from slurm_ft.train.replicas.sync_state import Phase, SyncState  # noqa: E402
 
 SYNC = 4
@@ -283,7 +284,12 @@ def test_peer_that_returns_just_after_the_quorum_costs_no_try_if_fenced(
 
 @pytest.mark.parametrize(
     ("step", "more", "ends"),
-    [(0, {}, True), (3, {}, False), (0, {"_errored": "x"}, False), (0, {"sync_state": SyncState(Phase.REDUCING)}, False)],
+    [
+        (0, {}, True),
+        (3, {}, False),
+        (0, {"_errored": "x"}, False),
+        (0, {"sync_state": SyncState(Phase.REDUCING)}, False),
+    ],
 )
 def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends: bool) -> None:
     manager = bare(step, 3, ["a"], **more)
@@ -292,6 +298,15 @@ def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends:
             manager._check_step()
     else:
         manager._check_step()
+
+
+def test_reused_id_forces_a_new_group_until_the_first_vote() -> None:
+    """A script may request another quorum without a vote, after the first one's group has failed to form."""
+    server = SimpleNamespace(_quorum=lambda **request: SimpleNamespace(heal=False, **request))
+    client = QuorumClient(server, needs_new_group=True)
+    assert [client._quorum(commit_failures=0).commit_failures for _ in range(2)] == [1, 1]
+    bare(0, 0, ["a"], _client=client)._after_vote()
+    assert client._quorum(commit_failures=0).commit_failures == 0
 
 
 def test_retries_do_not_count_against_max_retries() -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from concurrent.futures import Future, wait
 
 from slurm_ft.util import durable
+from slurm_ft.util.threads import in_thread
 
 PATIENCE = 5.0
 """Seconds that training waits for a flush that can continue in the background."""
@@ -21,17 +21,7 @@ def flush_checkpoint(path: str) -> None:
 
 def flush_briefly(path: str) -> Future[None]:
     """Runs `flush_checkpoint` in a thread, and waits for at most PATIENCE. The process waits for it before it exits."""
-    flushed: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            flush_checkpoint(path)
-        except Exception as failure:
-            flushed.set_exception(failure)
-        else:
-            flushed.set_result(None)
-
-    threading.Thread(target=run, name="checkpoint-flush", daemon=False).start()
+    flushed = in_thread("checkpoint-flush", lambda: flush_checkpoint(path), daemon=False)
     wait([flushed], PATIENCE)
     return flushed
 

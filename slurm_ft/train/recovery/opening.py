@@ -71,8 +71,8 @@ def open_training(describe: Callable[[], Given]) -> Training:
 
     group = collectives.replica()
     hosts = group.collect(os.environ.get(env.HOST, ""))
-    with group.patiently():  # storing the result of an earlier training takes as long as a checkpoint
-        training = group.broadcast(claim)
+    # Storing the result of an earlier training takes as long as a checkpoint.
+    training = group.broadcast_patiently(claim)
     for each in (training, *training.others):
         each.is_writer = group.rank == 0
     return training

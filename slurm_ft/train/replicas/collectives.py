@@ -47,6 +47,11 @@ def unflatten(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Te
     return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
+def unflatten_into(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+    for tensor, values in zip(tensors, unflatten(flat, tensors), strict=True):
+        tensor.detach().copy_(values)
+
+
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the sum of a tensor's bit patterns, on its device. Unlike a sum of floats, it is exact."""
     words = tensor.contiguous().view(-1).view(INTEGERS.get(tensor.element_size(), torch.int32))

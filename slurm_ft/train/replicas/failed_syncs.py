@@ -7,7 +7,6 @@ do, and a test uses the same library, settings and network card as the training.
 from __future__ import annotations
 
 import queue
-import threading
 import time
 from collections.abc import Mapping
 from concurrent import futures
@@ -24,6 +23,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, connect_pair, 
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.collectives import LONG_WAIT, ReplicaGroup
+from slurm_ft.util.threads import in_thread
 
 if TYPE_CHECKING:
     from slurm_ft.wire.protocol import SyncError, SyncFailure
@@ -112,25 +112,23 @@ class FailedSyncs:
         watched = survivors.WatchedManager(group)
         watched.store_port = self._store.port
         watched.on_quorum(["self", "partner"])
-        result: futures.Future[str] = futures.Future()
 
         def connect() -> None:
             store = torchft.process_group.create_store_client(f"{test['store']}/{name}/{self._ranks.rank}", timeout)
             connect_pair(group, store, test["index"], name)
 
-        def run() -> None:
+        def run() -> str:
             try:
                 if uses_nccl:
                     torch.cuda.set_device(device)
                 watched.configure(connect)
                 _sum_ones(group, device)
             except Exception as error:
-                result.set_result(progress.describe_error(error))
-            else:
-                result.set_result("")
+                return progress.describe_error(error)
+            return ""
 
         # Neither library can be interrupted while it connects, so the thread may be left behind.
-        threading.Thread(target=run, name="slurm-ft link test", daemon=True).start()
+        result = in_thread("slurm-ft link test", run)
         has_ended = bool(futures.wait([result], test["timeout"]).done)
         error = result.result() if has_ended else f"timed out: no all-reduce within {test['timeout']:g} s"
         watched.aborted = True

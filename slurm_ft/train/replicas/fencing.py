@@ -19,7 +19,7 @@ import time
 import uuid
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from slurm_ft import env
 from slurm_ft.train.patches.torchft_internals import ClientProxy
@@ -77,14 +77,6 @@ class Quorum:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._result, name)
-
-
-class Standing(NamedTuple):
-    """What a request for confirmation says about its replica. `patience` limits the wait for a first reply."""
-
-    is_minority: bool = True
-    hands_over: bool = False
-    patience: float = math.inf
 
 
 class FencedClient(ClientProxy):
@@ -150,24 +142,31 @@ class FencedClient(ClientProxy):
         """Returns why the quorum must not commit, or ''."""
         is_minority = self.quorum.replica_world_size < self._majority
         may_go_on = not is_minority and self._has_kept_training
-        standing = Standing(is_minority, self.hands_over, MAJORITY_PATIENCE if may_go_on else math.inf)
-        reason = refusal(self.quorum, step, timeout, standing)
+        patience = MAJORITY_PATIENCE if may_go_on else math.inf
+        reason = refusal(self.quorum, step, timeout, patience, is_minority, self.hands_over)
         if reason == NO_REPLY:
             return "" if may_go_on else reason
         self.was_refused = bool(reason)
         return reason
 
 
-def refusal(quorum: Quorum, step: int, timeout: float, standing: Standing | None = None) -> str:
+def refusal(
+    quorum: Quorum,
+    step: int,
+    timeout: float,
+    patience: float = math.inf,
+    is_minority: bool = True,
+    hands_over: bool = False,
+) -> str:
     """Asks the controller whether `quorum` may commit sync step `step`. Returns why not, or ''.
 
     While the replica with a newer state is busy, this waits, so that a script does not spend its data on failed votes.
+    `patience` limits the wait for a first reply.
     """
     channel = progress.channel()
     if channel is None:  # a process forked from the rank has no agent to ask
         return ""
     progress.COMMANDS["confirmed"] = _on_reply
-    is_minority, hands_over, patience = standing or Standing()
     request = uuid.uuid4().hex
     question: Confirm = {
         "id": request,

@@ -9,12 +9,12 @@ Importing this module needs only the standard library.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent import futures
 from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.util.threads import in_thread
 
 POLL_INTERVAL = 0.05
 
@@ -26,15 +26,7 @@ def install(module: Any, aborted: Callable[[], bool]) -> None:
     """
 
     def create(original: Any, *args: Any, **kwargs: Any) -> Any:
-        result: futures.Future[Any] = futures.Future()
-
-        def connect() -> None:
-            try:
-                result.set_result(original(*args, **kwargs))
-            except Exception as error:
-                result.set_exception(error)
-
-        threading.Thread(target=connect, name="slurm-ft gloo setup", daemon=True).start()
+        result = in_thread("slurm-ft gloo setup", lambda: original(*args, **kwargs))
         while not futures.wait([result], POLL_INTERVAL).done:
             if aborted():
                 raise ConnectionAbortedError("a member of this quorum was lost, or cannot connect")

@@ -54,7 +54,7 @@ def retry_failed_syncs(sync: Any) -> None:
     if not isinstance(manager, Manager):
         raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(manager)!r}")
     manager.train_in_intervals(Interval(sync))
-    torchft_patches.set_sync_hook(sync, _RetryingHook(sync).after_step)
+    torchft_patches.set_sync_hook(sync, _RetryingHook(sync, manager).after_step)
 
 
 def _sync_early_after_restart(sync: Any) -> None:
@@ -151,25 +151,24 @@ class LocalSGD(upstream.LocalSGD):  # type: ignore[misc]
 class _RetryingHook:
     """Runs the optimizer hook of a DiLoCo or LocalSGD, and repeats its sync step if that fails."""
 
-    def __init__(self, sync: Any) -> None:
+    def __init__(self, sync: Any, manager: Manager) -> None:
         self._sync = SyncView(sync)
+        self._manager = manager
         # Skip earlier patches of this instance, so that retries do not nest.
         self._hook = self._sync.original_step_hook
         self._uncommitted: tuple[FragmentView, dict[str, torch.Tensor]] | None = None
         torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
 
     def after_step(self, *hook_args: Any) -> None:
-        manager = self._sync.manager
-        with manager.local_step():
-            syncs_before = manager.syncs
+        with self._manager.local_step():
+            syncs_before = self._manager.syncs
             self._hook(*hook_args)
-            if manager.syncs > syncs_before and not manager.committed:
+            if self._manager.syncs > syncs_before and not self._manager.committed:
                 self._handle_failed_vote(*hook_args)
 
     def _handle_failed_vote(self, *hook_args: Any) -> None:
         """Retries the sync step. For torchft's `max_retries`, all its tries count as one."""
-        manager = self._sync.manager
-        view = ManagerView(manager)
+        view = ManagerView(self._manager)
         failures = view.commit_failures
         limit = view.max_retries
         view.max_retries = None
@@ -178,18 +177,17 @@ class _RetryingHook:
         finally:
             self._uncommitted = None
             view.max_retries = limit
-        if not manager.committed:
+        if not self._manager.committed:
             view.commit_failures = failures
             if fragments(self._sync.target):  # LocalSGD keeps its work
-                manager.transition(Event.INTERVAL_DROPPED)
+                self._manager.transition(Event.INTERVAL_DROPPED)
 
     def _retry_until_committed(self, *hook_args: Any) -> None:
         """Stops after MAX_TRIES failed votes in a row that no link explains."""
-        manager = self._sync.manager
         tries = 0
-        while not manager.committed:
-            manager.transition(Event.TRY_FAILED, manager.members)
-            tries = 0 if manager.link_failed else tries + 1
+        while not self._manager.committed:
+            self._manager.transition(Event.TRY_FAILED, self._manager.members)
+            tries = 0 if self._manager.link_failed else tries + 1
             if tries == MAX_TRIES:
                 return
             logger.warning("the sync step failed; retrying")
@@ -197,7 +195,7 @@ class _RetryingHook:
             self._retry(*hook_args)
 
     def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
-        self._uncommitted = None if self._sync.manager.committed else (fragment, weights)
+        self._uncommitted = None if self._manager.committed else (fragment, weights)
 
     def _retry(self, *hook_args: Any) -> None:
         if self._uncommitted is None:  # LocalSGD does not roll back

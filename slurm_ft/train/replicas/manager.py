@@ -107,13 +107,13 @@ class _StateField(Generic[T]):
     """Makes a field of the Manager's SyncState an attribute that scripts can read and set."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self._field_name = name
 
     def __get__(self, manager: Manager | None, owner: type[Manager]) -> T:
-        return cast("T", getattr((owner if manager is None else manager).sync_state, self._name))
+        return cast("T", getattr((owner if manager is None else manager).sync_state, self._field_name))
 
     def __set__(self, manager: Manager, value: Any) -> None:
-        manager.sync_state = replace(manager.sync_state, **{self._name: value})
+        manager.sync_state = replace(manager.sync_state, **{self._field_name: value})
 
 
 def _timestamp() -> Any:
@@ -221,7 +221,7 @@ class Manager(ManagerBase):
         view = self._view
         if majority := os.environ.get(env.MAJORITY):
             self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
-        view.client = QuorumClient(self._fence or view.client, reuses_id=bool(seed))
+        view.client = QuorumClient(self._fence or view.client, needs_new_group=bool(seed))
         if watched := survivors.watched(self):
             self._watch_collectives(watched)
         self._heal_barrier = HealBarrier(self, self._watchdog)
@@ -484,8 +484,9 @@ class Manager(ManagerBase):
         self._aborted_groups.clear()
         if self.interval is None:
             self._pause_for_move()
-        for part in filter(None, (self._gradients, self._failed_syncs, self._watchdog)):
-            part.reset()
+        for part in (self._gradients, self._failed_syncs, self._watchdog):
+            if part is not None:
+                part.reset()
         if self._guard is not None:
             self._guard.check()
 
@@ -512,13 +513,12 @@ class Manager(ManagerBase):
         self.report_error(RuntimeError(message))
 
     def _prepare_for_joiners(self) -> float:
-        """Shows joining peers that this rank trains, and offers them its state if the passes follow the quorum.
+        """Offers joining peers this rank's state if the passes follow the quorum.
 
         Call it before a quorum request. Returns the seconds between two sync steps, or 0 if that is unknown.
         """
         if self._provider is None or self._directory is None:
             return 0.0
-        self._provider.started = True
         own = self._provider.interval_seconds
         peers = self._joiner.peer_interval if self._joiner else 0.0
         if not self.computes_before_quorum:  # the state stays the same during the coming passes
@@ -630,6 +630,7 @@ class Manager(ManagerBase):
             self._watchdog.limit.on_link_failure()
 
     def _after_vote(self) -> None:
+        self._view.client.needs_new_group = False  # from now on, torchft reports its own failed commits
         if self.committed and self.compares_batches:
             self._digests.on_commit(len(self.members))
         if self._watchdog is not None:

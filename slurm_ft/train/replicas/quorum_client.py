@@ -14,24 +14,25 @@ ASSIGNMENT = ("heal", "recover_src_manager_address", "recover_src_replica_rank",
 
 
 class QuorumClient(ClientProxy):
-    """Wraps torchft's ManagerClient. `reuses_id` says that an earlier process may have had this replica's ID.
+    """Wraps torchft's ManagerClient.
 
     Attributes:
+        needs_new_group: Whether peers may still be connected to an earlier process with this replica's ID.
         quorum: The last result, which torchft's Manager discards.
         listeners: Functions that learn of each quorum whether it heals this rank.
         donor_store: The replica's store, if all its ranks must heal from the same donor.
     """
 
-    def __init__(self, client: Any, reuses_id: bool) -> None:
+    def __init__(self, client: Any, needs_new_group: bool) -> None:
         super().__init__(client)
         self.quorum: Any = None
         self.listeners: list[Callable[[bool], None]] = []
         self.donor_store: Any = None
-        self._reuses_id = reuses_id
+        self.needs_new_group = needs_new_group
         self._heals = itertools.count()
 
     def request_quorum(self, **request: Any) -> Any:
-        if self._reuses_id and self.quorum is None:
+        if self.needs_new_group:
             # The Lighthouse sees no change in membership, so peers would keep the process group that contains the dead
             # process. Reporting a failed commit forces a new quorum ID.
             request["commit_failures"] += 1

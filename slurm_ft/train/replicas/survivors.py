@@ -263,10 +263,9 @@ def install_store(module: Any) -> None:
     """
 
     def create_store_client(original: Any, store_addr: str, timeout: timedelta) -> Any:
-        watched = getattr(_configuring, "watched", None)
         deadline = time.monotonic() + timeout.total_seconds()
         while True:
-            _wait_for_listener(store_addr, deadline, watched)
+            _wait_for_listener(store_addr, deadline)
             remaining = max(deadline - time.monotonic(), POLL_INTERVAL)
             try:
                 store = original(store_addr, timeout=timedelta(seconds=min(CONNECT_TIMEOUT, remaining)))
@@ -280,7 +279,7 @@ def install_store(module: Any) -> None:
     torchft_patches.wrap_store_client(module, create_store_client)
 
 
-def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | None) -> None:
+def _wait_for_listener(address: str, deadline: float) -> None:
     """Waits until `host:port/prefix` accepts connections.
 
     Raises:
@@ -289,7 +288,7 @@ def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | 
     """
     host, _, port = address.partition("/")[0].rpartition(":")
     while True:
-        if watched is not None and watched.aborted:
+        if configure_aborted():
             raise ConnectionAbortedError("a member of this quorum was lost")
         try:
             socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT).close()

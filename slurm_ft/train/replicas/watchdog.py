@@ -39,8 +39,10 @@ MIN_BYTES = 4096
 
 
 class StallingManager(Protocol):
-    """What the watchdog's thread uses of a Manager."""
+    """What the watchdog and the heal barrier use of a Manager to end a wait that makes no progress."""
 
+    @property
+    def last_quorum(self) -> Any: ...
     @property
     def step_seconds(self) -> float: ...
     def errored(self) -> Any: ...
@@ -189,6 +191,6 @@ class Watchdog:
             return False
         self._asked_at = time.monotonic()
         moving = manager.transfer_is_moving()
-        if moving and (channel := progress.channel()):
-            channel.send("waits")  # or the hang detector would blame this replica
+        if moving:
+            progress.send("waits")  # or the hang detector would blame this replica
         return moving

@@ -66,6 +66,16 @@ class ReplicaGroup:
         results = [compute()] if self.rank == 0 else []
         return self._exchange(None, lambda _: results, own_answer=0)
 
+    def broadcast_patiently(self, compute: Callable[[], T]) -> T:
+        """Like `broadcast`, but ranks wait for LONG_WAIT, and not for the timeout that the program has chosen."""
+        if self.size == 1:
+            return compute()
+        self._store.set_timeout(LONG_WAIT)
+        try:
+            return self.broadcast(compute)
+        finally:
+            self._store.set_timeout(self._timeout)
+
     def scatter(self, compute: Callable[[], Sequence[T]]) -> T:
         """Calls `compute` in rank 0, which returns one value per rank. Returns this rank's."""
         results = compute() if self.rank == 0 else []
@@ -87,17 +97,6 @@ class ReplicaGroup:
     def first_error(self, error: str) -> str:
         """Returns the error of the lowest rank that has one, or ""."""
         return self.reduce(error, lambda errors: next(filter(None, errors), ""))
-
-    @contextlib.contextmanager
-    def patiently(self) -> Iterator[None]:
-        """Within the context, ranks wait for LONG_WAIT, and not for the timeout that the program has chosen."""
-        if self.size > 1:
-            self._store.set_timeout(LONG_WAIT)
-        try:
-            yield
-        finally:
-            if self.size > 1:
-                self._store.set_timeout(self._timeout)
 
     def _exchange(self, value: T, answer: Callable[[list[T]], Sequence[R]], own_answer: int) -> R:
         """Rank 0 makes answers from the values of all ranks, and each rank reads one. No key is left in the store."""

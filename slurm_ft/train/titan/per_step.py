@@ -15,7 +15,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
-from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten
+from slurm_ft.train.replicas.collectives import buckets, failed_in_any_rank, flatten, sum_across, unflatten_into
 from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
 from slurm_ft.train.state.shards import local_shard, parameters_of
 from slurm_ft.train.titan.sync import SyncManager
@@ -167,19 +167,14 @@ class PerStep:
     def _failed(self) -> bool:
         return failed_in_any_rank(self._manager, self._trainer.group)
 
-    def _sum(self, values: Sequence[Any]) -> Any:
-        """Returns nested lists summed over the replicas, or None if that has failed in any rank."""
-        tensor = torch.tensor(values, dtype=torch.float64, device=self._trainer.device)
-        sums = sum_across(self._manager, tensor).tolist()
-        return None if self._failed() else sums
-
     def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
         """Sums what each member has computed. Returns None if the step has failed."""
         used = [parameter.grad is not None for parameter in self._parameters]
-        sums = self._sum([not finite, float(self._weight), float(self._local.loss), *used, *extra])
-        if sums is None:
+        own = [not finite, float(self._weight), float(self._local.loss), *used, *extra]
+        tensor = torch.tensor(own, dtype=torch.float64, device=self._trainer.device)
+        nonfinite, weight, loss, *rest = sum_across(self._manager, tensor).tolist()
+        if self._failed():
             return None
-        nonfinite, weight, loss, *rest = sums
         self._saw_nonfinite |= bool(nonfinite)
         if nonfinite and self._overlapping:  # it is in every replica's gradient by now
             self._manager.report_error(FloatingPointError("a replica has a non-finite gradient"))
@@ -197,13 +192,13 @@ class PerStep:
             parts = [gradients[index] for index in bucket]
             flat = flatten(parts).to(device)
             manager.allreduce(flat).wait()
-            _assign(parts, flat)
+            unflatten_into(flat, parts)
         factor = manager.num_participants() / totals.weight  # torchft has divided by all participants
         if factor != 1:
             for gradient in gradients:
                 gradient.mul_(factor)
         if counts := self._local.expert_counts:
-            _assign(counts, sum_across(manager, flatten([count.to(device, torch.float64) for count in counts])))
+            unflatten_into(sum_across(manager, flatten([count.to(device, torch.float64) for count in counts])), counts)
 
     def _conclude(self, totals: Totals) -> None:
         """Runs between the commit and the update."""
@@ -222,8 +217,3 @@ def _gradient(parameter: torch.Tensor) -> torch.Tensor:
     elif isinstance(parameter, DTensor) and parameter.grad.placements != parameter.placements:
         parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
     return local_shard(parameter.grad)
-
-
-def _assign(tensors: Sequence[torch.Tensor], flat: torch.Tensor) -> None:
-    for tensor, values in zip(tensors, unflatten(flat, tensors), strict=True):
-        tensor.copy_(values)

@@ -418,8 +418,7 @@ class Storage:
         report_phase("train")
         if trainer.manager is not None and not trainer.manager.committed and not final_save.has_handover():
             trainer.manager.start_quorum(allow_heal=False)  # it resumed at the last step, and needs an order of writers
-        with trainer.group.patiently():
-            is_writer = trainer.group.broadcast(self._wait_for_turn)
+        is_writer = trainer.group.broadcast_patiently(self._wait_for_turn)
         if not is_writer:
             return
         report_phase("checkpoint")

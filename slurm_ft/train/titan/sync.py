@@ -10,7 +10,7 @@ import torch
 
 from slurm_ft.train.recovery.saver import local_saver
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across, unflatten
+from slurm_ft.train.replicas.collectives import gather_bytes, has_failed, sum_across, unflatten_into
 from slurm_ft.train.runtime.progress import report
 from slurm_ft.train.state.shards import local, module_buffers
 from slurm_ft.train.titan.backlog import Outlook
@@ -85,8 +85,7 @@ class SyncManager(ft.Manager):
         if not super().should_commit(*args, **kwargs):
             return False
         if total is not None and total[-1]:
-            for buffer, average in zip(buffers, unflatten(total[:-1] / total[-1], buffers), strict=True):
-                buffer.detach().copy_(average)
+            unflatten_into(total[:-1] / total[-1], buffers)
         members = {replica: Contribution.decode(message) for replica, message in messages.items()}
         self.agreement = agree({replica: member.proposal for replica, member in members.items()})
         self._data_loader.commit({replica: member.position for replica, member in members.items()})

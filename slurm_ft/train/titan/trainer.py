@@ -400,7 +400,6 @@ class Trainer(Replica):
             self._sync_now()
 
     def _sync_now(self) -> None:
-        assert self.manager is not None
         sync = SyncView(self.sync)
         if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
             sync.skip_to_sync()
@@ -473,7 +472,6 @@ class Trainer(Replica):
 
     def _log_checksum(self) -> None:
         """Logs the sum of the weights at the first commit of each quorum, so that replicas can be compared."""
-        assert self.manager is not None
         if ManagerView(self.manager).quorum_id == self._logged_quorum:
             return
         self._logged_quorum = ManagerView(self.manager).quorum_id

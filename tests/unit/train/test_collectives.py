@@ -36,8 +36,7 @@ def test_ranks_can_wait_longer_than_the_programs_timeout():
     groups = [collectives.ReplicaGroup(store.clone, rank, 2, short) for rank in range(2)]
 
     def body(group):
-        with group.patiently():
-            return group.broadcast(lambda: time.sleep(6 * short.total_seconds()) or "written")
+        return group.broadcast_patiently(lambda: time.sleep(6 * short.total_seconds()) or "written")
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(body, groups)) == ["written", "written"]

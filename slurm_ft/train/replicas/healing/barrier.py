@@ -17,7 +17,7 @@ import time
 import weakref
 from concurrent import futures
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torchft.process_group
@@ -25,22 +25,12 @@ import torchft.process_group
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.transport import PeerTransport
-from slurm_ft.train.replicas.watchdog import Watchdog
+from slurm_ft.train.replicas.watchdog import StallingManager, Watchdog
 
 KEY = "arrivals"
 ERROR_POLL_INTERVAL = 0.05
 STORE_POLLS_PER_SECOND = 500
 """The limit for all members together."""
-
-
-class HealingManager(Protocol):
-    """What the barrier uses of its Manager."""
-
-    @property
-    def last_quorum(self) -> Any: ...
-    def errored(self) -> Any: ...
-    def report_error(self, e: Exception) -> None: ...
-    def transfer_is_moving(self) -> bool: ...
 
 
 def is_healing(quorum: Any) -> bool:
@@ -51,8 +41,8 @@ def is_healing(quorum: Any) -> bool:
 class HealBarrier:
     """Joins the ranks with the same number in all replicas. It fails whenever the collective itself would."""
 
-    def __init__(self, manager: HealingManager, watchdog: Watchdog | None) -> None:
-        self._owner: HealingManager = weakref.proxy(manager)  # a dropped Manager must stop its heartbeats
+    def __init__(self, manager: StallingManager, watchdog: Watchdog | None) -> None:
+        self._owner: StallingManager = weakref.proxy(manager)  # a dropped Manager must stop its heartbeats
         self._view = ManagerView(self._owner)
         self._watched = survivors.watched(manager)
         self._watchdog = watchdog

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-from slurm_ft.train.replicas.collectives import buckets, flatten, unflatten
+from slurm_ft.train.replicas.collectives import buckets, flatten, unflatten_into
 from slurm_ft.train.state.finite import extremes
 from slurm_ft.train.state.shards import local_shard
 
@@ -84,8 +84,7 @@ class DataParallelRanks:
                 parts = [tensors[index].detach() for index in bucket]
                 flat = flatten(parts)
                 dist.broadcast(flat, group=wrapper.process_group, group_src=0)
-                for part, value in zip(parts, unflatten(flat, parts), strict=True):
-                    part.copy_(value)
+                unflatten_into(flat, parts)
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:

@@ -56,9 +56,7 @@ class MissedEnd:
     def check(self) -> None:
         info = RankInfo.from_environ()
         if info.replica == 0 and info.replicas > 1:
-            ranks = collectives.replica()
-            with ranks.patiently():
-                self._final = ranks.broadcast(lambda: _command)
+            self._final = collectives.replica().broadcast_patiently(lambda: _command)
 
     def is_final_model(self, folder: str) -> bool:
         return self._final is not None and folder in self._final["paths"]

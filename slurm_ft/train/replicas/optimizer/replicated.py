@@ -17,7 +17,7 @@ import json
 import os
 import warnings
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
@@ -259,7 +259,8 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
             return RankInfo.from_environ().replica == 0
         ahead = self._writers_ahead(folder)
-        return _decided_by_rank_0(lambda: self._is_next(folder, ahead)) and self.current_step() > 0
+        is_next = collectives.replica().broadcast_patiently(lambda: self._is_next(folder, ahead))
+        return is_next and self.current_step() > 0
 
     def _is_next(self, folder: str, ahead: Sequence[str] | None) -> bool:
         if ahead is None or final_save.remaining(ahead):
@@ -281,7 +282,9 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
     def _wait_for_turn(self, id: str, folder: str) -> bool:
         ahead = self._writers_ahead(folder) if self.manager.last_quorum else None
         member = ManagerView(self.manager).replica_id
-        return _decided_by_rank_0(lambda: final_save.wait_for_turn(id, self.current_step(), member, ahead))
+        return collectives.replica().broadcast_patiently(
+            lambda: final_save.wait_for_turn(id, self.current_step(), member, ahead)
+        )
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
@@ -293,12 +296,6 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         self._undo_preview()
         debug(f"loading {path}, which the script has chosen; a peer that is ahead replaces it")
         self._checkpoints.load(os.fspath(path))
-
-
-def _decided_by_rank_0(decide: Callable[[], bool]) -> bool:
-    ranks = collectives.replica()
-    with ranks.patiently():
-        return ranks.broadcast(decide)
 
 
 def _before_scale(scaler: Any) -> None:

@@ -9,8 +9,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable
-from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.patches.torch_internals import runs_collective
@@ -19,10 +18,10 @@ from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
 from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Prefetch
-from slurm_ft.train.replicas.healing.catch_up.provider import copy_name
+from slurm_ft.train.replicas.healing.catch_up.provider import CatchUpManager, copy_name
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.collectives import ReplicaGroup
+from slurm_ft.train.runtime.collectives import LONG_WAIT, ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)
@@ -35,23 +34,12 @@ MAX_LAG = 10.0
 NOTICE = 1.0
 """Seconds by which a request precedes the training step that it must not miss."""
 COPY_TRIES = 3
-AGREEMENT_TIMEOUT = timedelta(days=1)  # the agent stops all ranks of a replica when one fails
 
 
 def peers_are_training(directory: Directory) -> bool:
     """Returns whether this replica joins a running training. At the start of a job, replicas wait for each other."""
     restarted = RankInfo.from_environ().is_restart
     return any(restarted or peer.voted for peer in directory.training_peers())
-
-
-class JoiningManager(Protocol):
-    """What a joiner uses of its Manager."""
-
-    computes_before_quorum: bool
-
-    def current_step(self) -> int: ...
-    def receive_in_place(self) -> None: ...
-    def before_prefetch(self) -> None: ...
 
 
 class Joiner:
@@ -62,14 +50,12 @@ class Joiner:
     The training thread makes them, except `on_quorum`, which runs in torchft's quorum thread.
     """
 
-    def __init__(self, manager: JoiningManager, directory: Directory) -> None:
-        self._owner: JoiningManager = weakref.proxy(manager)
+    def __init__(self, manager: CatchUpManager, directory: Directory) -> None:
+        self._owner: CatchUpManager = weakref.proxy(manager)
         self._view = ManagerView(self._owner)
         self._directory = directory
         self._transport = directory.transport
-        self._ranks = ReplicaGroup(
-            self._view.store.clone, self._view.rank, self._view.ranks_per_replica, AGREEMENT_TIMEOUT
-        )
+        self._ranks = ReplicaGroup(self._view.store.clone, self._view.rank, self._view.ranks_per_replica, LONG_WAIT)
         self._donors: list[int] = []
         self._prefetch: Prefetch | None = None
         self.peer_interval = 0.0
@@ -77,14 +63,9 @@ class Joiner:
 
     def leading_peer(self) -> PeerStatus | None:
         """Returns the status of a training peer, the same in all ranks."""
-
-        def ask() -> dict[str, Any] | None:
-            peer = next(self._directory.training_peers(), None)
-            return vars(peer) if peer else None
-
-        fields = self._ranks.broadcast(ask)
-        self.peer_interval = fields["interval_seconds"] if fields else 0.0
-        return PeerStatus(**fields) if fields else None
+        peer = self._ranks.broadcast(lambda: next(self._directory.training_peers(), None))
+        self.peer_interval = peer.interval_seconds if peer else 0.0
+        return peer
 
     def needs_warm_up(self) -> bool:
         """Returns whether to discard one training step, so that peers do not wait for its compilation."""

@@ -16,6 +16,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.sync_state import Phase, SyncState
 from slurm_ft.train.state.codec import serialize
 from slurm_ft.util.capacity import available_memory
 from slurm_ft.util.statistics import median_low
@@ -32,28 +33,29 @@ def copy_name(training_steps: int | str) -> str:
     return f"copy {training_steps}"
 
 
-class TrainingManager(Protocol):
-    """What a provider reads from its Manager."""
+class CatchUpManager(Protocol):
+    """What a provider and a joiner use of their Manager."""
 
-    syncs: int
-    catching_up: bool
+    sync_state: SyncState
+    computes_before_quorum: bool
     interval: Interval | None
 
     @property
     def saving(self) -> bool: ...
     def current_step(self) -> int: ...
+    def receive_in_place(self) -> None: ...
+    def before_prefetch(self) -> None: ...
 
 
 class Provider:
     """Answers status requests in the transport's threads. The training thread calls the public methods, at points where
     the state is consistent."""
 
-    def __init__(self, manager: TrainingManager, directory: Directory) -> None:
-        self._owner: TrainingManager = weakref.proxy(manager)  # a dropped Manager must stop its heartbeats
+    def __init__(self, manager: CatchUpManager, directory: Directory) -> None:
+        self._owner: CatchUpManager = weakref.proxy(manager)  # a dropped Manager must stop its heartbeats
         self._directory = directory
         self._transport = directory.transport
         self.summary: Any = None
-        self.started = False
         self._being_healed = False
         self._training_steps = 0
         self._stepped_at = time.monotonic()
@@ -86,12 +88,13 @@ class Provider:
             self._requested[training_steps] = now
         try:
             manager = self._owner
+            has_begun = self._training_steps > 0 or manager.sync_state.phase is not Phase.STARTED
             waiting_since = survivors.waiting_since()
             status = PeerStatus(
                 replica=self._directory.replica,
                 address=self._transport.metadata(),
-                training=self.started and not manager.catching_up,
-                voted=manager.syncs > 0,
+                training=has_begun and not manager.sync_state.catching_up,
+                voted=manager.sync_state.syncs > 0,
                 step=manager.current_step(),
                 training_steps=self._training_steps,
                 step_seconds=self.step_seconds,
@@ -115,7 +118,6 @@ class Provider:
         upcoming = self._training_steps + 1
         self._step_times.append(now - self._stepped_at)
         self._stepped_at = now
-        self.started = True
         for training_steps, asked_at in list(self._requested.items()):
             if not self._is_wanted(copy_name(training_steps), asked_at):
                 self._transport.withdraw(copy_name(training_steps))
@@ -154,7 +156,7 @@ class Provider:
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
         was_requested = self._wanted_at > -inf
-        if was_requested and self._offered is None and not self._owner.catching_up:
+        if was_requested and self._offered is None and not self._owner.sync_state.catching_up:
             step = self._owner.current_step()
             state = ManagerView(self._owner).full_state_dict
             if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):

@@ -52,11 +52,9 @@ class ServedState:
             self.shared.close()
 
     def digest(self, chunk: int, buffers: list[memoryview]) -> bytes:
-        cached = self.digests.get(chunk)
-        if cached is None:
-            cached = digest(buffers)
-            self.digests[chunk] = cached
-        return cached
+        if chunk not in self.digests:
+            self.digests[chunk] = digest(buffers)
+        return self.digests[chunk]
 
 
 def _disconnect(connection: wire.Connection) -> None:

@@ -145,16 +145,14 @@ class Fetch:
 
     def _connect_first(self) -> tuple[wire.Connection, dict[str, Any]]:
         lane = self._lanes[0]
-        for failures in range(1, MAX_TRIES + 1):
+        for failures in range(1, MAX_TRIES):
             try:
                 return self._connect(lane, first=True)
             except PeerGone as error:
-                if failures == MAX_TRIES:
-                    raise
                 if lane.route.card:  # a bad card must not use up the time of the other routes
                     self._deadline = max(self._deadline, time.monotonic() + wire.HANDSHAKE_SECONDS)
                 _prepare_retry(lane, error, failures)
-        raise AssertionError
+        return self._connect(lane, first=True)
 
     def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
         if chunk_bytes < 1:

@@ -28,6 +28,7 @@ HEADERS = {
 }
 DRIVER_HEADERS = ("libdrm-dev", "linux-libc-dev")
 DOWNLOAD_SECONDS = 3600.0
+SEE_README = "see `Another version of ROCm` in scripts/dev/rocm_rig/README.md"
 
 
 def unpacked() -> Path:
@@ -46,7 +47,7 @@ def choose_version(package: str, tested: str, offered: Sequence[str]) -> str:
             return version
     raise LaunchError(
         f"Debian has replaced {package} {tested}: sid and experimental have {', '.join(offered) or 'no such package'}",
-        "this is no fault of slurm-ft; see `Another version of ROCm` in scripts/dev/rocm_rig/README.md",
+        SEE_README,
     )
 
 
@@ -79,6 +80,12 @@ def _download(folder: Path) -> list[Path]:
     def pinned(versions: dict[str, str]) -> list[str]:
         return [f"{name}={choose_version(name, tested, apt.versions(name))}" for name, tested in versions.items()]
 
-    apt.download(pinned(LIBRARIES), DOWNLOAD_SECONDS)
-    apt.download_alone([*pinned(HEADERS), *DRIVER_HEADERS])  # they depend on whole compilers
+    libraries = pinned(LIBRARIES)
+    headers = [*pinned(HEADERS), *DRIVER_HEADERS]
+    try:
+        apt.download(libraries, DOWNLOAD_SECONDS)
+        apt.download_alone(headers)  # they depend on whole compilers
+    except LaunchError as error:
+        hint = error.hint or f"if the mirror works, Debian has replaced a package that ROCm needs; {SEE_README}"
+        raise LaunchError(error.message, hint) from None
     return sorted(apt.archives.glob("*.deb"))

@@ -60,6 +60,11 @@ def test_every_check_runs_and_is_reported(platform: str, nccl: str, only: str, c
     assert f"{platform} device 0 at 0000:c0:00.0: Fake GPU 0" in completed.stdout
 
 
+def test_memory_that_the_runtime_takes_is_no_leak(tmp_path: Path) -> None:
+    completed = gpu_check(tmp_path, toolchain.fake_environ("rocm", GPU_PLATFORM="rocm"), "--only", "given back")
+    assert rows(completed.stdout)["memory is given back"][0] == "passed", completed.stdout
+
+
 def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
     environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
     completed = gpu_check(tmp_path, environ, "--only", "memory")

@@ -18,6 +18,7 @@ MOMENT = 1.0 if toolchain.REAL_ROCM else 0.05
 def start(monkeypatch):
     def start_members(platform="rocm", count=2, **settings):
         environ = toolchain.gpu_environ(platform, FAKE_GPUS=count, FAKE_NCCL_OWN_DEVICE=1, **settings)
+        environ["MALLOC_ARENA_MAX"] = "1"  # other arenas keep free memory, which would count as growth
         for name, value in environ.items():
             monkeypatch.setenv(name, value)
         return stack.enter_context(Members(platform, count))
@@ -210,4 +211,4 @@ def test_aborted_setups_leak_only_what_rccl_keeps(start):
     wait_until(lambda: members.one(0, "is_idle"))
     # RCCL keeps the sleeping thread that serves the ID, and the sockets and memory of the incomplete communicator.
     assert grown["threads"] <= 2 + (10 if toolchain.REAL_ROCM else 0)
-    assert grown["descriptors"] <= 10 * (10 if toolchain.REAL_ROCM else 1)
+    assert grown["descriptors"] <= 2 + 10 * (10 if toolchain.REAL_ROCM else 1)

@@ -146,5 +146,5 @@ def test_restarted_lighthouse_reuses_its_port_if_free(tmp_path: Path, taken: boo
             finally:
                 process.terminate()
             output, _ = process.communicate()
-        assert "continues from quorum ID 107; the last one was 7" in output
+        assert "continues from quorum ID 107" in output
         assert process.returncode == 0

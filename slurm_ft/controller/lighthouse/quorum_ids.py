@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import json
 import re
 import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -12,7 +13,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from slurm_ft.run_folder import linked_files
 from slurm_ft.train.replicas.lighthouse import Status, fetch_status
+from slurm_ft.train.runtime.session import session_id
 
 MARGIN = 100
 """Quorum IDs to skip, because the latest quorums may not be in the event log yet."""
@@ -35,6 +38,21 @@ def highest_seen(events: Path) -> int:
                 highest = 0
             highest = max(highest, *(int(number) for number in QUORUM_ID.findall(line)), 0)
     return highest
+
+
+def reserve(events: Path, folder: Path) -> int:
+    """Returns the ID from which a new Lighthouse must count, and records it in `folder` for the next one.
+
+    The log alone does not suffice: while the controller is down, it lacks all quorums of the previous Lighthouse.
+    """
+    record = folder / "first_quorum_id"
+    session = session_id(events.parent)
+    seen = highest_seen(events)
+    first = seen + MARGIN if seen else 0
+    with contextlib.suppress(FileNotFoundError, ValueError, KeyError):  # this is the job's first Lighthouse
+        first = max(first, json.loads(linked_files.read(record))[session] + MARGIN)
+    linked_files.write(record, json.dumps({session: first}))
+    return first
 
 
 def advance(torchft: ModuleType, address: str, above: int, members: int, heartbeat_timeout: float = 1.0) -> int:

@@ -26,7 +26,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
-from slurm_ft.controller.lighthouse.quorum_ids import MARGIN, advance, highest_seen
+from slurm_ft.controller.lighthouse.quorum_ids import advance, reserve
 from slurm_ft.node.rank_command import is_python
 from slurm_ft.run_folder import linked_files
 from slurm_ft.run_folder.event_log import Follower, log_size
@@ -155,10 +155,9 @@ def main() -> None:
             raise
         server = _serve(torchft, options, 0, join_timeout)  # another process has taken the port
     address = f"http://{options.host}:{server.address().rpartition(':')[2]}"
-    seen = highest_seen(options.events)
-    if seen or options.port:  # a restart
-        reached = advance(torchft, address, seen + MARGIN, options.min_replicas, options.heartbeat_timeout_ms / 1000)
-        print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
+    if first := reserve(options.events, options.address_file.parent):
+        reached = advance(torchft, address, first, options.min_replicas, options.heartbeat_timeout_ms / 1000)
+        print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}", flush=True)
     # Only now may agents connect: an earlier request could get a quorum ID that was used before.
     linked_files.write(options.address_file, f"{address}\n")
     args = log, estimate, join_timeout, options.address_file

@@ -11,6 +11,7 @@ from slurm_ft.controller.lighthouse import quorum_ids
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout, uses_sync_intervals
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @pytest.mark.parametrize(
@@ -133,6 +134,16 @@ def test_highest_quorum_id_is_from_the_current_job(tmp_path: Path) -> None:
     assert highest_id(tmp_path, START, *quorum, Event(3.0, Kind.COMMIT, 0, {"quorum_id": 18})) == 18
     assert highest_id(tmp_path, START, *quorum, START) == 0
     assert highest_id(tmp_path, START, *quorum, START, Event(9.0, Kind.QUORUM, 0, {"quorum_id": 2})) == 2
+
+
+def test_each_lighthouse_of_a_job_gets_new_quorum_ids_also_if_none_is_logged(tmp_path: Path) -> None:
+    paths = RunPaths(tmp_path)
+    assert [quorum_ids.reserve(paths.events, tmp_path) for _ in range(3)] == [0, 100, 200]
+    highest_id(tmp_path, START, Event(2.0, Kind.QUORUM, 0, {"quorum_id": 207}))
+    assert quorum_ids.reserve(paths.events, tmp_path) == 307
+    highest_id(tmp_path, START)
+    paths.session.write_text('{"id": "next job"}')
+    assert quorum_ids.reserve(paths.events, tmp_path) == 0
 
 
 @pytest.mark.parametrize("text", ["", "\n", '{"event":"quorum","quorum_id":5', '{"quorum_id":null}\n'])

@@ -57,8 +57,8 @@ class Lighthouse:
         self._join_timeout = estimate.seconds
         self._heartbeat_timeout = options.heartbeat_timeout_ms / 1000
         self._min_replicas = 1 if estimate.lowered else options.min_replicas
-        if (seen := quorum_ids.highest_seen(options.events)) or options.port:
-            self._quorum_id = seen + quorum_ids.MARGIN
+        self._quorum_id = quorum_ids.reserve(options.events, options.address_file.parent)
+        if self._quorum_id:
             self._previous = {DUMMY}
             self.heartbeats[DUMMY] = self._kernel.now
         by_address[self.address] = self

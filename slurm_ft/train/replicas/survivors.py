@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
-from slurm_ft.train.runtime import managers, protection
+from slurm_ft.train.runtime import managers, progress, protection
 from slurm_ft.train.runtime.connections import bytes_moved, open_connections, shut_down
 
 if TYPE_CHECKING:
@@ -46,6 +46,9 @@ CONNECT_TIMEOUT = 2.0
 
 SLOW_QUORUM = 1.0
 """Seconds that a rank waits for a quorum before it notifies its agent."""
+
+SLOW_SETUP = 15.0
+"""The same for its peers to connect. It exceeds a healthy setup, and the test of a link."""
 
 
 class WatchedManager:
@@ -85,10 +88,13 @@ class WatchedManager:
             if self.reductions is not None:
                 self.reductions.begin()
         _configuring.watched = self
+        began = _configuring.reported_at = time.monotonic()
         try:
             result = configure(*args, **kwargs)
         finally:
             _configuring.watched = None
+            if _configuring.reported_at > began:
+                progress.send("wait_ended")
             with self._lock:
                 self._connections = frozenset(open_connections()) - self._preexisting
                 self._preexisting = None
@@ -183,8 +189,15 @@ _is_member = False  # as far as the agent knows
 
 
 def configure_aborted() -> bool:
-    """Returns whether the process group that this thread is configuring has lost a member."""
+    """Returns whether the process group that this thread is configuring has lost a member, and reports a long wait.
+
+    Only waits with a timeout poll this. That may exceed the hang timeout, so one silent link would otherwise get all
+    members restarted as hung.
+    """
     watched = getattr(_configuring, "watched", None)
+    if watched is not None and time.monotonic() - _configuring.reported_at > SLOW_SETUP:
+        _configuring.reported_at = time.monotonic()
+        progress.send("waits")
     return watched is not None and bool(watched.aborted)
 
 

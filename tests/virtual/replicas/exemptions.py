@@ -79,9 +79,9 @@ SECOND_RESULT = (
     commit_in_flight,
     commit_unreported,
     controller_silent,
+    own_writer_repeats,  # before others that apply too, because `own_repeat_stopped` looks for it
     failed_holder,
     outage_timeout,
-    own_writer_repeats,
     released_by_stop,
 )
 

@@ -5,6 +5,7 @@ Like the Lighthouse, they are the part of torchft that is written in Rust.
 
 from types import SimpleNamespace
 
+from slurm_ft.train.replicas.fencing import step_of
 from tests.virtual.kernel import notify, pause, this_process, wait_until
 from tests.virtual.replicas.lighthouse import Connection, runs
 
@@ -75,6 +76,7 @@ class ManagerClient:
         quorum = server.quorums[number]
         result = result_for(quorum, server.name, group_rank, init_sync)
         self._process.witness.on_quorum(quorum, result.heal)
+        self._process.kernel.mark(f"has the quorum of step {step_of(result.max_step) + 1}")
         return result
 
     def _checkpoint_metadata(self, rank, timeout):

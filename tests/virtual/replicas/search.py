@@ -53,13 +53,16 @@ def draw(seed):
         script,
         loop=rng.choice(["optimizer", *LOOPS]),
         compile_seconds=rng.choice([0.0, 0.0, 2.0]),
-        transfer_latency=rng.choice([0.0, 0.02]),
+        transfer_latency=rng.choice([0.0, 0.02, 0.15]),
     )
     if script.has_intervals:
         script = replace(script, fragments=rng.choice([1, 1, 2]), delay=rng.choice([0, 0, 1]))
     if rng.random() < 0.4:
         script = replace(script, step_seconds=0.8 if script.has_intervals else 2.2)
-    if rng.random() < 0.3:  # the faults then strike while a replica joins
+    if rng.random() < 0.25:  # the first fault then strikes during the all-reduces
+        anchor = f"has the quorum of step {rng.randint(1, script.steps)}"
+        strikes = [strikes[0]._replace(anchor=anchor, skips=rng.randrange(12)), *strikes[1:]]
+    elif rng.random() < 0.4:  # the faults then strike while a replica joins
         restart = Strike("kill rank", "begins step 2", skips=rng.randrange(20))
         strikes = [restart, strikes[0]._replace(anchor=rng.choice(["resumes", "is being healed"])), *strikes[1:]]
     return Plan(script, [strike._replace(skips=strike.skips * rng.choice([1, 1, 5])) for strike in strikes])

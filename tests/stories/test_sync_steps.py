@@ -1,0 +1,82 @@
+"""What a failure costs each kind of loop. tests/virtual/replicas/witness.py checks the weights of every commit."""
+
+from itertools import pairwise
+
+import pytest
+
+pytest.importorskip("torchft")
+
+from slurm_ft.core.events import Kind
+from tests.virtual.cluster import seed_offset
+from tests.virtual.faults import Strike
+from tests.virtual.replicas.loops import LOOPS
+from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
+from tests.virtual.replicas.training import Script
+
+SEEDS = range(200_000, 200_010)
+INTERVAL_SECONDS = 2.4
+"""Long enough for a joiner to prefetch."""
+
+
+def run(loop, *strikes, **options):
+    step_seconds = INTERVAL_SECONDS / Script.interval if "diloco" in loop else INTERVAL_SECONDS
+    training = play(1, Plan(Script(loop=loop, step_seconds=step_seconds, **options), list(strikes)))
+    assert training.faults.injected == [strike.kind for strike in strikes]
+    assert training.code == 0
+    return training.cluster
+
+
+def seconds_between_commits(cluster, first_step):
+    commits = cluster.events(Kind.COMMIT, 0, committed=True)
+    times = [event.t for event in commits if event.data["step"] >= first_step]
+    return [later - earlier for earlier, later in pairwise(times)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_loops_and_faults(seed):
+    play(seed, draw(seed + seed_offset()))
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_peers_do_not_wait_while_a_restarted_replica_compiles(loop):
+    cluster = run(loop, Strike("kill rank", "begins step 2", host="node1"), steps=11, compile_seconds=8.0)
+    assert cluster.events(Kind.COMMIT, 1, attempt=2, committed=True)
+    assert max(seconds_between_commits(cluster, first_step=2)) < 1.5 * INTERVAL_SECONDS
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_joiner_does_not_wait_for_peers_that_need_it(loop):
+    cluster = run(loop, Strike("kill rank", "begins step 3", host="node1"), steps=5, replicas=2, min_replicas=2)
+    assert cluster.attempts() == [1, 2]
+
+
+@pytest.mark.parametrize("options", [{}, {"fragments": 2, "delay": 1}, {"is_gloo": False, "nodes": 2}], ids=str)
+@pytest.mark.parametrize("loop", ["diloco", "titan-diloco"])
+def test_diloco_retries_a_sync_step_with_the_survivors_work(loop, options):
+    cluster = run(loop, Strike("kill rank", "has the quorum of step 3", host="node2"), steps=8, **options)
+    assert [event.data["step"] for event in cluster.events(Kind.COMMIT, 0, committed=False)] == [2]
+    assert cluster.events(Kind.PHASE, attempt=2, source="peer")
+
+
+@pytest.mark.parametrize("loop", ["optimizer", "diloco", "titan-diloco"])
+def test_a_joiner_whose_donor_dies_after_the_prefetch_does_not_train_on_the_torn_state(loop):
+    restart = Strike("kill rank", "begins step 3", host="node0")
+    cluster = run(loop, restart, Strike("kill node", "is being healed", host="node1"), replicas=2)
+    assert cluster.attempts() == [3, 1]
+    assert "TornStateError" in cluster.events(Kind.RANK_FAILED, 0, attempt=2)[0].data["traceback"]
+
+
+def test_lighthouses_that_start_while_the_controller_is_frozen_repeat_no_quorum_id():
+    # Replicas that get their last ID again keep their process group, but divide by the new number of members.
+    freeze = Strike("freeze controller", "begins step 5", seconds=9.0)
+    kills = [Strike("kill lighthouse", f"begins step {step}") for step in (7, 10)]
+    training = play(1, Plan(Script(steps=15, min_replicas=3), [freeze, *kills]))
+    assert [event.data["quorum_id"] for event in training.cluster.events(Kind.QUORUM, 0)] == [1, 102, 202]
+
+
+def test_replicas_that_connect_to_a_silent_link_are_not_hung_although_a_joiner_waits():
+    kill = Strike("kill rank", "has the quorum of step 4", host="node0")
+    link = Strike("link-silent", host="node1", seconds=FOR_GOOD)
+    cluster = run("titan-diloco", kill, link, replicas=4, is_gloo=False)
+    assert not cluster.events(Kind.RANK_FAILED, hung=True)
+    assert [event.data["host"] for event in cluster.events(Kind.RANK_FAILED, link=True)] == ["node1"]

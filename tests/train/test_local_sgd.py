@@ -229,7 +229,7 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
     manager = ft.Manager.__new__(ft.Manager)
     quorum = SimpleNamespace(replica_ids=list(members), max_step=max_step)
     about = {"_client": SimpleNamespace(quorum=quorum), "_step": step, "_errored": None, "_quorum_future": None}
-    manager.__dict__.update(about, sync_state=SyncState(Phase.REQUESTED), _gradients=GradientGuard())
+    manager.__dict__.update(about, sync_step_state=SyncState(Phase.REQUESTED), _gradients=GradientGuard())
     for name, value in more.items():
         setattr(manager, name, value)
     return manager
@@ -288,7 +288,7 @@ def test_peer_that_returns_just_after_the_quorum_costs_no_try_if_fenced(
         (0, {}, True),
         (3, {}, False),
         (0, {"_errored": "x"}, False),
-        (0, {"sync_state": SyncState(Phase.REDUCING)}, False),
+        (0, {"sync_step_state": SyncState(Phase.REDUCING)}, False),
     ],
 )
 def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends: bool) -> None:

@@ -180,13 +180,13 @@ class _RetryingHook:
         if not self._manager.committed:
             view.commit_failures = failures
             if fragments(self._sync.target):  # LocalSGD keeps its work
-                self._manager.transition(Event.INTERVAL_DROPPED)
+                self._manager.on_sync_event(Event.INTERVAL_DROPPED)
 
     def _retry_until_committed(self, *hook_args: Any) -> None:
         """Stops after MAX_TRIES failed votes in a row that no link explains."""
         tries = 0
         while not self._manager.committed:
-            self._manager.transition(Event.TRY_FAILED, self._manager.members)
+            self._manager.on_sync_event(Event.TRY_FAILED, self._manager.members)
             tries = 0 if self._manager.link_failed else tries + 1
             if tries == MAX_TRIES:
                 return

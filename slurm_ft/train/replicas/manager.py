@@ -110,10 +110,10 @@ class _StateField(Generic[T]):
         self._field_name = name
 
     def __get__(self, manager: Manager | None, owner: type[Manager]) -> T:
-        return cast("T", getattr((owner if manager is None else manager).sync_state, self._field_name))
+        return cast("T", getattr((owner if manager is None else manager).sync_step_state, self._field_name))
 
-    def __set__(self, manager: Manager, value: Any) -> None:
-        manager.sync_state = replace(manager.sync_state, **{self._field_name: value})
+    def __set__(self, manager: Manager | type[Manager], value: Any) -> None:
+        manager.sync_step_state = replace(manager.sync_step_state, **{self._field_name: value})
 
 
 def _timestamp() -> Any:
@@ -177,7 +177,7 @@ class Manager(ManagerBase):
     _guard: IntervalGuard | None = None
     _server = DeferredServer()
 
-    sync_state = SyncState()
+    sync_step_state = SyncState()
     heals = _StateField[int]("heals")
     syncs = _StateField[int]("syncs")
     committed = _StateField[bool]("committed")
@@ -191,6 +191,15 @@ class Manager(ManagerBase):
     interval: Interval | None = None
     checks_gradients = True
     compares_batches = True  # not where slurm-ft divides the data
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Takes a subclass's `committed = False` as an initial value. It would otherwise hide the field for good."""
+        super().__init_subclass__(**kwargs)
+        for name, value in list(vars(cls).items()):
+            field = vars(Manager).get(name)
+            if isinstance(field, _StateField) and not isinstance(value, property):
+                field.__set__(cls, value)
+                delattr(cls, name)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if not automatic.has_hooks():
@@ -227,7 +236,7 @@ class Manager(ManagerBase):
         self._heal_barrier = HealBarrier(self, self._watchdog)
         torchft_patches.log_first_error_only(self)
         if self.joining:
-            self.transition(Event.FELL_BEHIND)
+            self.on_sync_event(Event.FELL_BEHIND)
         if directory is not None:
             pause.announce(pause.PEERS)
             self._provider = Provider(self, directory)
@@ -246,9 +255,9 @@ class Manager(ManagerBase):
         if has_controller():
             self._failed_syncs = FailedSyncs(self._view)
 
-    def transition(self, event: Event, *facts: object) -> None:
+    def on_sync_event(self, event: Event, *facts: object) -> None:
         """Applies an event of sync_state.py. It is not for scripts."""
-        self.sync_state = self.sync_state.after(event, *facts)
+        self.sync_step_state = self.sync_step_state.after(event, *facts)
 
     @property
     def _view(self) -> ManagerView:
@@ -262,18 +271,18 @@ class Manager(ManagerBase):
     @property
     def warming_up(self) -> bool:
         """Whether the current training step is a warm-up."""
-        return self.sync_state.phase is Phase.WARMING_UP
+        return self.sync_step_state.phase is Phase.WARMING_UP
 
     @warming_up.setter
     def warming_up(self, value: bool) -> None:
         if value or self.warming_up:
-            self.sync_state = replace(self.sync_state, phase=Phase.WARMING_UP if value else Phase.TRAINING)
+            self.sync_step_state = replace(self.sync_step_state, phase=Phase.WARMING_UP if value else Phase.TRAINING)
 
     def on_healed(self) -> None:
         """Records and reports a heal. Runs in the training thread, right after torchft has loaded a peer's state."""
         used_copy = getattr(self._view.transport, "has_local_state", False)
         has_outdated_weights = used_copy and self.interval is not None and self.interval.averages_weights
-        self.transition(Event.HEALED, self.interval is not None, has_outdated_weights)
+        self.on_sync_event(Event.HEALED, self.interval is not None, has_outdated_weights)
         if self.interval is not None:
             self.interval.reset_weights()
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
@@ -384,7 +393,7 @@ class Manager(ManagerBase):
             self._joiner.after_first_step(self.interval)
             self._server.start(self, NO_TIMEOUT)
         yield
-        self.transition(Event.LOCAL_STEP_ENDED)
+        self.on_sync_event(Event.LOCAL_STEP_ENDED)
         if self._directory is not None:
             self._directory.transport.has_local_state = False  # a later heal needs a newer one
         self.offer_state()
@@ -464,7 +473,7 @@ class Manager(ManagerBase):
             if allow_heal and self._needs_warm_up():
                 self._start_warm_up()
                 return
-            self.transition(Event.QUORUM_REQUESTED, allow_heal)
+            self.on_sync_event(Event.QUORUM_REQUESTED, allow_heal)
             if self.joining:
                 self._join(allow_heal)
 
@@ -491,12 +500,12 @@ class Manager(ManagerBase):
             self._guard.check()
 
     def _needs_warm_up(self) -> bool:
-        has_run_a_pass = self.computes_before_quorum or self.sync_state.phase is not Phase.STARTED
+        has_run_a_pass = self.computes_before_quorum or self.sync_step_state.phase is not Phase.STARTED
         return not has_run_a_pass and self._joiner is not None and self._joiner.needs_warm_up()
 
     def _start_warm_up(self) -> None:
         """Shows torchft a quorum that has failed, so that the all-reduces of this training step do nothing."""
-        self.transition(Event.WARM_UP_BEGAN)
+        self.on_sync_event(Event.WARM_UP_BEGAN)
         self._view.participants = 1
         self._view.quorum_future = Future[None]()
         self._view.quorum_future.set_result(None)
@@ -553,12 +562,12 @@ class Manager(ManagerBase):
 
     def _weigh(self, tensor: torch.Tensor) -> None:
         """Scales this replica's term of an average, so that only replicas with work of their own count."""
-        if self.sync_state.weight is None:
+        if self.sync_step_state.weight is None:
             self._count_contributors(tensor.device)
-        if not self.sync_state.weight:
+        if not self.sync_step_state.weight:
             tensor.zero_()
-        elif self.sync_state.weight != 1:
-            tensor.mul_(self.sync_state.weight)
+        elif self.sync_step_state.weight != 1:
+            tensor.mul_(self.sync_step_state.weight)
 
     def _count_contributors(self, device: torch.device) -> None:
         count = torch.tensor([float(self.contributes)], device=device)
@@ -568,9 +577,9 @@ class Manager(ManagerBase):
         if not contributors and not has_failed:  # the average is then that of the weights as they are
             if self._guard is not None:
                 self._guard.require_finite_weights()
-            if self.sync_state.has_outdated_weights:
+            if self.sync_step_state.has_outdated_weights:
                 self._give_up(TornStateError("this rank has only an old copy of the weights, and its donors are lost"))
-        self.transition(Event.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
+        self.on_sync_event(Event.CONTRIBUTORS_COUNTED, contributors, self.num_participants())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.
@@ -588,12 +597,12 @@ class Manager(ManagerBase):
             FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
         if self.warming_up:
-            self.transition(Event.VOTED, False)
+            self.on_sync_event(Event.VOTED, False)
             return False
 
         self._check_state()
-        if self.sync_state.fatal_error is not None:
-            raise self.sync_state.fatal_error
+        if self.sync_step_state.fatal_error is not None:
+            raise self.sync_step_state.fatal_error
         self._check_gradients()
 
         if not timeout and self._watchdog is not None:
@@ -601,7 +610,7 @@ class Manager(ManagerBase):
         heals_before = self.heals
         with self._committing_for_save():
             committed = bool(super().should_commit(timeout=timeout))
-        self.transition(Event.VOTED, committed)
+        self.on_sync_event(Event.VOTED, committed)
 
         self._after_vote()
         if not committed:
@@ -623,9 +632,9 @@ class Manager(ManagerBase):
                 own = fencing.version(self.current_step(), self.lineage)
                 self._fence.is_partly_healed = self._failed_syncs.ranks_differ(own)
                 if self._fence.is_partly_healed:
-                    self.transition(Event.FELL_BEHIND)
+                    self.on_sync_event(Event.FELL_BEHIND)
             if self._failed_syncs.consult(self.last_quorum, self.current_step()):
-                self.transition(Event.LINK_BLAMED)
+                self.on_sync_event(Event.LINK_BLAMED)
         if self.link_failed and self._watchdog is not None:
             self._watchdog.limit.on_link_failure()
 
@@ -684,7 +693,7 @@ class Manager(ManagerBase):
 
     def _give_up(self, error: RuntimeError) -> None:
         """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
-        self.transition(Event.STATE_LOST, error)
+        self.on_sync_event(Event.STATE_LOST, error)
         self.report_error(error)
 
     def _check_step(self) -> None:
@@ -694,8 +703,8 @@ class Manager(ManagerBase):
         is behind never heals.
         """
         quorum = self.last_quorum
-        is_due = self.sync_state.phase is Phase.REQUESTED  # once per quorum, because a commit advances the step
-        self.transition(Event.STATE_CHECKED)
+        is_due = self.sync_step_state.phase is Phase.REQUESTED  # once per quorum, because a commit advances the step
+        self.on_sync_event(Event.STATE_CHECKED)
         if quorum is None or not is_due or self.errored() is not None:
             return
         step = self.current_step()

@@ -83,5 +83,19 @@ def test_a_script_can_set_the_attributes_of_its_manager(name, value, change):
     manager = object.__new__(manager_class)
     setattr(manager, name, value)
     assert getattr(manager, name) == value
-    assert manager.sync_state == replace(SyncState(), **change)
+    assert manager.sync_step_state == replace(SyncState(), **change)
     assert getattr(object.__new__(manager_class), name) != value
+
+
+def test_a_subclass_can_declare_initial_values():
+    manager_class = pytest.importorskip("slurm_ft.train.ft").Manager
+
+    class Observer(manager_class):
+        committed = False
+        contributes = False
+
+    manager = object.__new__(Observer)
+    assert not manager.sync_step_state.contributes
+    assert manager_class.contributes
+    manager.on_sync_event(Event.VOTED, True)
+    assert manager.committed

@@ -36,7 +36,7 @@ def copy_name(training_steps: int | str) -> str:
 class CatchUpManager(Protocol):
     """What a provider and a joiner use of their Manager."""
 
-    sync_state: SyncState
+    sync_step_state: SyncState
     computes_before_quorum: bool
     interval: Interval | None
 
@@ -88,13 +88,13 @@ class Provider:
             self._requested[training_steps] = now
         try:
             manager = self._owner
-            has_begun = self._training_steps > 0 or manager.sync_state.phase is not Phase.STARTED
+            has_begun = self._training_steps > 0 or manager.sync_step_state.phase is not Phase.STARTED
             waiting_since = survivors.waiting_since()
             status = PeerStatus(
                 replica=self._directory.replica,
                 address=self._transport.metadata(),
-                training=has_begun and not manager.sync_state.catching_up,
-                voted=manager.sync_state.syncs > 0,
+                training=has_begun and not manager.sync_step_state.catching_up,
+                voted=manager.sync_step_state.syncs > 0,
                 step=manager.current_step(),
                 training_steps=self._training_steps,
                 step_seconds=self.step_seconds,
@@ -156,7 +156,7 @@ class Provider:
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
         was_requested = self._wanted_at > -inf
-        if was_requested and self._offered is None and not self._owner.sync_state.catching_up:
+        if was_requested and self._offered is None and not self._owner.sync_step_state.catching_up:
             step = self._owner.current_step()
             state = ManagerView(self._owner).full_state_dict
             if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):

@@ -8,6 +8,7 @@
 #include <cstring>
 #include <iterator>
 #include <random>
+#include <set>
 #include <vector>
 
 #include <fcntl.h>
@@ -104,6 +105,11 @@ void memory_call() {
     }
 }
 
+std::set<uint64_t> parents;
+
+// On a GPU, a collective blocks behind an unfinished split or shrink, and there is no other thread to abort it.
+bool may_block(uint64_t handle) { return parents.count(handle) > 0 && sft_comm_state(handle) == SFT_IN_PROGRESS; }
+
 void comm_call() {
     uint64_t handle = pick_handle(comms), created = 0;
     uint64_t count = rarely() ? edge_size() : below(BUFFER / 8);
@@ -135,18 +141,22 @@ void comm_call() {
             break;
         case 5:
         case 6:
+            if (may_block(handle)) break;
             sft_comm_all_reduce(handle, maybe_null(buffer), maybe_null(buffer), count, type,
                                 rarely() ? edge_int() : static_cast<int>(below(4)), 0);
             break;
         case 7:
+            if (may_block(handle)) break;
             sft_comm_broadcast(handle, maybe_null(buffer), count, type, rarely() ? edge_int() : 0, 0);
             break;
         case 8:
+            parents.insert(handle);
             if (comms.size() < MAX_OBJECTS &&
                 sft_comm_split(handle, list[1], edge_int(), maybe_null(&created)) == SFT_OK && created != 0)
                 comms.push_back(created);
             break;
         case 9:
+            parents.insert(handle);
             if (comms.size() < MAX_OBJECTS &&
                 sft_comm_shrink(handle, maybe_null(list), rarely() ? edge_int() : 1, maybe_null(&created)) == SFT_OK)
                 comms.push_back(created);

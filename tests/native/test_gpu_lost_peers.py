@@ -182,8 +182,7 @@ def growth(members, cycle, count):
     return grown
 
 
-@toolchain.fake_and_real
-def test_fifty_aborts_and_new_groups_leak_nothing(start, platform):
+def check_fifty_aborts(members, descriptors_per_group=0, device_kib_per_group=0):
     def cycle():
         members.connect("group")
         members.check_sum("group")
@@ -191,12 +190,19 @@ def test_fifty_aborts_and_new_groups_leak_nothing(start, platform):
         members.both("abort", "group")
         members.both("close", "group")
 
-    members = start(platform)
     grown = growth(members, cycle, 50)
     assert grown["threads"] <= 2  # those of the last group may still be exiting
-    assert grown["descriptors"] <= 0
-    assert grown["device KiB"] <= 0
+    assert grown["descriptors"] <= 50 * descriptors_per_group
+    assert grown["device KiB"] <= 50 * device_kib_per_group
     assert grown["host KiB"] < 1024
+
+
+@toolchain.fake_and_real
+def test_fifty_aborts_and_new_groups_leak_nothing_of_the_bridge(start, platform):
+    # ROCr 7.2 never calls amdgpu_bo_free for a buffer that it has shared within a node, also after a clean close:
+    # https://github.com/ROCm/rocm-systems/pull/6151. These are exactly the four buffers of each of the two ranks.
+    kept_by_rocr = {"descriptors_per_group": 8, "device_kib_per_group": 16 << 10} if toolchain.REAL_ROCM else {}
+    check_fifty_aborts(start(platform), **kept_by_rocr)
 
 
 @pytest.mark.real_rocm

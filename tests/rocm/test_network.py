@@ -110,4 +110,4 @@ def test_new_group_beside_a_stuck_collective(start):
 
 
 def test_fifty_aborts_and_new_groups_leak_nothing(start):
-    within_a_node.test_fifty_aborts_and_new_groups_leak_nothing(start, "rocm")
+    within_a_node.check_fifty_aborts(start())

@@ -1,6 +1,7 @@
 """Divides the tests into stages, and a stage into batches. runner.py gives each batch a process of its own."""
 
 import enum
+import os
 from collections import defaultdict
 from typing import NamedTuple
 
@@ -61,6 +62,8 @@ class Batch(NamedTuple):
 
 
 def stage_of(item):
+    if os.environ.get("SLURM_FT_TEST_REAL_ROCM"):  # scripts/dev/rocm_check has no tiers, and stages would idle workers
+        return Stage.REST
     if is_long(item):
         return Stage.LONG
     if is_unit_test(name_of(item)):

@@ -13,7 +13,7 @@ from tests.virtual.replicas.loops import LOOPS
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import Script
 
-SEEDS = range(200_000, 200_010)
+SEEDS = range(200_000, 200_012)
 INTERVAL_SECONDS = 2.4
 """Long enough for a joiner to prefetch."""
 
@@ -64,6 +64,13 @@ def test_a_joiner_whose_donor_dies_after_the_prefetch_does_not_train_on_the_torn
     cluster = run(loop, restart, Strike("kill node", "is being healed", host="node1"), replicas=2)
     assert cluster.attempts() == [3, 1]
     assert "TornStateError" in cluster.events(Kind.RANK_FAILED, 0, attempt=2)[0].data["traceback"]
+
+
+def test_all_ranks_of_a_replica_get_the_inner_optimizer_of_one_donor():
+    # Intervals that are too short for a prefetch leave the choice to the quorum.
+    script = Script(loop="diloco", nodes=2, steps=12)
+    cluster = play(1, Plan(script, [Strike("kill rank", "begins step 5", host="node4")])).cluster
+    assert cluster.events(Kind.COMMIT, 2, attempt=2, committed=True)
 
 
 def test_lighthouses_that_start_while_the_controller_is_frozen_repeat_no_quorum_id():

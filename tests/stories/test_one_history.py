@@ -202,7 +202,7 @@ def test_replicas_load_the_checkpoint_that_the_last_holder_has_written_since_the
 @pytest.mark.parametrize(("healed_rank", "dead_link"), [(0, "node3"), (1, "node2")])
 def test_a_replica_that_was_healed_in_one_rank_is_healed_again(healed_rank, dead_link):
     restart = Strike("kill peers", f"begins step {STEPS - 2}", host="node0")
-    link = Strike("link-error", "resumes", host=dead_link, seconds=20.0)
+    link = Strike("link-error", "resumes", host=dead_link, seconds=8.0)
     cluster = finishes(restart, link, replicas=2, nodes=2, min_replicas=2, heals_over_link=True)
     assert len(cluster.events(Kind.PHASE, 1, attempt=2, rank=healed_rank, source="peer")) > 1
     assert cluster.attempts() == [1, 2]

@@ -21,7 +21,7 @@ from tests.virtual.cluster import seed_offset
 from tests.virtual.edges import nothing
 from tests.virtual.faults import Strike
 from tests.virtual.kernel import UNIX_TIME
-from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, draw_faults, play
+from tests.virtual.replicas.search import FOR_GOOD, Plan, draw_faults, play
 from tests.virtual.replicas.training import HANG_AFTER, OUTAGE_TIMEOUT, Delay, Script
 
 SEEDS = [*range(12), 77, 574, 638, 35, 268, 433, 628, 3213, 3138, 3187, 5079, 5443, 5672]

@@ -229,7 +229,8 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
     manager = ft.Manager.__new__(ft.Manager)
     quorum = SimpleNamespace(replica_ids=list(members), max_step=max_step)
     about = {"_client": SimpleNamespace(quorum=quorum), "_step": step, "_errored": None, "_quorum_future": None}
-    manager.__dict__.update(about, sync_step_state=SyncState(Phase.REQUESTED), _gradients=GradientGuard())
+    manager.__dict__.update(about, _gradients=GradientGuard())
+    manager.sync_step_state = SyncState(Phase.REQUESTED)
     for name, value in more.items():
         setattr(manager, name, value)
     return manager

@@ -532,6 +532,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     import torchft
 
     from slurm_ft.train import ft
+    from slurm_ft.train.replicas.sync_state import SyncState
 
     manager = object.__new__(ft.Manager)
     manager._errored = None
@@ -545,7 +546,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
         expect(RuntimeError, "partly overwritten"),
     ):
         manager.should_commit()
-    manager.sync_step_state = ft.Manager.sync_step_state
+    manager.sync_step_state = SyncState()
     manager._errored = object()  # healing was tried and failed: vote no, and try again at the next quorum
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False):
         assert manager.should_commit() is False
@@ -555,7 +556,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
         expect(RuntimeError, "partly overwritten"),
     ):
         manager.should_commit()
-    manager.sync_step_state = ft.Manager.sync_step_state
+    manager.sync_step_state = SyncState()
     manager._checkpoint_transport.torn = False
     fabric._still_writable.set()  # a port whose close has hung
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False), expect(RuntimeError, "late write"):

@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from datetime import timedelta
 from math import inf
-from typing import Any, Generic, TypeVar, cast
+from typing import Any
 
 import torch
 import torch.distributed
@@ -57,8 +57,8 @@ from slurm_ft.train.state.codec import deserialize
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 
-T = TypeVar("T")
-
+PUBLIC_STATE = ("heals", "syncs", "committed", "link_failed", "required_members", "catching_up", "contributes")
+"""The fields of a SyncState that live in plain attributes of its Manager, which a script or a subclass may set."""
 DISCOVERY_TIMEOUT = 3.0
 """Seconds within which a restarted Lighthouse receives a heartbeat from every live replica."""
 POLL_INTERVAL = 0.1
@@ -101,19 +101,6 @@ def _open_directory(transport: Any) -> Directory | None:
 def _replica_id_seed(environ: Mapping[str, str]) -> str:
     """Returns a string that stays the same when this replica restarts on this node, or "" without an agent."""
     return "#".join(environ.get(name, "") for name in (env.RUN, env.REPLICA, env.HOST)) if env.SOCKET in environ else ""
-
-
-class _StateField(Generic[T]):
-    """Makes a field of the Manager's SyncState an attribute that scripts can read and set."""
-
-    def __init__(self, name: str) -> None:
-        self._field_name = name
-
-    def __get__(self, manager: Manager | None, owner: type[Manager]) -> T:
-        return cast("T", getattr((owner if manager is None else manager).sync_step_state, self._field_name))
-
-    def __set__(self, manager: Manager | type[Manager], value: Any) -> None:
-        manager.sync_step_state = replace(manager.sync_step_state, **{self._field_name: value})
 
 
 def _timestamp() -> Any:
@@ -159,7 +146,6 @@ class Manager(ManagerBase):
         link_failed: Whether that vote has failed, and the controller has put that down to a network link.
         required_members: IDs of replicas that may have committed a sync step that failed here. While one of them is
             alive, a quorum without it does not commit. With the run's own Lighthouse, those reported lost are exempt.
-        not_without: The former name of `required_members`.
         computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
         catching_up: Whether this replica started while its peers trained, and does not have their state yet.
         interval: The DiLoCo or LocalSGD that uses this Manager, if any.
@@ -176,30 +162,20 @@ class Manager(ManagerBase):
     _failed_syncs: FailedSyncs | None = None
     _guard: IntervalGuard | None = None
     _server = DeferredServer()
+    _last_sync_state = SyncState()
 
-    sync_step_state = SyncState()
-    heals = _StateField[int]("heals")
-    syncs = _StateField[int]("syncs")
-    committed = _StateField[bool]("committed")
-    link_failed = _StateField[bool]("link_failed")
-    required_members = _StateField[frozenset[str]]("required_members")
-    not_without = required_members
-    catching_up = _StateField[bool]("catching_up")
-    contributes = _StateField[bool]("contributes")
+    heals = 0
+    syncs = 0
+    committed = False
+    link_failed = False
+    required_members: frozenset[str] = frozenset()
+    catching_up = False
+    contributes = True
 
     computes_before_quorum = False
     interval: Interval | None = None
     checks_gradients = True
     compares_batches = True  # not where slurm-ft divides the data
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Takes a subclass's `committed = False` as an initial value. It would otherwise hide the field for good."""
-        super().__init_subclass__(**kwargs)
-        for name, value in list(vars(cls).items()):
-            field = vars(Manager).get(name)
-            if isinstance(field, _StateField) and not isinstance(value, property):
-                field.__set__(cls, value)
-                delattr(cls, name)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if not automatic.has_hooks():
@@ -255,6 +231,16 @@ class Manager(ManagerBase):
         if has_controller():
             self._failed_syncs = FailedSyncs(self._view)
 
+    @property
+    def sync_step_state(self) -> SyncState:
+        return replace(self._last_sync_state, **{name: getattr(self, name) for name in PUBLIC_STATE})
+
+    @sync_step_state.setter
+    def sync_step_state(self, state: SyncState) -> None:
+        self._last_sync_state = state
+        for name in PUBLIC_STATE:
+            setattr(self, name, getattr(state, name))
+
     def on_sync_event(self, event: Event, *facts: object) -> None:
         """Applies an event of sync_state.py. It is not for scripts."""
         self.sync_step_state = self.sync_step_state.after(event, *facts)
@@ -267,6 +253,15 @@ class Manager(ManagerBase):
     def last_quorum(self) -> Any:
         """torchft's QuorumResult for the last quorum, or None before the first."""
         return self._view.client.quorum
+
+    @property
+    def not_without(self) -> frozenset[str]:
+        """The former name of `required_members`."""
+        return self.required_members
+
+    @not_without.setter
+    def not_without(self, members: frozenset[str]) -> None:
+        self.required_members = members
 
     @property
     def warming_up(self) -> bool:
@@ -564,10 +559,11 @@ class Manager(ManagerBase):
         """Scales this replica's term of an average, so that only replicas with work of their own count."""
         if self.sync_step_state.weight is None:
             self._count_contributors(tensor.device)
-        if not self.sync_step_state.weight:
+        weight = self.sync_step_state.weight
+        if not weight:
             tensor.zero_()
-        elif self.sync_step_state.weight != 1:
-            tensor.mul_(self.sync_step_state.weight)
+        elif weight != 1:
+            tensor.mul_(weight)
 
     def _count_contributors(self, device: torch.device) -> None:
         count = torch.tensor([float(self.contributes)], device=device)
@@ -596,7 +592,7 @@ class Manager(ManagerBase):
                 can heal it, or the other ranks of its replica were healed without it.
             FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
-        if self.warming_up:
+        if self.sync_step_state.phase is Phase.WARMING_UP:
             self.on_sync_event(Event.VOTED, False)
             return False
 
@@ -702,10 +698,11 @@ class Manager(ManagerBase):
         torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
         is behind never heals.
         """
-        quorum = self.last_quorum
-        is_due = self.sync_step_state.phase is Phase.REQUESTED  # once per quorum, because a commit advances the step
+        if self.sync_step_state.phase is not Phase.REQUESTED:  # once per quorum, because a commit advances the step
+            return
         self.on_sync_event(Event.STATE_CHECKED)
-        if quorum is None or not is_due or self.errored() is not None:
+        quorum = self.last_quorum
+        if quorum is None or self.errored() is not None:
             return
         step = self.current_step()
         if step != quorum.max_step:

@@ -44,7 +44,7 @@ class Event(enum.Enum):
 
 @dataclass(frozen=True)
 class SyncState:
-    """What a rank knows about its sync steps. The fields without a docstring are the Manager's public attributes."""
+    """What a rank knows about its sync steps. The Manager's docstring describes the fields that are public there."""
 
     phase: Phase = Phase.STARTED
 

@@ -87,12 +87,15 @@ def test_a_script_can_set_the_attributes_of_its_manager(name, value, change):
     assert getattr(object.__new__(manager_class), name) != value
 
 
-def test_a_subclass_can_declare_initial_values():
+def test_a_mixin_can_declare_initial_values():
     manager_class = pytest.importorskip("slurm_ft.train.ft").Manager
 
-    class Observer(manager_class):
+    class Mixin:
         committed = False
         contributes = False
+
+    class Observer(Mixin, manager_class):
+        pass
 
     manager = object.__new__(Observer)
     assert not manager.sync_step_state.contributes

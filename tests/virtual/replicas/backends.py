@@ -56,6 +56,7 @@ class Backend:
             if not self.is_aborted and not self.links.has_error(self.process.host):
                 self._sent[self._count, peer] = part
                 notify(self._ends[peer].wakers)
+        tensor.add_(part)  # a partial sum, which stays if the collective fails
         return Work(self, self._count, tensor)
 
     def receive(self, number):

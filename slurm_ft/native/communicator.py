@@ -57,8 +57,9 @@ class Communicator:
         library: The native library that runs the collectives.
     """
 
-    def __init__(self, library: Library, handle: int) -> None:
+    def __init__(self, library: Library, handle: int, parent: Communicator | None = None) -> None:
         self.library = library
+        self._parent = parent  # until this one is set up, which the parent's finalizer would abort
         self._handle = handle
         self._buffers: list[Any] = []
         self._finalizer = weakref.finalize(self, _finalize, library, handle, os.getpid(), self._buffers)
@@ -112,6 +113,7 @@ class Communicator:
         """
         self.library.call("sft_comm_wait", self._handle, _milliseconds(seconds))
         self._buffers.clear()
+        self._parent = None
 
     def all_reduce(self, data: Any, out: Any = None, reduction: str = "sum", stream: int = 0) -> None:
         """Starts an all-reduce.
@@ -167,7 +169,7 @@ class Communicator:
         """
         child = ctypes.c_uint64()
         self.library.call("sft_comm_split", self._handle, _check_int32(colour), _check_int32(key), ctypes.byref(child))
-        return Communicator(self.library, child.value) if child.value else None
+        return Communicator(self.library, child.value, self) if child.value else None
 
     def shrink(self, excluded: Collection[int]) -> Communicator:
         """Starts creating a communicator without the excluded ranks, and returns it.
@@ -184,7 +186,7 @@ class Communicator:
         ranks = (ctypes.c_int * max(len(excluded), 1))(*(_check_int32(rank) for rank in excluded))
         child = ctypes.c_uint64()
         self.library.call("sft_comm_shrink", self._handle, ranks, len(excluded), ctypes.byref(child))
-        return Communicator(self.library, child.value)
+        return Communicator(self.library, child.value, self)
 
     def abort(self, seconds: float = DEFAULT_TIMEOUT) -> None:
         """Aborts this rank's setup or operations. May be called from any thread.
@@ -210,6 +212,7 @@ class Communicator:
         """
         milliseconds = _milliseconds(seconds)
         self._finalizer.detach()
+        self._parent = None
         _close(self.library, self._handle, self._buffers, milliseconds)
 
     def _start(self, name: str, arguments: tuple[int, ...], buffers: tuple[Any, ...]) -> None:

@@ -106,6 +106,17 @@ def test_split_without_a_peer_can_be_aborted(start, platform):
     members.check_new_group()
 
 
+@toolchain.fake_and_real
+@pytest.mark.parametrize(("method", "argument", "ranks"), [("split", 0, 2), ("shrink", [2], 3)], ids=str)
+def test_child_can_take_the_variable_of_its_parent(start, platform, method, argument, ranks):
+    members = start(platform, ranks)
+    members.connect("group", ranks)
+    for rank in (0, 1):
+        members.one(rank, method, "group", "group", argument)
+    members.both("wait", "group")
+    members.check_sum("group")
+
+
 @pytest.mark.long
 @pytest.mark.real_rocm
 def test_collective_behind_a_split_waits_for_a_slow_peer(start):

@@ -596,6 +596,7 @@ class Agent:
             has_trained=lambda: attempt.aggregator.trained,
             socket=self._socket,
             is_between_trainings=lambda: attempt.is_between_trainings,
+            sends_heartbeats=lambda: attempt.finishing.sends_heartbeats,
         )
         self._spawn(attempt.startup.run())
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import mmap
 import time
 from collections.abc import Callable, Collection
 from functools import partial
@@ -90,7 +91,8 @@ def _has_done_io(before: procfs.Usage, after: procfs.Usage, idle_bytes: float) -
     reads = bytes_read > 0 and bytes_read >= MIN_BYTES_PER_READ * (after.reads - before.reads)
     writes = after.bytes_written - before.bytes_written > idle_bytes
     # The kernel counts neither recv() nor mapped files as reads, but both fill memory.
-    receives = after.resident_pages > before.resident_pages or after.major_faults > before.major_faults
+    grows = (after.resident_pages - before.resident_pages) * mmap.PAGESIZE > idle_bytes
+    receives = grows or after.major_faults > before.major_faults
     return reads or writes or receives or after.waits_for_storage
 
 
@@ -105,6 +107,7 @@ class StartupWatch:
         has_trained: Returns whether it has made a step. Then it can still get stuck, but its start is not slow.
         socket: Asks the ranks for their activity and their stacks.
         is_between_trainings: Returns whether the ranks belong to a mesh, and have not been told to train.
+        sends_heartbeats: Returns whether they write even while they hang, as with torchft or in a mesh.
     """
 
     def __init__(
@@ -115,6 +118,7 @@ class StartupWatch:
         has_trained: Callable[[], bool],
         socket: RankSocket,
         is_between_trainings: Callable[[], bool] = lambda: False,
+        sends_heartbeats: Callable[[], bool] = lambda: False,
     ) -> None:
         self._timeout = timeout
         self._interval = sampling_interval(timeout)
@@ -123,6 +127,7 @@ class StartupWatch:
         self._has_trained = has_trained
         self._socket = socket
         self._is_between_trainings = is_between_trainings
+        self._sends_heartbeats = sends_heartbeats
         self.status: Startup | None = None
 
     async def run(self) -> None:
@@ -142,7 +147,8 @@ class StartupWatch:
                     continue
                 elapsed += self._interval
                 current = await proc.do(partial(sample, self._pids(), dict(self._socket.activity)))
-                is_idle = previous is not None and not has_worked(previous, current)
+                idle_write_rate = HEARTBEAT_BYTES_PER_SECOND if self._sends_heartbeats() else 0
+                is_idle = previous is not None and not has_worked(previous, current, idle_write_rate)
                 idle = idle + self._interval if is_idle and current.processes else 0.0
                 if elapsed >= self._timeout and not is_slow and not self._has_trained():
                     is_slow = True

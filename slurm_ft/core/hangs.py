@@ -262,8 +262,10 @@ class HangDetector:
             seconds = wall - replica.since
             if seconds <= limit:
                 continue
-            # A member of the quorum is judged by its peers: it may idle while it waits for them.
-            idle = None if replica.id in members else self.startups.idle_seconds(replica, starting)
+            # A member of the quorum may idle while it waits for its peers. If they train, it is judged by them.
+            has_waited = now - self._waited_at.get(replica.id, -math.inf) < limit
+            may_idle = replica.id in members and (peers_train or has_waited)
+            idle = None if may_idle else self.startups.idle_seconds(replica, starting)
             if idle is None:
                 if replica.id in late:
                     yield replica.id, seconds, f"hang: training did not start within {seconds:.0f} s"

@@ -5,6 +5,10 @@ import pytest
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON, Run
 
+MANAGER = """
+import torchft
+manager = torchft.Manager(torchft.ProcessGroupGloo(), print, dict, min_replica_size=1)
+"""
 PROGRAM = """
 import hashlib, os, pathlib, sys, threading, time
 import torch
@@ -33,6 +37,7 @@ def prepare():
 if os.environ["SLURM_FT_ATTEMPT"] != "1":
     sys.exit()
 dist.init_process_group("gloo")
+MANAGER
 threading.Thread(target=poll, args=[dist.distributed_c10d._get_default_store()], daemon=True).start()
 if dist.get_rank() == 0:
     prepare()
@@ -42,9 +47,10 @@ torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 """
 
 
-def test_a_spinning_start_is_ended_once_the_other_node_stops_working(run: Run) -> None:
-    pytest.importorskip("torch")
-    run.program.write_text(PROGRAM)
+@pytest.mark.parametrize("package", ["torch", "torchft"])
+def test_a_spinning_start_is_ended_once_the_other_node_stops_working(run: Run, package: str) -> None:
+    pytest.importorskip(package)
+    run.program.write_text(PROGRAM.replace("MANAGER", MANAGER if package == "torchft" else ""))
     run.start("--nodes-per-replica=2", "--timeout=startup=4", "--timeout=backoff=0", command=(PYTHON, str(run.program)))
     assert run.ended()[0] == 0
     assert "no rank has computed, read or written" in run.events(Kind.RANK_FAILED)[0].data["what"]

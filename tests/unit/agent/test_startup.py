@@ -106,6 +106,26 @@ def test_a_restart_is_ended_only_once_all_starting_ranks_have_idled():
     assert hung([599]) == hung([None]) == hung([8000, 0]) == hung([8000], phase="restore") == []
 
 
+def test_a_restart_with_a_manager_may_idle_only_while_it_waits_for_a_quorum():
+    history = History(2)
+    detector = HangDetector(300, 2)
+    progress = RunProgress()
+    for replica in range(2):
+        history.launch(0, replica).at(1, Kind.RANKS_STARTED, replica, attempt=2)
+        detector.startups.record(replica, 0, 8000)
+        progress.of(replica).member = f"replica_{replica}"
+    state = fold(history.sorted())
+
+    def hung_at(now):
+        return [replica for replica, _, _ in detector.find(state, progress, now, state.replicas[0].since + 9000 + now)]
+
+    detector.waits(1, 0, state.replicas[1].ranks)
+    assert hung_at(0) == [0]
+    detector.waits(1, 0, 0)  # its agent sees the first work only in the next sample
+    assert hung_at(599) == [0]
+    assert hung_at(600) == [0, 1]
+
+
 def test_a_first_attempt_may_wait_unless_the_user_has_set_the_timeout():
     assert hung([8000], attempt=1) == []
     assert hung([20], attempt=1, timeout=20) == [0]

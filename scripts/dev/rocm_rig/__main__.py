@@ -11,9 +11,9 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from build import BuildError
 from guest_tools import ROOT
 
-from build import BuildError
 from rocm_rig import machine
 from slurm_ft.errors import LaunchError, UsageError
 

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import build
+
 from rocm_rig import cache
 
 DEVICE = Path(__file__).with_name("device")

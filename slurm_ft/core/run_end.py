@@ -75,7 +75,8 @@ def why_left_behind(now: float, replica: Replica, state: RunState, policy: Polic
 
     message_delay = heartbeat_interval(len(state.replicas) * len(replica.hosts))
     is_still_healing = replica.attempt > 1 and not is_near_end
-    if is_still_healing and (not has_committed or ago > 1.0 + message_delay):
+    may_have_committed = has_committed or replica.healed_steps > 0  # the peer's exit can overtake that report
+    if is_still_healing and (not may_have_committed or ago > 1.0 + message_delay):
         return PEERS_FINISHED
 
     # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message

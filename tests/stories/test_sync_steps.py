@@ -13,7 +13,8 @@ from tests.virtual.replicas.loops import LOOPS
 from tests.virtual.replicas.search import FOR_GOOD, Plan, draw, play
 from tests.virtual.replicas.training import Script
 
-SEEDS = range(200_000, 200_012)
+SEEDS = [*range(200_000, 200_012), 310_958]
+"""The last has a healed replica 0 whose first commit, of the last step, is reported after its peer's exit."""
 INTERVAL_SECONDS = 2.4
 """Long enough for a joiner to prefetch."""
 

@@ -45,4 +45,5 @@ def test_lighthouse_exits_when_its_join_timeout_does_not_fit(tmp_path: Path) -> 
     with a_lighthouse(tmp_path) as second:
         commit(tmp_path, *((step, 100.0 + 10 * step) for step in range(2, 8)))
         assert second.stdout is not None
+        assert "continues from quorum ID 100" in second.stdout.readline()
         assert "join timeout of 480 s is too long" in second.stdout.readline()

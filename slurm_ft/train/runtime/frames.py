@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 import re
 import sys
 import threading
@@ -48,8 +49,10 @@ def look_at_threads() -> tuple[bool, float]:
     waits = any(_is_collective(frames[thread]) for thread in (still if is_in_backward else main))
     frames.clear()  # it refers to this call, and that cycle would keep the other threads' tensors alive
     for other in set(threading.enumerate()) - {threading.current_thread()}:
-        if other.native_id and other.ident not in still:
-            clock = ~other.native_id << 3 | 6  # Linux's encoding; pthread_getcpuclockid() can crash if a thread ends
+        # After a fork, the main thread's `native_id` can still be that of the parent.
+        native_id = os.getpid() if other is threading.main_thread() else other.native_id
+        if native_id and other.ident not in still:
+            clock = ~native_id << 3 | 6  # Linux's encoding; pthread_getcpuclockid() can crash if a thread ends
             with contextlib.suppress(OSError):
                 _cpu_seconds[clock] = time.clock_gettime(clock)
     return waits, sum(_cpu_seconds.values())

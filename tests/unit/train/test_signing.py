@@ -63,6 +63,7 @@ REVIEWED = {
     "train/replicas/manager.py": (1, AUTHENTICATED),
     "train/replicas/optimizer/checkpoints.py": (4, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
+    "train/replicas/quorum_client.py": (1, NO_PICKLE),
     "train/runtime/collectives.py": (3, SIGNED),
     "train/runtime/exchange.py": (1, SIGNED),
     "train/runtime/step_agreement.py": (2, NO_PICKLE),

@@ -41,6 +41,7 @@ PRESET = "SLURM_FT_PRESET"
 JIT_DIR = "SLURM_FT_JIT_DIR"
 RUNS = "SLURM_FT_RUNS"
 ADDRESS = "SLURM_FT_ADDRESS"
+IN_POD = "SLURM_FT_IN_POD"
 DEVCLUSTER = "SLURM_FT_DEVCLUSTER"
 ROOT = "SLURM_FT_ROOT"
 SITE = "SLURM_FT_SITE"
@@ -225,6 +226,7 @@ VARIABLES = (
     Variable("GPU_PLATFORM", "user", "restricts the native libraries: rocm, cuda or host"),
     Variable("SLURM_FT_NATIVE", "user", "at install: auto (build the native libraries if possible), required, off"),
     Variable("SLURM_FT_NATIVE_LIB", "user", "the directory of the native libraries; the package's own by default"),
+    Variable(IN_POD, "user", "1 trusts checkpoints that the pod's groups can write; the default in a run's own pods"),
     Variable(ADDRESS, "user", "the address on which the head listens; Slurm's NodeAddr by default"),
     Variable(TRANSPORT_KEY, "user", "a file with the checkpoint transport's secret, for use outside a run"),
     Variable(

@@ -88,6 +88,8 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         options["service_account"] or "",
         options["verbose"],
     )
+    for warning in request.warnings:
+        common.warn(warning)
     if options["dry_run"]:
         click.echo(kubernetes_job.as_yaml(request.manifests(options["namespace"] or default_namespace())), nl=False)
         return

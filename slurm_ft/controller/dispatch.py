@@ -186,6 +186,7 @@ class Dispatcher:
             self.jit.on_report(peer, report)
         elif report["type"] == "checkpoint":
             self.checkpoints.on_report(peer, report, training.uses_torchft(replica))
+            self.protection.on_checkpoint()
         elif report["type"] == "cleared":
             peer.jit = ""  # its last heartbeat would make the next attempt look as if it had resumed
             training.sample(replica, last=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
@@ -12,12 +13,14 @@ from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.history import History
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core import notes
+from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.events import Kind
-from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.protection import Description, Setup, assess, describe_temporary
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec, is_submitit
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.launch.clusters import backend_of
 from slurm_ft.wire.protocol import Packet
 
 UNATTACHED = (
@@ -47,6 +50,8 @@ class ProtectionTracker:
         self._has_heard_all = False  # after a takeover, the nodes describe themselves anew
         self._must_verify = spec.policy.require_protection
         self._needs_arguments = bool(spec.replica.preset.resume_args)
+        self._backend = backend_of(spec.cluster)
+        self._temporary_folders: set[str] = set()  # the log has warned of them
 
     def restore(self, history: History, same_session: bool) -> None:
         """Each job's log gets the statement, but a run is verified only once."""
@@ -70,6 +75,24 @@ class ProtectionTracker:
         if is_first or known != set(self._descriptions):  # most nodes repeat what another has said
             self.check()
 
+    def on_checkpoint(self) -> None:
+        """Warns of a checkpoint that will be deleted with its pod. The final one is too late for the statement."""
+        folders = {self._temporary_folder(each) for each in self._newest_checkpoints()}
+        for folder in sorted(folders - self._temporary_folders - {""}):
+            self._temporary_folders.add(folder)
+            self._supervisor.note(notes.WARNING_PREFIX + describe_temporary(folder))
+
+    def _newest_checkpoints(self) -> list[Checkpoint]:
+        """Returns each owner's newest checkpoint of this job. An earlier job may have had other volumes."""
+        index = self._checkpoints.catalog.index
+        newest = filter(None, map(index.newest, index.owners))
+        return [each for each in newest if each.path and each.t >= self._supervisor.state.started]
+
+    def _temporary_folder(self, checkpoint: Checkpoint) -> str:
+        """Returns the folder that holds a checkpoint or its model, if that is deleted with a pod, and otherwise ''."""
+        paths = filter(None, (checkpoint.model, checkpoint.absolute_path or checkpoint.path))
+        return next((os.path.dirname(path) for path in paths if self._backend.is_temporary(path)), "")
+
     def check(self) -> None:
         """Records the statement if it has changed. The cost grows with the number of replicas."""
         state = self._supervisor.state
@@ -85,7 +108,7 @@ class ProtectionTracker:
         if statement != self._stated:
             self._stated = statement
             self._supervisor.record(Kind.PROTECTION, **statement)
-        has_mismatch = any(description.mismatch for description in self._descriptions)
+        has_mismatch = setup.temporary_folder or any(description.mismatch for description in self._descriptions)
         if self._needs_arguments and any(not description.world for description in self._descriptions):
             self._supervisor.record(
                 Kind.STOP_REQUESTED, why=UNATTACHED, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT
@@ -101,13 +124,18 @@ class ProtectionTracker:
             note = notes.protection_verified("--require-protection: the training state is protected")
             self._supervisor.record(Kind.NOTE, **note)
         elif not statement.protected and not statement.is_unverified and all(settled):
-            why = f"--require-protection: a failure would cost {statement.rank.text}: {'; '.join(statement.causes)}"
+            cost = statement.job if setup.temporary_folder else statement.rank
+            why = f"--require-protection: a failure would cost {cost.text}: {'; '.join(statement.causes)}"
             self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)
 
     def _setup(self, replica: int) -> Setup:
         spec = self._spec
         state = self._supervisor.state
         defaults = self._checkpoints.program_defaults
+        newest = self._newest_checkpoints()
+        # A script may upload its final model, which --require-protection must not interrupt.
+        temporary_folders = (self._temporary_folder(each) for each in newest if not each.final)
+        has_lasting_checkpoint = any(not self._temporary_folder(each) for each in newest)
         return Setup(
             replicas=len(state.replicas),
             absent=sum(each.state in (State.PARKED, State.FAILED) for each in state.replicas),
@@ -121,6 +149,9 @@ class ProtectionTracker:
             save_every=spec.policy.save_every or str(defaults.get("every", "")),
             jit_dir=spec.replica.jit_dir,
             is_submitit=is_submitit(spec.replica),
+            temporary_folder=max(temporary_folders, default=""),
+            may_be_temporary=not has_lasting_checkpoint and self._backend.is_temporary("."),
+            is_jit_temporary=bool(spec.replica.jit_dir) and self._backend.is_temporary(spec.replica.jit_dir),
         )
 
     def _ranks(self, replica: int) -> int:

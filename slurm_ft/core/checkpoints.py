@@ -95,7 +95,8 @@ class Checkpoint:
 
     `path` is as the program named it, and `files` are the absolute paths that retention may delete. With a `format`
     (`dcp` or `titan`), only that format's files in them belong to the checkpoint. `seconds` is 0 if the write was not
-    timed. With `behind`, its writer had fallen behind a peer that has saved a later step.
+    timed. With `behind`, its writer had fallen behind a peer that has saved a later step. `absolute_path` is where a
+    relative `path` led in the writer's working directory.
     """
 
     step: int
@@ -109,6 +110,7 @@ class Checkpoint:
     format: str = ""
     seconds: float = 0.0
     behind: bool = False
+    absolute_path: str = ""
 
     @property
     def dcp(self) -> bool:
@@ -130,6 +132,7 @@ class Checkpoint:
             format="dcp" if data.get("dcp") else str(data.get("format", "")),  # `dcp` is from earlier releases
             seconds=float(data.get("seconds", 0.0)),
             behind=bool(data.get("behind")),
+            absolute_path=str(data.get("absolute_path", "")),
         )
 
     def to_json(self) -> dict[str, Any]:

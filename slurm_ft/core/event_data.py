@@ -124,6 +124,7 @@ class CheckpointWrite(TypedDict, total=False):
     format: str
     # Only at its end:
     path: str
+    absolute_path: str
     model: str
     overwritten: bool
     complete: bool

@@ -73,6 +73,9 @@ class Setup:
         save_every: The interval of such requests, in the syntax of `--save-every`.
         jit_dir: The value of `--jit-dir`.
         is_submitit: Whether the program is a function of submitit or Hydra, which has no presets.
+        temporary_folder: Where the program writes its checkpoints, if that is deleted with a pod.
+        may_be_temporary: Its working directory is such a place, and no checkpoint has shown yet where they go.
+        is_jit_temporary: `jit_dir` is such a place.
     """
 
     replicas: int = 1
@@ -87,6 +90,9 @@ class Setup:
     save_every: str = ""
     jit_dir: str = ""
     is_submitit: bool = False
+    temporary_folder: str = ""
+    may_be_temporary: bool = False
+    is_jit_temporary: bool = False
 
 
 class Loss(IntEnum):
@@ -110,6 +116,8 @@ class Cost(NamedTuple):
 
 UNDECLARED = "Undeclared state, such as a plain variable, starts again."
 UNVERIFIED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified: none has matched the pattern yet)")
+UNLOCATED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified: none has reached a volume yet)")
+TEMPORARY = Cost(Loss.EVERYTHING, "everything that is in its pods")
 
 
 @dataclass(frozen=True)
@@ -134,13 +142,13 @@ class Statement:
 
     @property
     def protected(self) -> bool:
-        """Whether the restart after a failed rank is known to resume the training."""
-        return self.rank.loss <= Loss.SINCE_CHECKPOINT
+        """Whether the restart after a failed rank is known to resume the training, and its checkpoints last."""
+        return self.rank.loss <= Loss.SINCE_CHECKPOINT and self.job not in (UNLOCATED, TEMPORARY)
 
     @property
     def is_unverified(self) -> bool:
         """Whether the program's first checkpoint is yet to show that."""
-        return self.rank == UNVERIFIED
+        return self.rank == UNVERIFIED or self.job == UNLOCATED
 
     @property
     def stores(self) -> list[str]:
@@ -210,6 +218,8 @@ def _assess(state: Description, setup: Setup) -> Statement:
         reason = "the script does not restore its kept state"
         remedy = "call restore() on the result of keep(), at every start"
         state = replace(state, jit=False, live=False, snapshots=False, reason=reason, remedy=remedy)
+    if state.jit and setup.is_jit_temporary:
+        state = replace(state, jit=False, reason="--jit-dir is on no persistent volume", remedy="omit that option")
     job = _checkpoint_cost(state, setup)
     # What each store would lose after a failed rank and a failed node. A restart uses the best one.
     after_rank = [job]
@@ -279,6 +289,8 @@ def _has_peers(state: Description, setup: Setup) -> bool:
 
 
 def _checkpoint_cost(state: Description, setup: Setup) -> Cost:
+    if setup.temporary_folder:
+        return TEMPORARY
     if state.mismatch or not state.resumes:
         return Cost(Loss.UNKNOWN, "everything that the script does not save and load itself")
     if state.unverified:
@@ -288,6 +300,8 @@ def _checkpoint_cost(state: Description, setup: Setup) -> Cost:
     # A script that looks for its last checkpoint and takes no requests has a schedule of its own.
     if not intervals and not state.own_checkpoints and setup.takes_requests:
         return Cost(Loss.EVERYTHING, "everything")
+    if setup.may_be_temporary:
+        return UNLOCATED
     intervals += [state.own_interval] if state.own_interval else []
     every = f" (every {' and every '.join(dict.fromkeys(intervals))})" if intervals else ""
     return Cost(Loss.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
@@ -323,8 +337,15 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     return "slurm-ft does not have the training state (call slurm_ft.train.keep)"
 
 
+def describe_temporary(folder: str) -> str:
+    remedy = "write to a volume, or move the working directory there with `workingDir` in --pod-template"
+    return f"the checkpoints in {folder} are on no persistent volume, and are deleted with their pod ({remedy})"
+
+
 def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:
-    if job == UNVERIFIED:
+    if job == TEMPORARY:
+        return describe_temporary(setup.temporary_folder)
+    if job in (UNVERIFIED, UNLOCATED):
         return ""
     if job.loss is Loss.UNKNOWN and setup.is_submitit:
         remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs python`"

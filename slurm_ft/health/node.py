@@ -25,6 +25,8 @@ STALE_BYTES = 64 * MIB
 STALE_NAMES = ("nccl-*", "rccl-*", "torch_*", "sem.mp-*", "sem.loky-*", "psm_*")
 """Name patterns of the shared memory files of NCCL, RCCL, torch and multiprocessing."""
 AVAILABLE = re.compile(r"^MemAvailable:\s*(\d+) kB", re.MULTILINE)
+CAP_IPC_LOCK = 14
+"""The capability that lifts the limit on locked memory. Pods use it, because they cannot set that limit."""
 MIN_OPEN_FILES = 4096
 """Lowest acceptable limit on open files. A rank needs one per peer and channel, data loader worker and data shard."""
 
@@ -121,6 +123,9 @@ def memory_faults(requirements: NodeRequirements) -> list[str]:
 def limit_faults(requirements: NodeRequirements) -> list[str]:
     """Reports resource limits that are too low. Ranks inherit the limits of this process."""
     soft = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    with contextlib.suppress(OSError):
+        if procfs.has_capability(os.getpid(), CAP_IPC_LOCK, requirements.root / "proc"):
+            soft = resource.RLIM_INFINITY
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return limits_too_low(soft, files, has_rdma(requirements.root))
 

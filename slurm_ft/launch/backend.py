@@ -70,6 +70,10 @@ class Backend(abc.ABC):
         """Returns whether the scheduler is about to kill what is left of a job."""
         return False
 
+    def is_temporary(self, path: str) -> bool:
+        """Returns whether what a rank writes to `path` may be deleted with its job step, as in a pod."""
+        return False
+
     def clean_up(self, paths: RunPaths) -> None:
         """Kills the processes that a run has left, unless they can stay until the job ends."""
         return

@@ -31,7 +31,7 @@ from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import KEYS_DIR, SECRET_DIR
 from slurm_ft.launch.kubernetes.head_pod import finish_job
 from slurm_ft.launch.kubernetes.launcher import hosts
-from slurm_ft.launch.kubernetes.manifests import NODE_NAME, SPEC_FILE
+from slurm_ft.launch.kubernetes.manifests import NODE_NAME, SPEC_FILE, TERMINATION_LOG
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.event_log import read
@@ -81,7 +81,12 @@ def main() -> None:
         code = error.exit_code
     if code == EXIT_TRY_AGAIN:
         sys.exit(EXIT_REPLACE)
-    sys.exit(code if code < 128 else 1)  # the Job would treat a signal's exit code as a killed pod, and restart it
+    if code < 128:
+        sys.exit(code)
+    # The Job would take a signal's exit code for a killed pod, and restart it. `submit` gets the code from this file.
+    with contextlib.suppress(OSError):
+        Path(TERMINATION_LOG).write_text(str(code))
+    sys.exit(1)
 
 
 def _may_resume(paths: RunPaths, spec: RunSpec) -> bool:

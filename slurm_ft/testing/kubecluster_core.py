@@ -287,10 +287,16 @@ class KubeCluster(FolderCluster):
 
     def claim(self, name: str, folder: Path, namespace: str = "default") -> None:
         """Creates a ReadWriteMany PersistentVolumeClaim that is backed by a directory on this machine."""
+        os.makedirs(folder, exist_ok=True)
         size = {"storage": "1Gi"}
         volume = f"{namespace}-{name}"
         common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
-        target = {"hostPath": {"path": str(folder)}, "claimRef": {"name": name, "namespace": namespace}}
+        every_node = {"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}
+        target = {
+            "local": {"path": str(folder)},  # the kubelet applies `fsGroup` to it, as to CSI volumes but not hostPath
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [every_node]}},
+            "claimRef": {"name": name, "namespace": namespace},
+        }
         self.api(
             "/api/v1/persistentvolumes",
             {"metadata": {"name": volume}, "spec": {**common, **target, "capacity": size}},

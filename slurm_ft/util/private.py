@@ -15,6 +15,7 @@ import stat
 import tempfile
 from pathlib import Path
 
+from slurm_ft import env
 from slurm_ft.util.coherence import open_shared
 from slurm_ft.util.files import write_atomic
 
@@ -73,7 +74,7 @@ def _check(path: Path, status: os.stat_result) -> None:
         reason = f"belongs to another user (uid {status.st_uid})"
     elif status.st_mode & stat.S_IWOTH:
         reason = f"can be written by all users (mode {stat.S_IMODE(status.st_mode):04o})"
-    elif status.st_mode & stat.S_IWGRP and (_has_acl(path) or not _is_user_private_group(status.st_gid)):
+    elif status.st_mode & stat.S_IWGRP and (_has_acl(path) or not _is_trusted_group(status.st_gid)):
         reason = f"can be written by its group (gid {status.st_gid}, mode {stat.S_IMODE(status.st_mode):04o})"
     else:
         return
@@ -87,6 +88,16 @@ def _has_acl(path: Path) -> bool:
         return "system.posix_acl_access" in os.listxattr(path)
     except OSError:
         return False
+
+
+def _is_trusted_group(gid: int) -> bool:
+    """With `fsGroup`, the kubelet makes a volume's files writable for a group of the pod whenever it mounts them.
+
+    That admits nobody new, because whoever can mount the claim can also run as this user. KUBERNETES_SERVICE_HOST would
+    be the wrong sign of a pod: a Slurm cluster with many users can run in pods too.
+    """
+    is_group_of_pod = os.environ.get(env.IN_POD) == "1" and gid in (os.getegid(), *os.getgroups())
+    return is_group_of_pod or _is_user_private_group(gid)
 
 
 def _is_user_private_group(gid: int) -> bool:

@@ -221,6 +221,12 @@ def ignores_signal(pid: int, number: int, proc: Path = ROOT) -> bool:
     return _mask_contains(_status(pid, proc).get("SigIgn", "0"), number)
 
 
+def has_capability(pid: int, number: int, proc: Path = ROOT) -> bool:
+    """Returns whether a process has a capability on the whole machine, and not only within a user namespace."""
+    is_effective = int(_status(pid, proc).get("CapEff", "0"), 16) & (1 << number)
+    return bool(is_effective) and _read(pid, "uid_map", proc).split() == ["0", "0", str(2**32 - 1)]
+
+
 def _mask_contains(mask: str, number: int) -> bool:
     return bool(int(mask, 16) & (1 << (number - 1)))
 

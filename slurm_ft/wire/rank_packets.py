@@ -259,6 +259,7 @@ class CheckpointPart(_Packet):
     format: str  # of the files; see `core.checkpoints.Checkpoint`
     # Only if `ended`:
     path: NotRequired[str]
+    absolute_path: NotRequired[str]  # if `path` is relative
     wrote: NotRequired[bool]
     error: NotRequired[str]
     model: NotRequired[str]

@@ -42,6 +42,7 @@ WITH_OWN_TESTS = (
     "debug_one_node",
     "skypilot.yaml",
     "any_script",  # tests/centre/test_install.py
+    "kubernetes_amd.yaml",  # tests/kubernetes
     "llama3_8b_faults",  # test_fault_experiment.py
     "mesh_diloco.py",  # test_diloco_templates.py
     "monarch_diloco.py",  # test_diloco_templates.py

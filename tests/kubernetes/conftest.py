@@ -26,5 +26,7 @@ def kubernetes() -> Iterator[KubeCluster]:
         pytest.skip(why)
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     with KubeCluster(nodes=2, gpus=4, folder=parent / "c") as cluster:
+        without_root = {"pod-security.kubernetes.io/enforce": "restricted"}
+        cluster.api("/api/v1/namespaces/default", {"metadata": {"labels": without_root}}, "PATCH")
         yield cluster
     shutil.rmtree(parent)

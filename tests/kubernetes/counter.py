@@ -10,7 +10,7 @@ folder = Path(os.environ["SLURM_FT_RUN"])
 
 
 def save(step):
-    path = folder / f"step-{step}"
+    path = Path(f"{folder.name}-step-{step}")
     path.write_text(str(step))
     return path
 

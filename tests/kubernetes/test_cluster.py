@@ -11,6 +11,7 @@ import pytest
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.images import IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
+from tests.kubernetes.pod_template import amd_template
 from tests.waiting import STARTUP, wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
@@ -19,10 +20,12 @@ FETCH = "until python -c 'import urllib.request as r; r.urlopen(\"http://{}:8000
 
 
 def pod(name: str, node: str, command: str) -> dict[str, Any]:
-    container = {"name": "main", "image": IMAGE, "command": ["sh", "-c", command]}
+    spec = amd_template()["spec"]
+    (container,) = spec["containers"]
+    container |= {"name": "main", "image": IMAGE, "command": ["sh", "-c", command]}
     container["volumeMounts"] = [{"name": "runs", "mountPath": "/runs"}]
     volumes = [{"name": "runs", "persistentVolumeClaim": {"claimName": "runs"}}]
-    spec = {"nodeSelector": {"kubernetes.io/hostname": node}, "volumes": volumes, "containers": [container]}
+    spec |= {"nodeSelector": {"kubernetes.io/hostname": node}, "volumes": volumes}
     return {"metadata": {"name": name}, "spec": {**spec, "restartPolicy": "Never"}}
 
 

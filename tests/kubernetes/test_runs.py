@@ -1,4 +1,4 @@
-"""Training on a real Kubernetes, with the loss of a rank, an agent, a pod and the head's node."""
+"""Training on a real Kubernetes, with the shipped pod template: without root, with `fsGroup`, and under faults."""
 
 from __future__ import annotations
 
@@ -12,10 +12,16 @@ from urllib.error import HTTPError
 
 import pytest
 
+from slurm_ft import Run
 from slurm_ft.core.events import Kind
 from slurm_ft.launch.kubernetes.affinity import prefer_node
+from slurm_ft.launch.kubernetes.api import Api
+from slurm_ft.launch.kubernetes.job import follow
+from slurm_ft.launch.kubernetes.manifests import REQUIRED, container
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
+from tests.kubernetes.pod_template import amd_template
+from tests.train import narrow_llama
 from tests.waiting import STARTUP, wait_until
 from tests.watched_run import WatchedRun
 
@@ -27,14 +33,17 @@ COUNTER = Path(__file__).with_name("counter.py")
 class Job(WatchedRun):
     """A submitted run and its events."""
 
-    def __init__(self, cluster: KubeCluster, *options: str, source: Path = PROGRAM, run_dir: str = "") -> None:
+    def __init__(self, cluster, *options, source=PROGRAM, run_dir="", template=None, command=()):
         self._cluster = cluster
         self._run_dir = run_dir
-        program = cluster.runs / source.name
-        shutil.copy(source, program)
+        shutil.copy(source, cluster.runs)
+        template_file = cluster.folder.with_name("pod.yaml")
+        template_file.write_text(json.dumps(template or amd_template()))
+        options += (f"--pod-template={template_file}",)
         options += (f"--run-dir=/runs/{run_dir}",) if run_dir else ()
         argv = ["submit", "--cluster=kubernetes", f"--image={IMAGE}", "--volume=runs:/runs", "--parsable", *options]
-        self.name = self.slurm_ft(*argv, "--", "python", f"/runs/{program.name}", "100000", "10,10,10", "/runs").strip()
+        command = command or ("python", source.name, "100000", "10,10,10", "/runs")
+        self.name = self.slurm_ft(*argv, "--", *command).strip()
 
     def slurm_ft(self, *argv: str) -> str:
         result = subprocess.run(
@@ -61,6 +70,15 @@ class Job(WatchedRun):
             f"/api/v1/namespaces/default/pods?labelSelector={selector}"
         )["items"]
         return matching
+
+    def preempt(self, *labels):
+        """Sends the two requests with which Kueue preempts pods."""
+        condition = {"type": "TerminationTarget", "status": "True", "reason": "WorkloadEvictedDueToPreempted"}
+        for pod in self.pods(*labels):
+            name = pod["metadata"]["name"]
+            patch = json.dumps({"status": {"conditions": [condition]}})
+            kubectl(self._cluster, "patch", "pod", name, "--subresource=status", f"--patch={patch}")
+            kubectl(self._cluster, "delete", "pod", name, "--wait=false")
 
     def secrets(self) -> list[str]:
         path = f"/api/v1/namespaces/default/secrets?labelSelector=slurm-ft/run={self.name}"
@@ -98,7 +116,7 @@ def test_service_account_without_a_role_is_forbidden(kubernetes: KubeCluster) ->
 
 
 def test_rank_agent_and_pod_failures_recover_while_peers_commit(
-    kubernetes: KubeCluster, submit: Callable[..., Job]
+    kubernetes: KubeCluster, submit: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = submit("--replicas=3", "--min-replicas=1", "--gpus-per-node=1")
     for replica in range(3):
@@ -118,6 +136,8 @@ def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     assert "incidents: 3" in job.slurm_ft("report", str(job.folder))
     job.slurm_ft("stop", str(job.folder))
     wait_until(lambda: job.status().get("failed"), STARTUP, "the Job ends with the run")
+    monkeypatch.setenv("KUBECONFIG", kubernetes.settings["KUBECONFIG"])
+    assert follow(Api(), job.name, print, warn=pytest.fail) == 143
 
 
 @pytest.mark.long
@@ -134,21 +154,21 @@ def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit
         assert f"the head on {node} was lost" in job.slurm_ft("report", str(job.folder))
         job.slurm_ft("stop", str(job.folder))
         wait_until(lambda: job.status().get("failed"), STARTUP, "the Job ends despite the lost node")
+        lost = next(each for each in Run.attach(job.folder).report().incidents if each.cause == "head lost")
+        assert lost.recovery_seconds >= failover.data["silence"]
     finally:
         kubernetes.revive_node(node)
 
 
 def test_an_image_without_slurm_ft_gets_it_and_keeps_its_own_packages(
-    kubernetes: KubeCluster, submit: Callable[..., Job], tmp_path: Path
+    kubernetes: KubeCluster, submit: Callable[..., Job]
 ) -> None:
     """The image has a virtual environment with torch. The pod template hides slurm-ft from it."""
-    container = {
-        "env": [{"name": "PYTHONPATH", "value": "/nothing"}],
-        "volumeMounts": [{"name": "nothing", "mountPath": str(CHECKOUT / "slurm_ft")}],
-    }
-    spec = {"containers": [container], "volumes": [{"name": "nothing", "emptyDir": {}}]}
-    (tmp_path / "pod.yaml").write_text(json.dumps({"kind": "Pod", "spec": spec}))
-    job = submit(f"--pod-template={tmp_path / 'pod.yaml'}")
+    template = amd_template()
+    container(template)["env"].append({"name": "PYTHONPATH", "value": "/nothing"})
+    container(template)["volumeMounts"] = [{"name": "nothing", "mountPath": str(CHECKOUT / "slurm_ft")}]
+    template["spec"]["volumes"] = [{"name": "nothing", "emptyDir": {}}]
+    job = submit(template=template)
     assert f"{job.name}-code-1" in job.secrets(), "the head must have several parts to join"
     job.until(Kind.COMMIT, 0)
     (program,) = kubernetes.runs.glob(".slurm-ft/*/bin/slurm-ft")
@@ -193,13 +213,92 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
 @pytest.mark.long
 def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernetes, submit, tmp_path):
     sidecar = {"name": "exporter", "image": IMAGE, "command": ["sleep", "infinity"]}
-    template = {"kind": "Pod", "spec": {"containers": [{}, sidecar]}}
+    template = amd_template()
+    template["spec"]["containers"].append(container(template) | sidecar | {"workingDir": "/"})
     prefer_node(template, "node1")
-    (tmp_path / "pod.yaml").write_text(json.dumps(template))
     (tmp_path / "empty.py").touch()
-    options = f"--pod-template={tmp_path / 'pod.yaml'}", "--spares=1", "--health-check=test $RUN_NODE_NAME != node1"
-    job = submit(*options, source=tmp_path / "empty.py")
+    options = "--spares=1", "--health-check=test $RUN_NODE_NAME != node1"
+    job = submit(*options, source=tmp_path / "empty.py", template=template)
     wait_until(lambda: job.status().get("succeeded"), STARTUP, "the Job has finished", lambda: "failed" in job.status())
     placed = [(event.data["host"], event.data["node"]) for event in job.events(Kind.HOST_PLACED)]
     assert placed[:2] == [("pod0", "node1"), ("pod1", "node2")]
     assert "kubectl cordon node1" in job.slurm_ft("report", str(job.folder))
+
+
+def test_preempted_run_saves_and_resumes_without_a_restart_budget(kubernetes, submit):
+    import torch
+
+    from tests.kubernetes import linear
+
+    job = submit("--restarts-in-place=0", "--restarts-by-step=0", source=Path(linear.__file__))
+    job.until(Kind.PROGRESSED)
+    job.preempt("slurm-ft/host=pod0")
+    job.until(Kind.PROGRESSED, count=2)
+    job.preempt()  # with the head, so that the next head has to ask for the checkpoint
+    job.until(Kind.PROGRESSED, count=3)
+    (job.folder / "finish").touch()
+    wait_until(lambda: job.status().get("succeeded"), STARTUP, "the Job has finished")
+
+    first, second = (event.data["step"] for event in job.events(Kind.SAVE_ENDED))
+    assert (kubernetes.runs / "linear.starts").read_text().split() == ["0", str(first), str(second)]
+    assert (kubernetes.runs / f"linear/step-{first}/.metadata").stat().st_mode & 0o020, "fsGroup has had no effect"
+    steps, weights = torch.load(kubernetes.runs / "linear.pt")
+    model, optimizer = linear.build()
+    for step in range(steps):
+        linear.train_step(model, optimizer, step)
+    torch.testing.assert_close(weights, model.state_dict())
+
+
+def test_checkpoint_in_the_pod_is_no_protection(submit):
+    template = amd_template()
+    container(template)["workingDir"] = "/tmp"
+    command = ("python", f"/runs/{COUNTER.name}")
+    job = submit("--require-protection", "--save-every=20", source=COUNTER, template=template, command=command)
+    assert job.until(Kind.RUN_ENDED).data["code"] == 93
+    job.noted("warning: the checkpoints in /tmp are on no persistent volume")
+    statements = [(event.data["protected"], event.data["lost_job"]) for event in job.events(Kind.PROTECTION)]
+    assert statements == [(False, "unknown"), (False, "everything")]
+
+
+def test_head_leaves_every_node_to_a_training_pod(submit):
+    template = amd_template()
+    template["metadata"]["labels"] = {"app": "train"}
+    apart = {"labelSelector": {"matchLabels": {"app": "train"}}, "topologyKey": "kubernetes.io/hostname"}
+    template["spec"]["affinity"] = {"podAntiAffinity": {REQUIRED: [apart]}}
+    job = submit("--nodes-per-replica=2", source=COUNTER, template=template)
+    job.until(Kind.PROGRESSED)
+    assert {event.data["node"] for event in job.events(Kind.HOST_PLACED)} == {"node1", "node2"}
+
+
+@pytest.mark.long
+@pytest.mark.compares
+def test_titan_with_diloco_has_the_weights_of_plain_pytorch_after_faults(submit, monkeypatch):
+    steps = 200
+    sync_steps = 4
+    template = amd_template()
+    container(template)["env"].append({"name": "PYTHONPATH", "value": f"{CHECKOUT}:{narrow_llama.FOLDER}"})
+    titan = ("titan", "--config=paced_titan:llama", "--mode=diloco", f"--steps={steps}", f"--sync-steps={sync_steps}")
+    shape = "--replicas=3", "--min-replicas=2", "--gpus-per-node=1"
+    job = submit(*shape, source=COUNTER.with_name("paced_titan.py"), template=template, command=titan)
+
+    def await_recoveries(count):
+        outcomes = lambda: [each.outcome for each in Run.attach(job.folder).report().incidents]  # noqa: E731
+        job.wait_until(lambda: outcomes() == ["healed"] * count, f"{count} incidents are over")
+
+    for replica in range(3):
+        job.until(Kind.COMMIT, replica)
+    for replica, kind in enumerate(("segv", "comm-abort", "agent")):
+        job.slurm_ft("inject", str(job.folder), f"--replica={replica}", f"--kind={kind}")
+        await_recoveries(replica + 1)
+    job.preempt("slurm-ft/host=pod0")
+    await_recoveries(4)
+    (job.folder / "finish").touch()
+    assert job.until(Kind.RUN_ENDED).data["code"] == 0
+
+    print(job.slurm_ft("report", str(job.folder)))
+    monkeypatch.syspath_prepend(narrow_llama.FOLDER)
+    import diloco_judge
+
+    judge = diloco_judge.judge(job.folder, steps, sync_steps)
+    assert {0, 2} <= {replica for sync in judge.syncs for replica in sync.healed}
+    assert {1, 2} in [sync.contributors for sync in judge.syncs]

@@ -158,6 +158,7 @@ def _combine(write: _Write, results: Sequence[Packet]) -> CheckpointWrite:
         final=reported.get("final"),
         shared=write.shared,
         path=reported.get("path", ""),
+        absolute_path=reported.get("absolute_path", ""),
         model=reported.get("model", ""),
         format=reported.get("format", ""),
         overwritten=reported.get("overwritten", False),

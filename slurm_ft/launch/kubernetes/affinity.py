@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from slurm_ft.launch.kubernetes.manifests import Manifest
-
-REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
-PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
+from slurm_ft.launch.kubernetes.manifests import PREFERRED, REQUIRED, Manifest
 
 
 def exclude_nodes(pod: Manifest, nodes: Collection[str]) -> None:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
+from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.backend import Backend, HeadRequest
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.detached import start_detached
+from slurm_ft.launch.kubernetes.entry import SECRET_DIR
+from slurm_ft.launch.kubernetes.manifests import POD_FILE
+from slurm_ft.launch.kubernetes.volumes import is_persistent
+from slurm_ft.util.files import read_json
 
 
 class KubernetesBackend(Backend):
@@ -21,6 +27,9 @@ class KubernetesBackend(Backend):
         from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher
 
         return KubernetesLauncher(spec, session)
+
+    def is_temporary(self, path: str) -> bool:
+        return _is_temporary(path)
 
     def start_head(self, request: HeadRequest) -> subprocess.Popen[bytes]:
         """Ignores `request.argv`: the head's pod has its own command and address."""
@@ -41,3 +50,12 @@ class KubernetesBackend(Backend):
     def check_cancel(self, job_id: str) -> None:
         hint = f"`kubectl delete job {job_id}` cancels it; `slurm-ft stop` is graceful"
         raise UsageError("this run is a Job on Kubernetes", hint)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_temporary(path: str) -> bool:
+    """Follows symbolic links last, because a volume can hang. The head has the image and the mounts of the ranks."""
+    pod = read_json(Path(SECRET_DIR, POD_FILE))
+    if "://" in path or is_persistent(pod, path):
+        return False
+    return not os.path.isabs(path) or not is_persistent(pod, os.path.realpath(path))

@@ -29,7 +29,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     container,
     step_pod,
 )
-from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code
+from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code, is_terminating
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util.files import read_json
@@ -51,7 +51,7 @@ def finish_job(api: Api, run: str, wait: bool) -> None:
         with contextlib.suppress(Busy):
             pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
             for pod in pods:
-                if "deletionTimestamp" in pod["metadata"] and exit_status(pod) is None:
+                if is_terminating(pod) and exit_status(pod) is None:
                     api.delete("Pod", pod["metadata"]["name"], 0)
                     api.patch("Pod", pod["metadata"]["name"], {"metadata": {"finalizers": None}})
             if not wait or job_result(pods) is not None:

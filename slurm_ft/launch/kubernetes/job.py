@@ -13,7 +13,7 @@ import json
 import math
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from importlib.resources import files as files_of
@@ -49,8 +49,18 @@ from slurm_ft.launch.kubernetes.manifests import (
     set_owner_uid,
 )
 from slurm_ft.launch.kubernetes.package import package_parts, requirements
-from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
+from slurm_ft.launch.kubernetes.status import (
+    describe_head_failure,
+    exit_status,
+    final_condition,
+    is_suspended,
+    is_terminating,
+    pending_reason,
+    shorten,
+    stop_code,
+)
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
+from slurm_ft.launch.kubernetes.volumes import is_persistent
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.util import secrets
 from slurm_ft.util.installation import install_hint
@@ -63,8 +73,6 @@ GRACE_MARGIN = 30.0
 """Seconds that a terminating pod gets beyond the time to save a checkpoint and stop the ranks."""
 EXIT_ON_SIGTERM = "trap 'exit 143' TERM"
 """The first line of the head's script. As PID 1, the shell would ignore the signal."""
-FINAL_CONDITIONS = {"Complete", "Failed"}
-"""The condition types of a finished Job."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +85,7 @@ class Request:
     secret: Manifest
     account: str = ""
     package_secrets: tuple[Manifest, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     def manifests(self, namespace: str) -> list[Manifest]:
         """Returns all manifests for display. Of the Secrets' files, only the training pods' manifest is shown."""
@@ -122,11 +131,12 @@ def prepare(
     )
     options = replace(options, hosts=spec.hosts, grace=math.ceil(policy.save_within + policy.stop_grace + GRACE_MARGIN))
     head_args = [str(folder), run, tail, *(["--verbose"] if verbose else [])]
+    pod = agent_pod(options, run, account or APP_NAME)
     replacement = head_pod(options, run, account or APP_NAME)
     container(replacement)["args"] = head_args
     files = {
         SPEC_FILE: json.dumps(spec.to_json()).encode(),
-        POD_FILE: json.dumps(agent_pod(options, run, account or APP_NAME)).encode(),
+        POD_FILE: json.dumps(pod).encode(),
         HEAD_FILE: json.dumps(replacement).encode(),
         HEAD_SCRIPT: script.encode(),
         REQUIREMENTS_FILE: requirements().encode(),
@@ -146,7 +156,28 @@ def prepare(
         secret=secret(run, files),
         account=account,
         package_secrets=package_secrets,
+        warnings=tuple(_warnings(options, pod)),
     )
+
+
+def _warnings(options: PodOptions, pod: Manifest) -> Iterator[str]:
+    """Yields what may surprise the user about the training pod."""
+    if not is_persistent(pod, "."):  # it is not changed, because the command may rely on it
+        directory = container(pod).get("workingDir")
+        problem = f"{directory} is on no" if directory else "is the image's, which is usually on no"
+        _, mount_path = options.volumes[0]
+        yield (
+            f"the working directory {problem} persistent volume, so output to a relative path is deleted with its pod: "
+            f"write below {mount_path}, or set `workingDir: {mount_path}` for the container in --pod-template"
+        )
+    template_spec = (options.template or {}).get("spec", {})
+    given = template_spec.get("serviceAccountName") or template_spec.get("serviceAccount")
+    used = pod["spec"]["serviceAccountName"]
+    if given and given != used:
+        yield (
+            f"the pods use the service account `{used}`, not the template's `{given}`: to keep it, pass "
+            f"--service-account {given} and let it manage pods, as in `slurm-ft docs kubernetes permissions`"
+        )
 
 
 def as_yaml(manifests: Sequence[Manifest]) -> str:
@@ -269,9 +300,9 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
             job = api.get("Job", run)  # first, so that the pods are at least as recent as its conditions
             pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
             for pod in sorted(pods, key=lambda item: item["metadata"]["creationTimestamp"]):
-                if message := pending_reason(pod):
-                    warn_once(message)
-                elif pod["status"].get("phase", "Pending") != "Pending":
+                if pod["status"].get("phase", "Pending") == "Pending":
+                    warn_once(pending_reason(pod) or _kubelet_warning(api, pod["metadata"]["name"]))
+                else:
                     _show_log(api, pod, shown, show)
             if is_suspended(job):
                 warn_once(f"the Job {run} is suspended; the run continues when it is resumed")
@@ -279,6 +310,8 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
                 warn_once(_head_creation_error(api, run))
             if job is None:
                 raise SlurmFTError(f"the Job {run} was deleted, which ended the run")
+            if code := next(filter(None, map(stop_code, pods)), None):
+                return code
             if result := _result(job, pods):
                 code, cause = result
                 if code:  # the log may be empty, because the head can be killed before it prints anything
@@ -293,13 +326,21 @@ def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
     """Returns the exit code and its cause, or None if the Job goes on. Does not wait for the head's sidecars."""
     if result := job_result(heads):
         return result
-    for condition in job["status"].get("conditions") or ():
-        if condition["type"] in FINAL_CONDITIONS and condition["status"] == "True":
-            causes = [ended.what for pod in heads if (ended := exit_status(pod)) and ended.code]
-            code = 0 if condition["type"] == "Complete" else 1
-            cause = causes[-1] if causes else condition.get("message", "")
-            return code, cause
+    if condition := final_condition(job):
+        causes = [ended.what for pod in heads if (ended := exit_status(pod)) and ended.code]
+        code = 0 if condition["type"] == "Complete" else 1
+        cause = causes[-1] if causes else condition.get("message", "")
+        return code, cause
     return None
+
+
+def _kubelet_warning(api: Api, name: str) -> str:
+    """Returns a pending pod's last warning, or ''. Its status does not show a volume or a network that fails."""
+    with contextlib.suppress(Refused):
+        events = (item for item in api.events(name) if item.get("type") == "Warning")
+        messages = [item["message"] for item in events if item.get("reason") != "FailedScheduling"]
+        return f"pod {name} has not started: {shorten(messages[-1])}" if messages else ""
+    return ""
 
 
 def _head_creation_error(api: Api, run: str) -> str:
@@ -319,7 +360,7 @@ def _show_log(api: Api, pod: Manifest, shown: dict[str, int], show: Callable[[st
                 shown[name] = number
                 show(line.decode(errors="replace"))
     except Busy:  # an earlier head on a lost node must not hide the current one
-        if "deletionTimestamp" not in pod["metadata"] and exit_status(pod) is None:
+        if not is_terminating(pod) and exit_status(pod) is None:
             raise
     except FileNotFoundError:  # the pod has just been deleted
         return

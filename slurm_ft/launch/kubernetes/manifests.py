@@ -33,6 +33,12 @@ EPOCH = "slurm-ft/epoch"
 """The key of the label with the lease epoch of a replacement head. The Job's own pods do not have it."""
 MAY_EXIT = "slurm-ft/may-exit"
 """The key of the label that the controller puts on an evicted pod once it no longer needs the pod's ranks."""
+CANCELLED = "slurm-ft/cancelled"
+"""The key of the label that the controller puts on a pod before it deletes the pod with its whole grace period."""
+IS_HEAD = "slurm-ft/is-head"
+"""The key of the label that exempts head pods from the placement rules of the training pods."""
+KILL_GRACE = 1
+"""The shortest grace period with which a pod stays listed until its node has confirmed the exit."""
 JOB_UID = "JOB_UID"
 SECRET_UID = "RUN_SECRET_UID"
 """The environment variables with the UIDs of the Job and the Secret, which own the run's pods."""
@@ -48,6 +54,17 @@ PACKAGE_DIR = "/etc/slurm-ft-package"
 KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a killed or evicted head, which the Job replaces. Any other exit code ends the Job."""
 BASIC_RESOURCES = ("cpu", "memory", "ephemeral-storage")
+NETWORK_ANNOTATIONS = (
+    "k8s.v1.cni.cncf.io/networks",
+    "networking.gke.io/interfaces",
+    "networking.gke.io/default-interface",
+)
+"""The annotations with which Multus and GKE attach RDMA networks. They fail in a pod without the cards."""
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
+POD_AFFINITIES = ("podAffinity", "podAntiAffinity")
+TERMINATION_LOG = "/dev/termination-log"
+"""The kubelet copies this file into the status of a container that has exited."""
 LONG_GRACE = 1800
 """Seconds that cover the wait for a sync step and the checkpoint of a large model."""
 BACKOFF_LIMIT = 1_000
@@ -124,6 +141,7 @@ def base_pod(options: PodOptions, run: str, account: str) -> Manifest:
         _mount(pod, f"slurm-ft-{number}", {"persistentVolumeClaim": {"claimName": claim}}, path)
     for name, path in ((env.ADDRESS, "status.podIP"), (POD_NAME, "metadata.name"), (NODE_NAME, "spec.nodeName")):
         _set_default_env(main, name, {"valueFrom": {"fieldRef": {"fieldPath": path}}})
+    _set_default_env(main, env.IN_POD, {"value": "1"})
     if level := os.environ.get(env.LOG_LEVEL):  # pods do not inherit the environment
         _set_default_env(main, env.LOG_LEVEL, {"value": literal(level)})
     return pod
@@ -177,9 +195,31 @@ def agent_pod(options: PodOptions, run: str, account: str) -> Manifest:
     pod = base_pod(options, run, account)
     requested = {options.gpu_resource: options.gpus, "cpu": options.cpus, "memory": options.memory}
     limits = {name: str(value) for name, value in requested.items() if value}
-    if limits:
-        container(pod).setdefault("resources", {}).setdefault("limits", {}).update(limits)
+    for name, amount in limits.items():
+        _set_limit(container(pod).setdefault("resources", {}), name, amount)
+    for selector in _placement_selectors(pod["spec"]):
+        # Otherwise the head would keep a training pod off its node. It needs its labels, as for a NetworkPolicy.
+        selector.setdefault("matchExpressions", []).append({"key": IS_HEAD, "operator": "DoesNotExist"})
     return pod
+
+
+def _set_limit(resources: Manifest, name: str, amount: str) -> None:
+    """Sets a container's limit. A request that was equal to the limit stays equal to it."""
+    limits = resources.setdefault("limits", {})
+    requests = resources.get("requests", {})
+    if name in requests and str(requests[name]) == str(limits.get(name)):
+        requests[name] = amount
+    limits[name] = amount
+
+
+def _placement_selectors(spec: Manifest) -> list[Manifest]:
+    """Returns the label selectors of the rules that place a pod relative to other pods."""
+    rules = list(spec.get("topologySpreadConstraints", ()))
+    for kind in POD_AFFINITIES:
+        affinity = spec.get("affinity", {}).get(kind, {})
+        rules += affinity.get(REQUIRED, ())
+        rules += [term.get("podAffinityTerm", {}) for term in affinity.get(PREFERRED, ())]
+    return [rule["labelSelector"] for rule in rules if "labelSelector" in rule]
 
 
 def head_pod(options: PodOptions, run: str, account: str) -> Manifest:
@@ -191,6 +231,9 @@ def head_pod(options: PodOptions, run: str, account: str) -> Manifest:
     spec = pod["spec"]
     main = container(pod)
     spec["containers"] = [main]
+    pod["metadata"]["labels"][IS_HEAD] = "true"
+    main["terminationMessagePath"] = TERMINATION_LOG
+    _remove_node_claims(pod)
     spec.pop("resources", None)
     spec.pop("resourceClaims", None)
     devices = {options.gpu_resource} if options.gpus else set()
@@ -205,6 +248,25 @@ def head_pod(options: PodOptions, run: str, account: str) -> Manifest:
     )
     main["resources"] = _head_resources(options)
     return pod
+
+
+def _remove_node_claims(pod: Manifest) -> None:
+    """Removes what would reserve a node or its RDMA networks for the head.
+
+    Node selectors and node affinity stay, because the volume or the image may not work on other nodes.
+    """
+    spec = pod["spec"]
+    for name in NETWORK_ANNOTATIONS:
+        pod["metadata"].get("annotations", {}).pop(name, None)
+    for kind in POD_AFFINITIES:
+        spec.get("affinity", {}).pop(kind, None)
+    spec.pop("topologySpreadConstraints", None)
+    # A node has each host port only once. The probes would ask a program that does not run here.
+    for name in ("ports", "startupProbe", "readinessProbe", "livenessProbe"):
+        container(pod).pop(name, None)
+    for sidecar in spec.get("initContainers", ()):
+        for port in sidecar.get("ports", ()):
+            port.pop("hostPort", None)
 
 
 def _remove_devices(resources: Manifest) -> set[str]:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from slurm_ft.launch.kubernetes.manifests import APP_NAME
+from slurm_ft.launch.kubernetes.manifests import APP_NAME, CANCELLED, KILL_GRACE
 
 Pod = Mapping[str, Any]
 
@@ -44,7 +44,7 @@ def _unscheduled_reason(name: str, message: str, reason: str) -> str:
         problem = f"the claim `{claim[1]}` does not exist" if claim[1] else "its claim is not bound to a volume"
         return f"pod {name} is pending: {problem}; `kubectl get pvc` shows the claims"
     if reason == "SchedulingGated":
-        return f"pod {name} is pending: a scheduling gate blocks it"
+        return f"pod {name} is pending: a scheduling gate blocks it, as in a queue"
     return f"pod {name} cannot be scheduled: {shorten(message) or 'the scheduler gave no reason'}"
 
 
@@ -67,9 +67,30 @@ def is_unschedulable(pod: Pod) -> bool:
     return _condition(pod, "PodScheduled").get("reason") == "Unschedulable"
 
 
+def is_terminating(manifest: Mapping[str, Any]) -> bool:
+    return "deletionTimestamp" in manifest["metadata"]
+
+
+def final_condition(job: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the condition with which a Job has finished, or {} if it goes on."""
+    conditions = (_condition(job, kind) for kind in ("Complete", "Failed"))
+    return next((condition for condition in conditions if condition.get("status") == "True"), {})
+
+
 def is_evicted(pod: Pod) -> bool:
-    """Returns whether a drain, a preemption or a taint removes the pod. The kubelet's evictions do not count, because
-    the program may have caused them, for example by filling the disk."""
+    """Returns whether somebody else removes the pod, through no fault of the program.
+
+    Schedulers such as Kueue preempt with a plain deletion. The controller's own deletions have either no time to spare
+    or the label CANCELLED.
+    """
+    metadata = pod["metadata"]
+    is_deleted_gracefully = metadata.get("deletionGracePeriodSeconds", 0) > KILL_GRACE
+    return is_disrupted(pod) or (is_deleted_gracefully and CANCELLED not in metadata.get("labels", {}))
+
+
+def is_disrupted(pod: Pod) -> bool:
+    """Returns whether a drain, a taint or Kubernetes' own scheduler removes the pod. The kubelet's evictions do not
+    count, because the program may have caused them, for example by filling the disk."""
     condition = _condition(pod, "DisruptionTarget")
     return condition.get("status") == "True" and condition.get("reason") != "TerminationByKubelet"
 
@@ -105,6 +126,12 @@ def exit_status(pod: Pod) -> PodExit | None:
 def has_exit_code(pod: Pod) -> bool:
     """Returns False if the slurm-ft container is running, or the pod ended without the kubelet reporting its exit."""
     return bool(_terminated(pod))
+
+
+def stop_code(pod: Pod) -> int | None:
+    """Returns the exit code of a run that was stopped, which its head has left in TERMINATION_LOG."""
+    message = _terminated(pod).get("message", "")
+    return int(message) if message.isdecimal() else None
 
 
 def _terminated(pod: Pod) -> Mapping[str, Any]:

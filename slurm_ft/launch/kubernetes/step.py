@@ -12,7 +12,7 @@ from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
-from slurm_ft.launch.kubernetes.manifests import Manifest
+from slurm_ft.launch.kubernetes.manifests import CANCELLED, KILL_GRACE, Manifest
 from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_unschedulable, node_of, pending_reason
 from slurm_ft.util.aio import wait_for
@@ -23,8 +23,6 @@ DELETE_TIMEOUT = 5.0
 """Seconds to wait for deleted pods to exit before assuming that their node is lost."""
 EXCLUSION_TIMEOUT = 60.0
 """Seconds that a pod may be unschedulable before the run's excluded nodes get another try."""
-KILL_GRACE = 1
-"""The shortest grace period with which a pod stays listed until its node has confirmed the exit."""
 FORCE = 0
 """The grace period that removes a pod from the API at once, although its processes may still run."""
 
@@ -166,6 +164,8 @@ class KubernetesStep(CoupledStep):
         """Requests deletion of the pods. Errors are ignored, because `wait` repeats the request."""
         for name in self._manifests:
             with contextlib.suppress(Busy, Refused):
+                if grace is None:  # it would look like a preemption
+                    await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {CANCELLED: "true"}}})
                 await asyncio.to_thread(self._api.delete, "Pod", name, grace)
 
 
@@ -182,7 +182,8 @@ def _first_failed(pods: Mapping[str, Manifest | None]) -> int | None:
 
 def _first_pending_reason(pods: Mapping[str, Manifest | None]) -> str:
     reasons = (pending_reason(pod) for pod in pods.values() if pod)
-    return next(filter(None, reasons), "")
+    reason = next(filter(None, reasons), "")
+    return reason and f"{reason} (`--timeout launch=` sets how long it may wait)"
 
 
 def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:

@@ -4,18 +4,29 @@ from __future__ import annotations
 
 from typing import Any
 
-from slurm_ft.launch.kubernetes.affinity import PREFERRED, REQUIRED
+from slurm_ft.launch.kubernetes.manifests import PREFERRED, REQUIRED
 
+PLACEMENT_RULE: dict[str, Any] = {"labelSelector": {"matchExpressions": [{}]}}
+POD_AFFINITY = {REQUIRED: [PLACEMENT_RULE], PREFERRED: [{"podAffinityTerm": PLACEMENT_RULE}]}
+RESOURCES: dict[str, Any] = {"limits": {}, "requests": {}}
 SCHEMA: dict[str, Any] = {
-    "metadata": {"labels": {}},
+    "metadata": {"labels": {}, "annotations": {}},
     "spec": {
         "volumes": [{"emptyDir": {}}],
         "tolerations": [{}],
-        "affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchFields": [{}]}]}, PREFERRED: [{}]}},
-        "initContainers": [{"resources": {"limits": {}, "requests": {}}}],
-        "containers": [{"env": [{}], "volumeMounts": [{}], "resources": {"limits": {}, "requests": {}}}],
+        "affinity": {
+            "nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchFields": [{}]}]}, PREFERRED: [{}]},
+            "podAffinity": POD_AFFINITY,
+            "podAntiAffinity": POD_AFFINITY,
+        },
+        "topologySpreadConstraints": [PLACEMENT_RULE],
+        "initContainers": [{"ports": [{}], "resources": RESOURCES}],
+        "containers": [{"workingDir": "", "env": [{}], "volumeMounts": [{"mountPath": ""}], "resources": RESOURCES}],
     },
 }
+TYPE_NAMES = {list: "list", dict: "mapping", str: "string"}
+REQUIRED_KEYS = {"volumes": ("name",), "volumeMounts": ("name", "mountPath")}
+"""The keys that every item of these lists must have."""
 
 
 def without_nulls(node: Any) -> Any:
@@ -26,10 +37,15 @@ def without_nulls(node: Any) -> Any:
 
 
 def find_type_error(node: Any, schema: Any = SCHEMA, path: str = "") -> str:
-    """Describes the first field that should be a list or mapping but is not. Returns '' if all are valid."""
+    """Describes the first field that is missing or has the wrong type. Returns '' if all are valid."""
     if not isinstance(node, type(schema)):
-        return f"`{path}` is {node!r} and must be a {'list' if isinstance(schema, list) else 'mapping'}"
+        return f"`{path}` is {node!r} and must be a {TYPE_NAMES[type(schema)]}"
+    if isinstance(schema, str):
+        return ""
     if isinstance(schema, list):
+        for key in REQUIRED_KEYS.get(path.rpartition(".")[2], ()):
+            if any(isinstance(item, dict) and key not in item for item in node):
+                return f"an item of `{path}` has no `{key}`"
         parts = [(item, schema[0], f"{path}[{index}]") for index, item in enumerate(node)]
     else:
         parts = [(node[key], child, f"{path}.{key}".lstrip(".")) for key, child in schema.items() if key in node]

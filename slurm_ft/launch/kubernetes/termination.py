@@ -5,15 +5,16 @@ The pod's init process (entry.py) runs this on SIGTERM, because only the API ser
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch.kubernetes.api import Api
+from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.entry import KEEP_RUNNING
 from slurm_ft.launch.kubernetes.manifests import HEAD, MAY_EXIT, POD_NAME, RUN, STEP
-from slurm_ft.launch.kubernetes.status import is_evicted, is_suspended
+from slurm_ft.launch.kubernetes.status import final_condition, is_disrupted, is_evicted, is_suspended, is_terminating
 
 POLL_INTERVAL = 1.0
 EXIT_MARGIN = 15.0
@@ -31,11 +32,29 @@ def prepare(api: Api, name: str) -> int:
     labels = pod["metadata"]["labels"]
     if labels[STEP] == HEAD:
         return KEEP_RUNNING if is_suspended(api.get("Job", labels[RUN])) else 0
-    deadline = time.monotonic() + pod["metadata"].get("deletionGracePeriodSeconds", 0) - EXIT_MARGIN
-    while pod and is_evicted(pod) and MAY_EXIT not in pod["metadata"]["labels"] and time.monotonic() < deadline:
+    grace = pod["metadata"].get("deletionGracePeriodSeconds", 0)
+    deadline = time.monotonic() + grace - min(EXIT_MARGIN, grace / 2)
+    while time.monotonic() < deadline:
+        with contextlib.suppress(Busy):
+            if not _awaits_controller(api, name):
+                break
         time.sleep(POLL_INTERVAL)
-        pod = api.get("Pod", name)
     return 0
+
+
+def _awaits_controller(api: Api, name: str) -> bool:
+    """Returns whether the pod is evicted, and a controller has yet to release it.
+
+    Deleting a Job also deletes its pods gracefully. No controller would answer them, and they would hold their GPUs.
+    """
+    pod = api.get("Pod", name)
+    if pod is None or not is_evicted(pod) or MAY_EXIT in pod["metadata"]["labels"]:
+        return False
+    try:
+        job = api.get("Job", pod["metadata"]["labels"][RUN])
+    except Refused:
+        return is_disrupted(pod)
+    return job is not None and not is_terminating(job) and not final_condition(job)
 
 
 if __name__ == "__main__":

@@ -15,9 +15,9 @@ from slurm_ft.core.state import STEP_EXISTS, Replica, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.base import StandbyRequest, StepRequest, Stopper, Supervisor
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
-from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, MAY_EXIT, STEP, Manifest
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, KILL_GRACE, MAY_EXIT, STEP, Manifest
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
-from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, node_of
+from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, is_terminating, node_of
 from slurm_ft.run_folder.paths import RunPaths
 
 POD_INTERVAL = 0.25
@@ -70,7 +70,7 @@ class KubernetesWatch:
     def is_usable(self, standby: StandbyRequest) -> bool:
         """Returns False for a standby that is being deleted, or whose node was found bad after it started."""
         pod = self._launcher.pods.current.get(pod_names(self._launcher.run, standby)[standby.host])
-        return pod is not None and not _is_terminating(pod) and node_of(pod) not in self.avoided_nodes()
+        return pod is not None and not is_terminating(pod) and node_of(pod) not in self.avoided_nodes()
 
     async def _watch_job(self) -> None:
         while not self._supervisor.state.stop:
@@ -80,7 +80,8 @@ class KubernetesWatch:
             except Busy as error:
                 await asyncio.sleep(error.retry_after)
             except Refused as error:
-                self._supervisor.note(f"suspending the Job will not stop this run: {error.message}; {error.hint}")
+                effect = "suspending the Job will not stop this run, and a deleted pod will not save"
+                self._supervisor.note(f"{effect}: {error.message}; {error.hint}")
                 await asyncio.sleep(REFUSED_INTERVAL)
             await asyncio.sleep(JOB_INTERVAL)
 
@@ -100,7 +101,7 @@ class KubernetesWatch:
             host = pod["metadata"]["labels"].get(HOST)
             node = node_of(pod)
             state = self._supervisor.state
-            is_leaving = _is_terminating(pod) or name in obsolete
+            is_leaving = is_terminating(pod) or name in obsolete
             is_spare = _is_standby(pod) and host in state.spares and not is_leaving
             has_new_node = bool(node) and state.nodes.get(host) != node
             if has_new_node and (name in owners or is_spare):
@@ -108,7 +109,7 @@ class KubernetesWatch:
         evicted = {name: pod for name, pod in pods.items() if is_evicted(pod)}
         released = self._prepare_evictions(evicted, owners) if evicted else []
         for name in obsolete:
-            await asyncio.to_thread(self._api.delete, "Pod", name, 1)
+            await asyncio.to_thread(self._api.delete, "Pod", name, KILL_GRACE)
         for name in released:
             await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {MAY_EXIT: "true"}}})
 
@@ -124,7 +125,7 @@ class KubernetesWatch:
     def _is_obsolete(self, pod: Manifest, avoided: frozenset[str]) -> bool:
         """Returns True for a head that has lost the lease, and for a standby that no replica will use."""
         labels = pod["metadata"]["labels"]
-        if _is_terminating(pod) or exit_status(pod) is not None:
+        if is_terminating(pod) or exit_status(pod) is not None:
             return False
         if EPOCH in labels:
             return int(labels[EPOCH]) < self._epoch
@@ -135,24 +136,28 @@ class KubernetesWatch:
         return node_of(pod) in avoided or (self._spec.replica.standby != "all" and labels[HOST] in launched)
 
     def _prepare_evictions(self, evicted: Mapping[str, Manifest], owners: Mapping[str, Replica]) -> list[str]:
-        """Requests a checkpoint if no peer could heal the evicted replicas. Returns the pods that may exit now."""
-        state = self._supervisor.state
+        """Requests a checkpoint unless the other replicas train on. Returns the pods that may exit now."""
         program = self._spec.replica
         waiting = [name for name, pod in evicted.items() if MAY_EXIT not in pod["metadata"]["labels"]]
-        affected = {owners[name].id for name in evicted if name in owners}
-        has_donor = state.uses_torchft and any(
-            r.state is State.TRAINING and r.id not in affected for r in state.replicas
-        )
         # A program that exits after its save signal would appear to have finished.
         can_save = not program.save_signal or program.periodic_signal
         training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
         new = training - self._saved_for.keys()
-        if new and can_save and not has_donor:
+        if new and can_save and not self._others_train_on(owners):
             self._saved_for |= dict.fromkeys(new, time.monotonic())
             grace = evicted[min(new)]["spec"].get("terminationGracePeriodSeconds", 0)
             timeout = max(self._spec.policy.save_within, grace - self._spec.policy.stop_grace)
             self._stopper.save(f"pod {min(new)} is being evicted", timeout)
         return [name for name in waiting if name not in training or not self._is_saving(name, owners[name])]
+
+    def _others_train_on(self, owners: Mapping[str, Replica]) -> bool:
+        """Returns whether a quorum stays. Fewer replicas have the state too, but may be unable to save it later."""
+        state = self._supervisor.state
+        pods = self._launcher.pods.current
+        staying = {name for name, pod in pods.items() if not is_terminating(pod) and not is_evicted(pod)}
+        leaving = {replica.id for name, replica in owners.items() if name not in staying}
+        others = sum(replica.state is State.TRAINING and replica.id not in leaving for replica in state.replicas)
+        return state.uses_torchft and others >= self._spec.policy.min_replicas
 
     def _is_saving(self, pod: str, replica: Replica) -> bool:
         """A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`."""
@@ -164,7 +169,3 @@ class KubernetesWatch:
 
 def _is_standby(pod: Manifest) -> bool:
     return str(pod["metadata"]["labels"].get(STEP, "")).startswith(StandbyRequest.PREFIX)
-
-
-def _is_terminating(pod: Manifest) -> bool:
-    return "deletionTimestamp" in pod["metadata"]

@@ -79,6 +79,7 @@ class PendingCheckpoint:
         self._send(
             ended=True,
             path=name,
+            absolute_path=full if full != name else "",
             wrote=wrote,
             error=error[:MAX_ERROR_LENGTH],
             model=(absolute(os.fspath(model)) or full) if self.final else "",

@@ -12,6 +12,7 @@ from slurm_ft.health.node import (
     GIB,
     NodeRequirements,
     gpu_faults,
+    limit_faults,
     limits_too_low,
     memory_faults,
     process_faults,
@@ -99,6 +100,18 @@ def test_insufficient_keeper_memory_is_a_fault(tmp_path: Path) -> None:
     assert fault.startswith("a keeper needs 40.0 GiB of memory for two snapshots of its own ranks and two of a")
     (fault,) = memory_faults(NodeRequirements(root=tmp_path, state=10 * GIB, environ={"SLURM_MEM_PER_NODE": "4096"}))
     assert fault.endswith("for two snapshots, but may take only half of the free 4.0 GiB")
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "users", "faults"),
+    [("4000", "0 0 4294967295", 0), ("a80425fb", "0 0 4294967295", 1), ("4000", "0 1000 1", 1)],
+)
+def test_ipc_lock_lifts_the_memlock_limit(tmp_path, monkeypatch, capabilities, users, faults):
+    own = f"proc/{os.getpid()}"
+    write_files(tmp_path, **{f"{own}/status": f"CapEff:\t{capabilities}\n", f"{own}/uid_map": users})
+    monkeypatch.setattr("slurm_ft.health.node.has_rdma", lambda root: True)
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (65536, 65536))
+    assert len(limit_faults(NodeRequirements(root=tmp_path))) == faults
 
 
 def test_memlock_limit_matters_only_with_rdma() -> None:

@@ -29,10 +29,13 @@ from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
 from slurm_ft.launch.kubernetes.head_pod import replacement_pod
 from slurm_ft.launch.kubernetes.job import follow, prepare, read_template, submit
 from slurm_ft.launch.kubernetes.manifests import (
+    HEAD,
     HEAD_FILE,
     JOB_UID,
     NODE_NAME,
+    RUN,
     SECRET_UID,
+    STEP,
     Manifest,
     PodOptions,
     agent_pod,
@@ -44,7 +47,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     step_pod,
 )
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
-from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, pending_reason
+from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, is_evicted, pending_reason
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.run_folder.lease import Claim
 from slurm_ft.run_folder.paths import RunPaths
@@ -419,6 +422,8 @@ ACCOUNT = 'Error creating: pods "train-1-" is forbidden: error looking up servic
         ("", "contains nothing"),
         ("kind: Pod\nspec: {containers: mine}", "`spec.containers` is 'mine' and must be a list"),
         ("kind: Pod\nspec: {containers: [{env: {A: b}}]}", r"`spec.containers\[0\].env` is .* must be a list"),
+        ("kind: Pod\nspec: {containers: [{workingDir: 7}]}", "workingDir` is 7 and must be a string"),
+        ("kind: Pod\nspec: {containers: [{volumeMounts: [{name: a}]}]}", "volumeMounts` has no `mountPath`"),
         ("kind: Pod\nmetadata: x\nspec: {}", "`metadata` is 'x' and must be a mapping"),
     ],
 )
@@ -447,6 +452,38 @@ def test_follow_reports_why_the_head_pod_is_not_created(cluster: KubernetesApi, 
     with pytest.raises(SlurmFTError, match="was deleted"):
         follow(api, "train-1", print, warned.append)
     assert len(warned) == 1 and re.search(expected, warned[0])
+
+
+def test_follow_reports_why_the_head_pod_does_not_start(cluster):
+    api = Api()
+    api.create(_manifest("p") | {"metadata": {"name": "p", "labels": {RUN: "train-1", STEP: HEAD}}})
+    api.create({"kind": "Event", "metadata": {"name": "p.1"}, "type": "Warning", "message": "mount.nfs: timed out"})
+    warned = []
+    with pytest.raises(SlurmFTError, match="was deleted"):
+        follow(api, "train-1", print, warned.append)
+    assert warned == ["pod p has not started: mount.nfs: timed out"]
+
+
+def test_follow_returns_the_exit_code_of_a_stop_without_a_warning(cluster):
+    api = Api()
+    api.create({"kind": "Job", "metadata": {"name": "train-1"}, "status": {}})
+    metadata = {"name": "p", "labels": {RUN: "train-1", STEP: HEAD}}
+    api.create(_exited(1, message="143") | {"kind": "Pod", "metadata": metadata})
+    assert follow(api, "train-1", print, pytest.fail) == 143
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_only_a_deletion_by_somebody_else_is_a_preemption(cluster, is_own):
+    api = Api()
+    api.create(_manifest("a"))
+    api.patch("Pod", "a", {"metadata": {"deletionTimestamp": "soon", "deletionGracePeriodSeconds": 30}})
+
+    async def terminate():
+        await _step("a", new=False).terminate()
+
+    if is_own:
+        run(terminate())
+    assert is_evicted(api.get("Pod", "a")) != is_own
 
 
 def test_default_namespace_comes_from_kubeconfig(

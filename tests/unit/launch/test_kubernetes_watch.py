@@ -10,7 +10,7 @@ import pytest
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core.events import Kind
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.launch.base import Session, StandbyRequest, StepRequest
 from slurm_ft.launch.clusters import backend_of
@@ -29,8 +29,8 @@ EVICTED = {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason
 class Run:
     """Two training replicas, on gpu0 and gpu1, and the spare pod2."""
 
-    def __init__(self):
-        spec = RunSpec("a", ReplicaSpec(("x",)))
+    def __init__(self, min_replicas=1):
+        spec = RunSpec("a", ReplicaSpec(("x",)), replicas=2, policy=Policy(min_replicas=min_replicas))
         self.events = []
         self.pods = {}
         self.api = Mock()
@@ -128,6 +128,19 @@ def test_eviction_waits_for_a_checkpoint_unless_a_peer_has_the_state(has_peer):
     run.record(Kind.SAVE_ENDED)
     run.scan()
     assert run.names("patch") == {"a-r0-s1"}
+
+
+@pytest.mark.parametrize("others", ["too few", "gone", "exiting"])
+def test_graceful_deletion_saves_if_the_others_cannot_train_on(others):
+    run = Run(min_replicas=2 if others == "too few" else 1)
+    run.record(Kind.QUORUM, 0)
+    if others == "gone":
+        del run.pods["a-r1-s1"]
+    elif others == "exiting":
+        run.pods["a-r1-s1"]["metadata"] |= {"deletionTimestamp": "now", "deletionGracePeriodSeconds": 0}
+    run.pods["a-r0-s1"]["metadata"] |= {"deletionTimestamp": "soon", "deletionGracePeriodSeconds": 1800}
+    run.scan()
+    assert run.supervisor.state.save is not None and not run.names("patch")
 
 
 def test_rolling_drain_costs_no_restart_budget():

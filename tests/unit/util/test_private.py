@@ -65,6 +65,26 @@ def test_a_file_that_a_shared_group_can_write_is_refused(file, monkeypatch, name
         private.check(file.parent)
 
 
+def test_a_group_of_the_process_may_write_only_in_a_pod_of_a_run(file, monkeypatch):
+    group_with(monkeypatch, "project", [])
+    monkeypatch.setattr(os, "getgroups", lambda: [file.stat().st_gid])
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "a Slurm cluster in pods")
+    file.chmod(0o664)
+    with pytest.raises(private.NotPrivate, match="by its group"):
+        private.check(file)
+    monkeypatch.setenv("SLURM_FT_IN_POD", "1")
+    private.check(file)
+
+    file.chmod(0o666)
+    with pytest.raises(private.NotPrivate, match="by all users"):
+        private.check(file)
+    file.chmod(0o664)
+    monkeypatch.setattr(os, "getgroups", list)
+    monkeypatch.setattr(os, "getegid", lambda: -1)
+    with pytest.raises(private.NotPrivate, match="by its group"):
+        private.check(file)
+
+
 def test_a_user_private_group_may_write(file, monkeypatch):
     group_with(monkeypatch, "ada", [])
     file.chmod(0o664)

@@ -7,8 +7,9 @@ from typing import NamedTuple
 from slurm_ft.core import known_errors, lending, network_faults, repeated_failures, restart_levels, resumes
 from slurm_ft.core.repeated_failures import PastFailure
 from slurm_ft.core.restart_levels import GIVE_UP, Remedy, Situation
+from slurm_ft.core.root_cause import EVICTED
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import IN_PLACE, SPARE, Replica, RunState, State
+from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE, Replica, RunState, State
 
 MIN_FAILED_RESUMES = 2
 """A state is blamed only after this many attempts have failed from it. One failure may be a coincidence."""
@@ -46,6 +47,9 @@ def remedy(now: float, replica: Replica, state: RunState, policy: Policy) -> tup
     )
     if failure and failure.requested and situation.in_place:
         return restart_levels.Remedy(IN_PLACE, "on request", free=True), ""
+    # Like a requeue after a preemption, this has no limit. An outage could expire while the pod waits in a queue.
+    if failure and failure.category == EVICTED and not replica.suspects:
+        return restart_levels.Remedy(BY_STEP, "after an eviction", free=True), ""
     return restart_levels.choose(now, situation, policy), bad_host or suspect.host
 
 

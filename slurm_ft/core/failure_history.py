@@ -62,7 +62,8 @@ def revise(state: RunState, before: Replica, failure: Failure, event: Event) -> 
     elif event.kind is Kind.HANG_LOCATED:
         past = replace(last, host=failure.host)
     else:  # the program has not caused it
-        past = replace(last, host=failure.host, signature="", resumed=None)
+        host = "" if event.data.get("evicted") else failure.host
+        past = replace(last, host=host, signature="", resumed=None)
     faulty = state.faulty | {past.host} if past.cause == known_errors.GPU else state.faulty
     return replace(state, failures=tuple(past if each is last else each for each in state.failures), faulty=faulty)
 
@@ -80,7 +81,7 @@ def _past_failure(before: Replica, event: Event, cause: str) -> PastFailure:
     return PastFailure(
         t=event.t,
         replica=before.id,
-        host=str(event.data.get("host", "")),
+        host="" if event.data.get("evicted") else str(event.data.get("host", "")),
         signature=signature,
         step=step if isinstance(step, int) else None,
         cause=cause,

@@ -238,10 +238,10 @@ def _agent_lost(replica: Replica, event: Event) -> Replica:
     deaths = lost.deaths
     if "host" in event.data:
         host = str(event.data["host"])
-        if event.data.get("exited"):
-            deaths += ((event.t, host),)
-        else:
+        if not event.data.get("exited"):
             suspects += (host,)
+        elif not event.data.get("evicted"):
+            deaths += ((event.t, host),)
     return replace(lost, suspects=_distinct(*suspects, *replica.unreachable), deaths=deaths)
 
 

@@ -15,6 +15,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.srun_errors import AGENT_DIED, NODE_FAILURE
 from slurm_ft.core.state import RANKS_RUN, Failure, Replica, State
 
+EVICTED = "evicted"
 NODE_LOST = "host lost"
 OUT_OF_MEMORY = "out of memory"
 REFUSED = "refused"
@@ -62,9 +63,9 @@ def _category(event: Event) -> str:
     """The values appear in JSON and metric labels, and must not change."""
     data = event.data
     if event.kind is Kind.AGENT_LOST:
-        return "evicted" if data.get("evicted") else "agent lost"
+        return EVICTED if data.get("evicted") else "agent lost"
     if event.kind is Kind.STEP_EXITED:
-        return "evicted" if data.get("evicted") else "step ended"
+        return EVICTED if data.get("evicted") else "step ended"
     if data.get("refused"):
         return REFUSED
     if data.get("hung"):

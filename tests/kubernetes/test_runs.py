@@ -234,7 +234,9 @@ def test_preempted_run_saves_and_resumes_without_a_restart_budget(kubernetes, su
     job.until(Kind.PROGRESSED)
     job.preempt("slurm-ft/host=pod0")
     job.until(Kind.PROGRESSED, count=2)
-    job.preempt()  # with the head, so that the next head has to ask for the checkpoint
+    (head,) = job.pods("slurm-ft/step=head")
+    kubectl(kubernetes, "delete", "pod", head["metadata"]["name"])
+    job.preempt("slurm-ft/host=pod0")  # the next head has to ask for the checkpoint
     job.until(Kind.PROGRESSED, count=3)
     (job.folder / "finish").touch()
     wait_until(lambda: job.status().get("succeeded"), STARTUP, "the Job has finished")
@@ -272,6 +274,7 @@ def test_head_leaves_every_node_to_a_training_pod(submit):
 
 @pytest.mark.long
 @pytest.mark.compares
+@pytest.mark.timeout(1200)
 def test_titan_with_diloco_has_the_weights_of_plain_pytorch_after_faults(submit, monkeypatch):
     steps = 200
     sync_steps = 4

@@ -59,6 +59,8 @@ class KubernetesStep(CoupledStep):
 
     async def wait(self) -> Ended:
         ended = await self._create_task if self._create_task else None
+        if self._create_task is None:
+            self._eviction = await self._missed_eviction()
         while ended is None:
             self._changed.clear()
             pods = {name: await self._pods.get(name) for name in self._manifests}
@@ -73,6 +75,13 @@ class KubernetesStep(CoupledStep):
                 await self._agent_failed(index, self._eviction or ended)
         await self._clean_up()
         return self._eviction or ended
+
+    async def _missed_eviction(self) -> Ended | None:
+        """Looks for an adopted pod that was removed together with the head. A pod that has crashed stays listed."""
+        for name in self._manifests:
+            if await self._pods.get(name) is None:
+                return Ended(None, f"pod {name} was deleted", evicted=True)
+        return None
 
     def _check_room(self, pods: Mapping[str, Manifest | None]) -> Ended | None:
         lacks_room = any(pod and is_unschedulable(pod) for pod in pods.values())

@@ -13,7 +13,7 @@ import time
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.entry import KEEP_RUNNING
-from slurm_ft.launch.kubernetes.manifests import HEAD, MAY_EXIT, POD_NAME, RUN, STEP
+from slurm_ft.launch.kubernetes.manifests import HEAD, MAY_EXIT, POD_NAME, RUN, STEP, Manifest
 from slurm_ft.launch.kubernetes.status import final_condition, is_disrupted, is_evicted, is_suspended, is_terminating
 
 POLL_INTERVAL = 1.0
@@ -43,13 +43,19 @@ def prepare(api: Api, name: str) -> int:
 
 
 def _awaits_controller(api: Api, name: str) -> bool:
-    """Returns whether the pod is evicted, and a controller has yet to release it.
-
-    Deleting a Job also deletes its pods gracefully. No controller would answer them, and they would hold their GPUs.
-    """
+    """Returns whether the pod is evicted, and a controller has yet to release it."""
     pod = api.get("Pod", name)
     if pod is None or not is_evicted(pod) or MAY_EXIT in pod["metadata"]["labels"]:
         return False
+    return run_outlasts(api, pod)
+
+
+def run_outlasts(api: Api, pod: Manifest) -> bool:
+    """Returns whether the run goes on after the eviction of this pod. Raises Busy.
+
+    Deleting a Job also deletes its pods gracefully. They must neither hold their GPUs for a controller that is gone,
+    nor begin a checkpoint that nobody waits for.
+    """
     try:
         job = api.get("Job", pod["metadata"]["labels"][RUN])
     except Refused:

@@ -18,6 +18,7 @@ from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, KILL_GRACE, MAY_EXIT, STEP, Manifest
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, is_terminating, node_of
+from slurm_ft.launch.kubernetes.termination import run_outlasts
 from slurm_ft.run_folder.paths import RunPaths
 
 POD_INTERVAL = 0.25
@@ -53,6 +54,7 @@ class KubernetesWatch:
         self._supervisor = supervisor
         self._stopper = stopper
         self._epoch = epoch
+        self._may_wait: dict[str, bool] = {}  # whether each evicted pod waits to be released
         self._saved_for: dict[str, float] = {}  # when a checkpoint was requested for each evicted pod
 
     async def run(self) -> None:
@@ -106,10 +108,17 @@ class KubernetesWatch:
             has_new_node = bool(node) and state.nodes.get(host) != node
             if has_new_node and (name in owners or is_spare):
                 self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
-        evicted = {name: pod for name, pod in pods.items() if is_evicted(pod)}
-        released = self._prepare_evictions(evicted, owners) if evicted else []
         for name in obsolete:
             await asyncio.to_thread(self._api.delete, "Pod", name, KILL_GRACE)
+        await self._release({name: pod for name, pod in pods.items() if is_evicted(pod)})
+
+    async def _release(self, evicted: Mapping[str, Manifest]) -> None:
+        """Lets evicted pods exit, after a checkpoint if one is needed."""
+        if unseen := evicted.keys() - self._may_wait.keys():
+            may_wait = await asyncio.to_thread(run_outlasts, self._api, evicted[min(unseen)])
+            self._may_wait |= dict.fromkeys(unseen, may_wait)
+        evicted = {name: pod for name, pod in evicted.items() if self._may_wait[name]}
+        released = self._prepare_evictions(evicted, self._owners()) if evicted else []
         for name in released:
             await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {MAY_EXIT: "true"}}})
 

@@ -387,7 +387,7 @@ def test_new_controller_adopts_existing_pods(cluster: KubernetesApi) -> None:
         result = asyncio.ensure_future(_step("a", new=False).wait())
         cluster.become("a", "succeeded")
         assert (await result).code == 0
-        assert await _step("b", new=False).wait() == Ended(None, "pod b was deleted")
+        assert await _step("b", new=False).wait() == Ended(None, "pod b was deleted", evicted=True)
 
     run(scenario())
 

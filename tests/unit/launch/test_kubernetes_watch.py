@@ -16,7 +16,7 @@ from slurm_ft.launch.base import Session, StandbyRequest, StepRequest
 from slurm_ft.launch.clusters import backend_of
 from slurm_ft.launch.kubernetes import launcher as launcher_module
 from slurm_ft.launch.kubernetes.affinity import REQUIRED
-from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP, PodOptions, agent_pod
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, RUN, STEP, PodOptions, agent_pod
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines
@@ -29,11 +29,11 @@ EVICTED = {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason
 class Run:
     """Two training replicas, on gpu0 and gpu1, and the spare pod2."""
 
-    def __init__(self, min_replicas=1):
-        spec = RunSpec("a", ReplicaSpec(("x",)), replicas=2, policy=Policy(min_replicas=min_replicas))
+    def __init__(self, **policy):
+        spec = RunSpec("a", ReplicaSpec(("x",)), replicas=2, policy=Policy(**policy))
         self.events = []
         self.pods = {}
-        self.api = Mock()
+        self.api = Mock(get=lambda kind, name: {"metadata": {}})
         effects = Mock(launch=lambda *_: (0, ""), hold=lambda: "")
         self.supervisor = Supervisor(spec.policy, effects, self.events.append, itertools.count(1.0).__next__)
         self.record = self.supervisor.record
@@ -47,7 +47,7 @@ class Run:
         self.record(Kind.SAVE_REQUESTED, **save_request(self.supervisor.state, why, timeout))
 
     def add_pod(self, name, host, node, **labels):
-        metadata = {"name": f"a-{name}", "labels": {STEP: f"sft-{name}", HOST: host, **labels}}
+        metadata = {"name": f"a-{name}", "labels": {RUN: "a", STEP: f"sft-{name}", HOST: host, **labels}}
         self.pods[f"a-{name}"] = {"metadata": metadata, "spec": {"nodeName": node}}
         self.scan()
 
@@ -141,6 +141,31 @@ def test_graceful_deletion_saves_if_the_others_cannot_train_on(others):
     run.pods["a-r0-s1"]["metadata"] |= {"deletionTimestamp": "soon", "deletionGracePeriodSeconds": 1800}
     run.scan()
     assert run.supervisor.state.save is not None and not run.names("patch")
+
+
+def test_deleted_job_begins_no_checkpoint():
+    run = Run()
+    run.api.get = lambda kind, name: None
+    run.pods["a-r0-s1"]["metadata"] |= {"deletionTimestamp": "soon", "deletionGracePeriodSeconds": 1800}
+    run.scan()
+    assert run.supervisor.state.save is None
+
+
+@pytest.mark.parametrize("has_survivors", [False, True])
+def test_preemptions_before_the_first_step_cost_no_budget_and_no_node(has_survivors):
+    run = Run(outage_timeout=1.0, backoff=0.0)
+    for _ in range(8):
+        if has_survivors:
+            run.record(Kind.AGENT_LOST, 0, host="pod0", exited=True, evicted=True, node="gpu0")
+            run.supervisor.act()
+        run.record(Kind.STEP_EXITED, 0, evicted=True, node="gpu0")
+        run.supervisor.act()
+        run.record(Kind.AGENT_JOINED, 0, index=0, port=1)
+        run.supervisor.act()
+    run.record(Kind.STEP_EXITED, 0, code=137)
+    run.train(0, "gpu0")
+    replica = run.supervisor.state.replicas[0]
+    assert (replica.state, replica.hosts, replica.step) == (State.TRAINING, ("pod0",), 10)
 
 
 def test_rolling_drain_costs_no_restart_budget():

@@ -1,4 +1,4 @@
-"""Renders the signatures and docstrings of the public names as Markdown, for docs/api.md.
+"""Renders the signatures and docstrings of the names in api_names.py as Markdown.
 
 griffe reads the source without importing it, so this needs neither torch nor Monarch.
 """
@@ -8,139 +8,55 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
 import griffe
+from api_names import Name, Page
 
 LINE_LENGTH = 110
-INTERNAL = re.compile(r"\bCalled by\b|\bfront ends\b")
-"""Marks the docstring of a method that only slurm-ft or torch calls."""
-USED_METHODS = {
-    "Incident": (),
-    "Manager": ("allreduce", "receive_in_place", "report_error", "should_commit", "shutdown", "start_quorum"),
-    "PeerTransport": (),
-}
-"""For classes with many internal methods, those that scripts call. Every name on the page is a stable interface."""
-
-
-class Section(NamedTuple):
-    """`names` are below `slurm_ft`. A module stands for all its public names."""
-
-    title: str
-    names: tuple[str, ...]
-    note: str = ""
-
-
-SECTIONS = (
-    Section("Training", ("train", "train.kept", "train.ft", "train.local_sgd")),
-    Section("Runs", ("Cluster", "Run")),
-    Section(
-        "Specification",
-        ("RunSpec", "ReplicaSpec", "HostSpec", "Policy", "Budget", "core.spec.Lighthouse", "core.preset.Preset"),
-    ),
-    Section(
-        "Results",
-        (
-            "observe.status.RunStatus",
-            "observe.status.ReplicaRow",
-            "observe.status.JobRow",
-            "observe.report.Report",
-            "observe.transfers.Transfer",
-            "observe.incidents.Incident",
-            "observe.goodput.Goodput",
-            "observe.training.Training",
-            "observe.work.Work",
-            "observe.lost_updates.LostUpdates",
-            "core.events.Event",
-        ),
-        "Methods of `Run` return these objects.",
-    ),
-    Section(
-        "Exceptions",
-        (
-            "SlurmFTError",
-            "RunFailed",
-            "TryAgain",
-            "Permanent",
-            "LaunchError",
-            "errors.UsageError",
-            "errors.SpecError",
-            "errors.RunFolderError",
-            "errors.HostlistError",
-        ),
-    ),
-    Section(
-        "Meshes and Monarch",
-        ("mesh", "monarch"),
-        "`Actor`, `Allocation`, `ProcessMesh`, `current_rank` and `endpoint` can also be imported from `slurm_ft`.",
-    ),
-    Section("Native library", ("native",)),
-)
 
 Member = griffe.Object | griffe.Alias
 
 
-def lines(root: Path) -> Iterator[str]:
-    """Yields the page's body, for the package in the directory `root`."""
+@cache
+def load(root: Path) -> Member:
+    """Reads the package in the directory `root`."""
     package = griffe.load("slurm_ft", search_paths=[root], allow_inspection=False)
     package["train"].set_member("keep", griffe.Alias("keep", package["train.kept.keep"]))  # not its lazy stand-in
-    shown: set[str] = set()
-    for section in SECTIONS:
-        yield from (f"## {section.title}", "")
-        if section.note:
-            yield from (section.note, "")
-        for name in section.names:
-            for path, item in entries(f"slurm_ft.{name}", package[name]):
-                if item.canonical_path not in shown:
-                    shown.add(item.canonical_path)
-                    yield from entry(path, item)
+    return package
 
 
-def entries(path: str, item: Member) -> Iterator[tuple[str, Member]]:
-    """Yields an object with its public path, or a module followed by its public classes and functions."""
-    yield path, item
-    if not item.is_module:
-        return
-    defined_here = [name for name, member in item.members.items() if not member.is_alias and is_public(member)]
-    for name in item.exports or defined_here:
-        member = item[str(name)]
-        # A submodule hides the function of the same name that its package exports.
-        if member.is_module:
-            member = member[str(name)]
-        if not member.is_attribute:
-            yield f"{path}.{name}", member
+def find(root: Path, path: str) -> Member:
+    """Returns the object at a path below `slurm_ft`. Raises KeyError if there is none."""
+    item = load(root)[path]
+    # A submodule hides the function of the same name that its package exports.
+    return item.members.get(item.name, item) if item.is_module else item
 
 
-def is_public(member: Member) -> bool:
-    # show() is click's hook for printing an exception.
-    return not member.name.startswith("_") and member.name != "show"
+def lines(root: Path, page: Page) -> Iterator[str]:
+    """Yields the body of a page."""
+    yield from (page.introduction, "")
+    for title, names in page.sections.items():
+        yield from (f"## {title}", "")
+        for name in names:
+            yield from entry(name, find(root, name.path))
 
 
-def entry(path: str, item: Member) -> Iterator[str]:
-    yield from (f"### `{path}`", "")
+def entry(name: Name, item: Member) -> Iterator[str]:
+    if not item.is_module:  # the docstring of a module is the text of its section
+        yield from (f"### `slurm_ft.{name.path}`", "")
     if item.is_function:
         yield from code(decorators(item) + signature(item.name, item))
     elif item.is_class:
-        yield from code(class_signature(item))
-    yield from docstring(item)
-    if item.is_class:
-        yield from methods(item)
-
-
-def documented(cls: Member) -> list[Member]:
-    """Returns the members of a class that are meant for its users."""
-    described = (member for member in cls.all_members.values() if is_public(member) and has_docstring(member))
-    return [member for member in described if not INTERNAL.search(member.docstring.value)]
-
-
-def methods(cls: Member) -> Iterator[str]:
-    for method in documented(cls):
-        is_listed = cls.name not in USED_METHODS or method.name in USED_METHODS[cls.name]
-        if method.is_function and is_listed:
-            yield from (f"#### `{cls.name}.{method.name}`", "")
-            yield from code(decorators(method) + signature(method.name, method))
-            yield from docstring(method)
+        yield from code(class_signature(item, name.constructor))
+    yield from docstring(item, name)
+    if name.note:
+        yield from (name.note, "")
+    for method in name.methods.split():
+        yield from (f"#### `{item.name}.{method}`", "")
+        yield from code(decorators(item[method]) + signature(method, item[method]))
+        yield from docstring(item[method], Name(method))
 
 
 def decorators(function: Member) -> str:
@@ -157,13 +73,13 @@ def has_docstring(member: Member) -> bool:
         return False
 
 
-def class_signature(cls: Member) -> str:
+def class_signature(cls: Member, with_constructor: bool) -> str:
     constructor = cls.all_members.get("__init__")
     bases = ", ".join(str(base) for base in cls.bases)
     header = f"class {cls.name}({bases})" if bases else f"class {cls.name}"
     if any(str(base).endswith("Enum") for base in cls.bases):
         return "\n    ".join([header, *(f"{name} = {member.value}" for name, member in cls.attributes.items())])
-    if constructor is None or cls.name == "Kept":  # which only `keep` creates
+    if constructor is None or not with_constructor:
         return header
     call = signature(cls.name, constructor).removesuffix(" -> None")
     return f"{header}\n{call}" if bases else call
@@ -182,8 +98,9 @@ def parameters(function: Member) -> Iterator[str]:
     kinds = griffe.ParameterKind
     prefixes = {kinds.var_positional: "*", kinds.var_keyword: "**"}
     keywords_begun = False
-    for parameter in function.parameters:
-        if parameter.name in ("self", "cls") or parameter.name.startswith("_"):
+    for position, parameter in enumerate(function.parameters):
+        is_bound = position == 0 and parameter.name in ("self", "cls")
+        if is_bound or parameter.name.startswith("_"):
             continue
         if parameter.kind is kinds.keyword_only and not keywords_begun:
             yield "*"
@@ -198,22 +115,39 @@ def code(text: str) -> tuple[str, ...]:
     return "```python", text, "```", ""
 
 
-def docstring(item: Member) -> Iterator[str]:
+def docstring(item: Member, name: Name) -> Iterator[str]:
     """Yields a docstring, with Google-style sections such as `Args:` as lists."""
-    sections = item.docstring.parse("google", warnings=False) if item.docstring else []
     lists: dict[str, list[str]] = {}
-    for section in sections:
+    for section in sections(item):
         if isinstance(section, griffe.DocstringSectionText):
             yield from (section.value.replace("::\n", ":\n"), "")
         elif isinstance(section, griffe.DocstringSectionAdmonition):
             yield from (f"{section.title}:", "", textwrap.indent(section.value.contents, "    "), "")
-        else:
+        elif name.constructor or not isinstance(section, griffe.DocstringSectionParameters):
             lists[section.kind.value.capitalize()] = list(map(list_item, section.value))
-    for member in documented(item) if item.is_class else ():
-        if member.is_attribute:
-            lists.setdefault("Attributes", []).append(f"- `{member.name}`: {one_line(member.docstring.value)}")
+    if item.is_class:
+        lists["Attributes"] = attribute_items(item, name)
     for title, items in lists.items():
-        yield from (f"{title}:", "", *items, "")
+        if items:
+            yield from (f"{title}:", "", *items, "")
+
+
+def sections(item: Member) -> list[griffe.DocstringSection]:
+    return item.docstring.parse("google", warnings=False, returns_multiple_items=False) if item.docstring else []
+
+
+def attribute_items(cls: Member, name: Name) -> list[str]:
+    """Returns the list of a class's attributes. Raises KeyError if `name` mentions an undocumented attribute."""
+    described = {}
+    for section in sections(cls):
+        if isinstance(section, griffe.DocstringSectionAttributes):
+            described |= {element.name: element.description for element in section.value}
+    for member in cls.all_members.values():
+        if not member.name.startswith("_") and has_docstring(member) and member.is_attribute:
+            described[member.name] = member.docstring.value
+    for attribute in name.without.split():
+        del described[attribute]
+    return [f"- `{attribute}`: {one_line(described[attribute])}" for attribute in name.only.split() or described]
 
 
 def list_item(element: griffe.DocstringElement) -> str:

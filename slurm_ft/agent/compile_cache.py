@@ -4,6 +4,10 @@ These libraries rely on file locks and SQLite, which fail on many shared file sy
 directory, and the run folder only holds archives of it that are replaced atomically. There is one archive for each node
 index, because pipeline stages compile different kernels. The directory has the same path on all nodes, because cache
 entries contain absolute paths. Errors only cost a compilation, and are logged.
+
+The ranks of a node share Inductor's and Triton's caches, while each local rank has its own MIOpen cache. Archives are
+written some seconds after the first training step, and again when entries have been added. A new agent unpacks its
+archive while the program's imports load.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Detects commit votes that fail repeatedly although no replica has failed, and names the likely remedy."""
+"""Detects commit votes that fail repeatedly although no replica has failed, and names the likely remedy.
+
+Votes count as failing after MIN_FAILURES failures over at least MIN_SECONDS, unless a fault was injected meanwhile.
+RECOVERY_COMMITS consecutive commits end the incident.
+"""
 
 from __future__ import annotations
 

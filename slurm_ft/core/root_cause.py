@@ -3,6 +3,12 @@
 The first report of an attempt is often only a symptom: when a rank dies, its peers get a connection error at once,
 while a lost node is noticed after a timeout, and a training behind a wrapper when that exits. So `revise` replaces the
 cause until the replica restarts. All versions of one failure have the same `Failure.number` and the same time.
+
+If a rank has lost contact and another rank has failed, even behind a wrapper that still runs, the other rank becomes
+the cause. A lost node or agent replaces a lost contact, a kill or a hang, unless that was due to a GPU error or lack of
+memory. Job steps that then fail to start on the node belong to the same failure. A hang is attributed to the ranks that
+hang_suspects.py names. SIGTERM or the end of a job step is no failure if the run is stopped, cancelled or preempted
+within STOP_WINDOW.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Every node is tested with both of its neighbors in a ring. One good pair clears a node. A node without one is tested
 again with a cleared node, and is blamed if that fails too. A bad pair of two cleared nodes is repeated, and then their
 link is blamed. So nothing is blamed for a single measurement, and N nodes take about N tests in a few rounds.
+
+A pair is bad if it hangs, returns wrong data, or takes over three times as long as the lower quartile of all pairs. If
+no pair is good, no node is blamed, and the first error is reported.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Checks a node's network interfaces, InfiniBand ports and NCCL or RCCL network plugin."""
+"""Checks a node's network interfaces, InfiniBand ports and NCCL or RCCL network plugin.
+
+The variables come from the environment, and then from the site's `[network]` settings. A plugin may have NCCL's or
+RCCL's file name. Slingshot's FI_CXI_ variables without a plugin are a fault too.
+"""
 
 from __future__ import annotations
 

@@ -59,6 +59,9 @@ def gpu_faults(requirements: NodeRequirements) -> list[str]:
 
     A keeper in live mode holds GPU memory that the driver attributes to no process once the rank has died. That is not
     a fault.
+
+    The expected number of GPUs comes from `--gpus`, Slurm or the site settings. Without such a keeper, over 512 MiB of
+    GPU memory without a known owner is a fault.
     """
     devices = gpus.all_gpus(requirements.root)
     holders = gpus.holders(requirements.root)

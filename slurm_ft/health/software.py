@@ -1,4 +1,9 @@
-"""Checks whether a Python and its training libraries work with slurm-ft."""
+"""Checks whether a Python and its training libraries work with slurm-ft.
+
+`check --versions` imports and tests the libraries (probe.py). A plain `check` only compares the version numbers in
+slurm-ft's own environment. A run warns about torch, torchft and torchtitan; untested versions of other patched
+libraries appear only in the ranks' logs.
+"""
 
 from __future__ import annotations
 

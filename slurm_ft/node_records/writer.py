@@ -2,6 +2,9 @@
 
 This is a process of its own that only follows the event log, so that neither an error nor a hung file system can reach
 the controller. It writes a last time and exits when its stdin closes.
+
+Failures are written within POLL_INTERVAL and node hours every REFRESH_INTERVAL, so a killed job keeps its failures. If
+writing fails, the run logs one note and continues.
 """
 
 from __future__ import annotations

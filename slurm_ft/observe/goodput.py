@@ -17,6 +17,9 @@ time is lost. A slow step at any other time is not a cost of failures.
 Runs without torchft are measured by their progress reports. If there are none, successful and running attempts count as
 useful, and a failed attempt counts up to the checkpoint from which the next one resumed. A snapshot's age is not
 known then, and counts as zero.
+
+Progress reports are sampled every few seconds, so up to one sampling interval before a failure counts as lost. With a
+constant global batch, the survivors do more work in each step, so a stall begins only at twice the median.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Queries Slurm about the job of a run."""
+"""Queries Slurm about the job of a run.
+
+The views know of a requeued job, the jobs of a chain, and scripts submitted with `slurm-ft submit`. A new job from
+plain sbatch, or an array task with a run of its own, appears only when it starts the run. Until then, a command that is
+given its ID says why the job waits, and exits with code 2.
+
+The dashboard repeats its query every 30 s, and `top` every minute. If Slurm is absent or takes over 5 s, a view shows
+how the last job ended.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Combines the ranks' reports of state transfers into one entry for each heal of a replica."""
+"""Combines the ranks' reports of state transfers into one entry for each heal of a replica.
+
+If the quorum precedes the forward pass, the peers' pause is an estimate: the transfer time within that step, less the
+usual step time. With libfabric, the address is that of the node's default network card.
+"""
 
 from __future__ import annotations
 

@@ -260,7 +260,11 @@ def node_loss_rate(rates: Rates) -> float:
 
 
 def _spares(inputs: PlanInputs, nodes: int) -> tuple[int, int, str]:
-    """Returns the number of spares that maximizes training time, the matching `min_replicas`, and the reason."""
+    """Returns the number of spares that maximizes training time, the matching `min_replicas`, and the reason.
+
+    It maximizes the average share of nodes that train before the first requeue, whose wait in the queue is unknown. An
+    idle spare does no work, but without a spare, a lost node idles its whole replica.
+    """
     rate = inputs.hosts * node_loss_rate(inputs.rates)
     fits = inputs.hosts // nodes
     if inputs.min_replicas is not None and inputs.min_replicas > fits:
@@ -325,7 +329,10 @@ def _training_fraction(inputs: PlanInputs, nodes: int, replicas: int, chances: l
 
 def _save_every(setting: Setting) -> tuple[float, str]:
     """Returns the Young/Daly checkpoint interval and the reason. With several replicas, only a failure of the whole run
-    needs a checkpoint."""
+    needs a checkpoint.
+
+    The interval is sqrt(2 * checkpoint time * mean time between failures).
+    """
     alone = setting.replicas == 1
     rate = setting.hosts * (sum(setting.rates.values()) if alone else setting.rates.get(Cause.RUN, 0.0))
     if not rate:

@@ -2,6 +2,9 @@
 
 The limit is a token bucket that all jobs and shells of a user share. A command that exceeds it does not fail: it sleeps
 for 1, 2, 3, ... seconds and tries again, without end.
+
+A run paces its launches to SHARE of the refill rate. If the user's other jobs keep a launch waiting, the launch is
+repeated and costs no restart.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Starts one script of the check with `slurm-ft run`, and reads what its run folder says."""
+"""Starts one script of the check with `slurm-ft run`, and reads what its run folder says.
+
+These runs ignore the job's `# SLURM_FT` lines and the setting `stage`. Like any run, they write the job's comment,
+which therefore shows the status of the last run and not the verdict of the check.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The parts of the check, and how each one is run on the nodes at hand."""
+"""The parts of the check, and how each one is run on the nodes at hand.
+
+`ddp` has a large buffer and two kills: in a backward pass, and before a forward pass. `replicas` also aborts an
+all-reduce once, and its plain training is DDP. The model is so small that a GPU copies a snapshot in milliseconds, so
+only a severe stall fails the check.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Compares the protected training of a part with the plain one."""
+"""Compares the protected training of a part with the plain one.
+
+A part fails if a training fails or times out, if the weights differ by more than MAX_DIFFERENCE, if a kill costs more
+than the part's store allows, or if a step takes over MAX_SLOWDOWN times as long as in the plain training. The limit on
+the step time does not apply to replicas or to `--keeper snapshot`.
+"""
 
 from __future__ import annotations
 

@@ -33,7 +33,15 @@ def is_own_process() -> bool:
 
 
 def demote_pythonpath() -> None:
-    """Moves the entries of PYTHONPATH behind the standard library and slurm-ft's installation."""
+    """Moves the entries of PYTHONPATH behind the standard library and slurm-ft's installation.
+
+    The resulting order is: the standard library; slurm-ft's own entries, if it is found through PYTHONPATH; the
+    site-packages of this Python; and the rest of PYTHONPATH.
+
+    A rank, a mesh worker, a submitit task or a script that uses the Python API keeps the user's order, and shares its
+    modules with slurm-ft. Such a project can have its own statistics.py, secrets.py or html.py, as far as its libraries
+    allow: numpy.random needs the standard `secrets`.
+    """
     if not os.environ.get("PYTHONPATH"):
         return
     standard_library = os.path.dirname(os.__file__)

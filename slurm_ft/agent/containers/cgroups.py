@@ -3,6 +3,8 @@
 Only crun can start a container without a cgroup of its own (`--cgroups=disabled`). With any OCI runtime the agent can
 move the container's first process back into its own cgroups, before that process forks a rank. Slurm's limits,
 accounting and signals then apply as they do without a container.
+
+If the process cannot be moved, the run stops with an error.
 """
 
 from __future__ import annotations

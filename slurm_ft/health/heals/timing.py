@@ -1,4 +1,13 @@
-"""Times `PeerTransport` with each transport and choice of interfaces. All ranks of a node fetch at once."""
+"""Times `PeerTransport` with each transport and choice of interfaces. All ranks of a node fetch at once.
+
+Each node runs one rank per GPU, with a random key, and the receivers verify their data. The rate is the node's total:
+the median of ROUNDS rounds, without the time to connect. A rank uses up to 1 GiB of its GPU, or 256 MiB without GPUs,
+and at most a quarter of the free memory. Each setting has 60 s, or a longer `--timeout`.
+
+The environment and the settings select interfaces as in a run. If their choice differs from the fastest interfaces,
+both choices are timed, unless a `^` list in NCCL_SOCKET_IFNAME excludes the fastest. A setting that falls back to TCP,
+damages data, crashes or hangs is reported as unavailable, with the reason.
+"""
 
 from __future__ import annotations
 

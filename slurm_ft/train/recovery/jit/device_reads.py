@@ -3,6 +3,9 @@
 A stream of its own is not enough. HIP maps all streams onto a few in-order hardware queues, and newer releases ignore
 priorities. The collective blocks its own queue, and those of the streams that wait for it. So each read looks for a
 stream whose queue still moves. If there is none, only an abort of the collective helps.
+
+Copies of up to 16 KiB are kernels in these queues, and the end of a larger copy may be signaled there. This follows
+from HIP's source, and is tested only on an emulated GPU. The same code runs on CUDA.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ So the members of a quorum that heals meet on the host before their first collec
 has its state. All members wait, because a prefetch may be reading from any of them.
 
 They meet at the collective and not at the quorum, so the transfer still overlaps the donors' passes.
+
+The wait ends as the collective would: on an abort, a lost replica, a failed heal, or the timeout, which counts only
+time without progress. Outside such a quorum, a copy for a prefetch may wait behind a collective. That is harmless,
+because the collective does not need the joining replica.
 """
 
 from __future__ import annotations

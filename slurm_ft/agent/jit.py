@@ -3,6 +3,8 @@
 A rank sends `jit` packets with a `state`: `armed` once it can write one, `off` when it no longer can, `writing` while
 the write makes progress, and `done` with the result. It may also start by itself, after an exception or SIGTERM.
 A rank that is `listening` is asked and awaited like an armed one, but nothing may rely on its checkpoint.
+
+The ranks get SIGTERM once they have finished. A rank that waits for slow or full storage gets up to `--outage-timeout`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""Estimates how long a run needs to save a checkpoint, and decides whether a request deserves more time."""
+"""Estimates how long a run needs to save a checkpoint, and decides whether a request deserves more time.
+
+Unless `--save-within` fixes the time, a request is extended:
+
+- while ranks that will save keep training or are evaluating, for up to the `save` timeout;
+- while a training step is under way, for four step times. With torchft, or before the step time is known,
+  `--hang-after` is added;
+- while a checkpoint is being written, or the steps pause after `--save-signal`, for up to the `save` timeout or three
+  times the duration of recent checkpoints.
+
+A checkpoint that completes after the deadline still counts.
+"""
 
 from __future__ import annotations
 

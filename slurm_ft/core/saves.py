@@ -13,6 +13,12 @@ confirmed.
 
 A `keep` loop may take no requests, and its own checkpoint may lack the RNG states and the data position. So a stop also
 asks it for a snapshot, which the keepers then store. That follows the checkpoint, because paused ranks write none.
+
+The loop takes that snapshot within three steps. A script that gets `--save-signal` is not paused.
+
+A replica that is still joining is not waited for if a peer trains. Neither is a replica that the quorum has left out,
+once `titan` or `optimizer.save` has written the checkpoint. If a torchft writer is lost or fails, the other replicas
+are asked again, up to twice.
 """
 
 from __future__ import annotations

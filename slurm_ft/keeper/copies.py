@@ -3,6 +3,9 @@
 A keeper sends a snapshot when its rank asks for that, and holds those that other keepers send. The copy of the entry
 NAME is the entry `copy.NAME`, which the keeper process owns. It is overwritten only when the original has been, so the
 ranks alone decide which snapshot must stay. A restarted rank reads it as a piece (piece_service.py).
+
+Each snapshot has its own TCP stream. If the neighbor fails, the next snapshot goes elsewhere, and the failed keeper is
+avoided until it answers again. A node that lacks the memory takes no copy.
 """
 
 from __future__ import annotations

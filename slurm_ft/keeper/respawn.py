@@ -1,6 +1,8 @@
 """Replaces a keeper that has crashed.
 
 On Slurm, one job step holds the keepers of all nodes. The controller sees only the end of that whole job step.
+
+The ranks keep training, and give the new keeper their next snapshot. Live state is kept again from their next restart.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Has the keepers write a checkpoint from their memory to storage, and copy it to a second node meanwhile.
 
 One process, the controller, does this for all keepers. It knows who has which piece, so no two write the same one.
+
+A piece counts once it is flushed. Its other holder takes over from a keeper that has not responded for the `jit`
+timeout, or that has waited for one write or flush for half of `--outage-timeout`.
 """
 
 from __future__ import annotations

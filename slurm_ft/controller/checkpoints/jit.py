@@ -1,5 +1,9 @@
 """Combines the nodes' reports of a just-in-time (JIT) checkpoint into one start and one end event, and keeps the
-survivors of a failed agent alive until they have written it."""
+survivors of a failed agent alive until they have written it.
+
+If a node is unreachable, the other nodes write at once. Training continues if the node returns within
+`--reconnect-timeout`, unless a spare has replaced it or NCCL has reported an error.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """After an OOM kill, has the keepers store a replica's state and give their memory back, before it restarts.
 
 The job may well fit without that memory. So the run takes no more snapshots, until it is submitted again.
+
+The killed process may be a rank, a data loader worker or a keeper. A replica's first such kill costs no restart, and
+counts against no state or node. A state that storage does not take is given up. Live state and the snapshots of torchft
+replicas are never freed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 A checkpoint is deleted only after `saved.json` on disk lists the newer ones, so that a crash at any time leaves a
 resume point. When in doubt, files stay. `CheckpointIndex` runs in the event loop. The functions below it touch the file
 system, and run in the deleter's thread on copies of the index.
+
+Only checkpoints that this run has reported are deleted. These always stay:
+
+- the final model, the resume point, and a checkpoint that a starting replica may be loading;
+- a symbolic link, and a path that contains the run folder or another checkpoint that is kept;
+- a directory with a file that changed before or after the checkpoint was written, which the run notes once;
+- after a move of the run folder, earlier checkpoints outside it.
+
+In a directory of `optimizer.save`, only `.metadata`, `.draft_*` and the `.distcp` shards are deleted, including the
+shards of a killed writer, and then the directory if it is empty.
 """
 
 from __future__ import annotations

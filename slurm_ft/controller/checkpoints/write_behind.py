@@ -1,6 +1,9 @@
 """Has the keepers write a training state to storage in the background, while the ranks restart from their memory.
 
 last_write.py does the same before the run ends, and waits for it.
+
+Once training has resumed and storage has the state, the keepers free the memory of a just-in-time checkpoint. A stored
+state counts as saved progress for a requeue, but `saved.json` and `last_save()` do not list it.
 """
 
 from __future__ import annotations

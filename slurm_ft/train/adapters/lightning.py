@@ -1,6 +1,9 @@
 """The adapter for Lightning's Trainer, as `lightning.pytorch` or `pytorch_lightning`.
 
 It needs only public callbacks, methods and arguments. lightning_replay.py adds what needs the private loops.
+
+A `save_weights_only` checkpoint is never resumed. If it would overwrite the newest complete checkpoint, that file first
+moves to `slurm-ft-replaced.ckpt`.
 """
 
 from __future__ import annotations

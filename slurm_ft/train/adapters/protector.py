@@ -8,6 +8,9 @@ Only that needs the framework's private hooks. If they are missing, or the loop 
 back to the framework's own checkpoints. No version number takes part in this decision.
 
 All methods run in the training thread, and all ranks call them in the same order.
+
+The hooks are checked twice: before training, that they exist with the expected parameters, and in the first two steps,
+that the loop calls them.
 """
 
 from __future__ import annotations

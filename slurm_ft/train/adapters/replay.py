@@ -2,6 +2,23 @@
 
 The replay runs the script's hooks after the restore, so the state is loaded last. The small state is held for that. Of
 the rest, which may fill the memory, only checksums are held, and it is read again if the replay has changed one.
+
+That second read calls `on_load_checkpoint` again. With `--force-resume`, what a hook at the start of training does to
+the weights stays. Three cases end the replays, each with a warning:
+
+- A step changes weights or checkpoint entries outside of its update and its end-of-step hooks. A just-in-time
+  checkpoint may then be from within the next step. One attempt fails, and the run uses only the framework's checkpoints
+  until it is resubmitted.
+- The script replaces an optimizer or a scheduler (with Lightning, by one of another class or with other parameters).
+  Later checkpoints then resume as in the framework alone, and no other states are saved.
+- The second load does not restore the tensors. The result is the same, after a failed attempt.
+
+Where an attempt would fail, but a start hook has overwritten the weights, the run stops instead. The framework alone
+would continue training with the overwritten weights.
+
+Whatever follows the replayed step is repeated after the load, so a saved state must not include its work. Changes to
+the weights are noticed through a sample: 512 bytes of each parameter after an epoch's last step, and of about twelve
+parameters after other steps. Changes to the optimizer's tensors are not noticed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The adapter for transformers' Trainer and its subclasses, such as TRL's.
 
 It needs only public callbacks and arguments. trainer_replay.py adds what needs the private loop.
+
+A `save_only_model` checkpoint is never resumed. If it would overwrite a complete checkpoint, Trainer is made to write a
+complete checkpoint instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Serializes Trainer's `log_history` at a cost that does not grow with its length."""
+"""Serializes Trainer's `log_history` at a cost that does not grow with its length.
+
+The history is packed as it grows, so a resume may lack later edits to entries that are more than 256 entries old.
+"""
 
 from __future__ import annotations
 

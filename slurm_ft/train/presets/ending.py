@@ -1,6 +1,13 @@
 """Decides whether a program that exits with code 0 has finished its training. Rank 0 decides, and the others wait.
 
 If it has not, no rank exits. A wrapper script would go on to its next command, such as the export of the model.
+
+The training is unfinished only if its checkpoint has advanced in this attempt, and one of these holds:
+
+- The checkpoint's step is below the preset's `total_steps`.
+- The total is unknown or has been passed, and the program was sent its save signal after its first step.
+
+So a program that finishes while the run is being stopped gets one more job, in which it resumes and exits.
 """
 
 from __future__ import annotations

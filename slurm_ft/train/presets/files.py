@@ -2,6 +2,20 @@
 
 Its files get hard links, which take no space until the program deletes or replaces them. A *stamp* is a file's size and
 modification time.
+
+The rule for completeness depends on what the preset names:
+
+- With a `tracker`, the tracker has been rewritten to name the checkpoint.
+- With `files`, all of them are new and whole. If they are overwritten, a later training step must also have ended.
+- A single file of `torch.save` or safetensors is new and whole.
+- For anything else, a later training step has ended or all ranks have exited, and no thread that has written to the
+  checkpoint may still be writing.
+
+In every case, a directory needs more than text and images, its files of `torch.save` and safetensors must be whole, and
+shards of torch.distributed.checkpoint need their `.metadata`.
+
+The links are in the run folder or, if that is on another file system, in `.slurm-ft-kept/` beside the checkpoint. They
+stay until the next checkpoint has been flushed to disk. A rank that overwrites a linked file gets a new file.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Chooses the checkpoint that a training resumes from, and repairs what a kill has left. Runs in rank 0.
 
 Afterwards nothing torn is newer than that checkpoint, so a program that looks for the latest one finds the same.
+
+The repair puts back the files that were overwritten or deleted, moves anything newer to `.set-aside/` beside the
+checkpoint, and rewrites the tracker. The run stops if all complete checkpoints have been changed or deleted, or if two
+have been written (three with a tracker) and none has become complete.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Acts on the verdict of verification.py: reports the resume, or stops the program with its checkpoints intact."""
+"""Acts on the verdict of verification.py: reports the resume, or stops the program with its checkpoints intact.
+
+A resume is also unverified if the shapes differ, if a new fold or phase starts, or if only a background thread has
+written the checkpoint. Reports then name neither the resumed step nor the updates lost, and `status` counts on from the
+intended checkpoint. A new fold or phase is known only once it has made an update.
+"""
 
 from __future__ import annotations
 

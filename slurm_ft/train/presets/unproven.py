@@ -3,6 +3,10 @@
 A program that finds its own checkpoints may have named it in a pointer such as `latest`, and cannot start without it.
 Another takes the newest directory, and cannot start with a torn one. Only a start tells the two apart. So the
 checkpoint stays until a start from it has failed, and comes back if the start without it fails too.
+
+This applies only without `tracker` and `files`, and only if the resume arguments select no checkpoint. The checkpoint
+is set aside at once if it has fewer files of state than the previous checkpoint, or if the program has passed it over.
+A failed start counts against it only if it is the first checkpoint, or is smaller than the previous checkpoint.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Follows the training steps and the checkpoints of the program in rank 0, and reports them to the agent."""
+"""Follows the training steps and the checkpoints of the program in rank 0, and reports them to the agent.
+
+Steps are the optimizer's, counted from the resumed checkpoint and corrected by each `{step}` in a checkpoint's name.
+
+The run counts as protected once a checkpoint has matched the pattern and is complete. The protection is withdrawn if,
+before that, the program saves an optimizer in a file that does not match, or its checkpoints do not become complete. It
+is also withdrawn if a later checkpoint does not match, although its path differs from the last path only in numbers.
+"""
 
 from __future__ import annotations
 

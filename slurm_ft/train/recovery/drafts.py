@@ -3,6 +3,9 @@
 Each write has a tag, which is in the names of all its files until it publishes them with a rename from its own hidden
 directory. Before that, it takes the directories of earlier writes away, so the file server refuses their renames.
 This needs no lock, no hard link and no flag of renameat2, which NFS lacks.
+
+`titan` writes its saves and its final model into the hidden directory, `.draft_*`. `optimizer.save` gives its shards
+unique names, and then replaces `.metadata`. A complete write deletes what earlier writes of the same run have left.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Compares a training state with the memory and the storage that would have to take it, long before they have to."""
+"""Compares a training state with the memory and the storage that would have to take it, long before they have to.
+
+The check sees user and group quotas on Lustre and on local file systems.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ All ranks of a replica must save at the same training step, but a request reache
 0 acts on it, and proposes a step to the others (runtime/step_agreement.py).
 
 This module uses torch only if the program has imported it.
+
+A state with NaN or infinity fails the checkpoint. For the script's own writes, the parameters of its torch optimizers
+are checked, or without an optimizer the last reported loss, both before the request reaches the script and after the
+write. With several ranks, requests stop reaching the script two training steps after it has reported a non-finite loss.
 """
 
 from __future__ import annotations

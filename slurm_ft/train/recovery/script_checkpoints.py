@@ -2,6 +2,11 @@
 
 Only the script knows where its checkpoints are, so a record is named after its step. Usually rank 0 saves alone, and no
 collective is possible. Under DDP it needs none, because it can ask for the ranks' payloads of the last exchange.
+
+The record has the RNG states, the data position, the modules' other state and `extra`. With more than three ranks, rank
+0 has to ask the others. Nothing is recorded if a rank does not answer within 10 s, if the loop holds a batch that it
+has not trained, or if the checkpoint is sharded. The resume then warns. If the script draws random numbers between a
+step and its save, as an evaluation may, ranks with their own seeds get new RNG states, also with a warning.
 """
 
 from __future__ import annotations

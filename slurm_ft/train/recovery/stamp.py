@@ -3,6 +3,16 @@
 Both write a `Stamp` into the checkpoint, and compare it with the live tensors after loading, before the first update.
 Tensors are named after their parameter, so the comparison holds across wrappers and sharding. Only names that both
 sides have are compared: a user may load a checkpoint into another model or optimizer on purpose.
+
+The fingerprint covers all parameters, frozen or not, and the optimizer's state, but not buffers or `extra`.
+The stamp also describes the data and the settings:
+
+- For `titan`: the dataset's name, the built-in loader's text and seed, the steps, the batch shape, and the optimizer's
+  rate, betas, epsilon and weight decay.
+- For `optimizer.save`: the length, seed and order of a GlobalBatchLoader or StepSampler, and a sample of the loader's
+  rows, unless the script has several. It also covers weights that the model's `state_dict` omits.
+
+If a tensor differs, `titan` tries the next older checkpoint, except with `load_step` or `exclude_from_loading`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 That is the result of a module's `get_extra_state`, and the entries that a module adds by overriding `state_dict` or
 `_save_to_state_dict`, or in a hook. The model's own `state_dict()` is not used for this, because FSDP's gathers shards.
+
+Under DDP, a model with such state also exchanges it after the update and after the end-of-step hooks. Other models pay
+nothing.
 """
 
 from __future__ import annotations

@@ -7,4 +7,13 @@
 - hand_over.py divides the pieces among the survivors without a collective, and gives them to a target (targets.py).
 
 ../catalog.py finds the checkpoints of a training, in the keepers' memory and in storage.
+
+Besides after a failure, the ranks save when they are stopped, after an NCCL error or timeout, and when training ends,
+so that a failure while the script saves its result costs nothing. Under Trainer, weights that PEFT has frozen are
+omitted. Buffers and module state beyond 1 MiB are saved from one survivor for all ranks, and beyond 1 GiB as they are
+at the failure.
+
+Each rank's own state is about 50 kB, plus its small buffers and module state, and reaches the host in one copy. The
+rank reads it before and after the update, and once more around each group of step-end callbacks that may change it or
+wait for another rank. Under Trainer, the host therefore waits for the GPU two more times per step.
 """

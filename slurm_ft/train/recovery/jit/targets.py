@@ -1,6 +1,9 @@
 """Where a survivor puts the pieces of a checkpoint: into its keeper's memory or, failing that, into storage.
 
 A piece starts with a line that holds the checksum of the rest.
+
+After a failure, each of N nodes holds 2/N of the state, and also the shares of nodes without a survivor. A node that
+lacks the memory writes its shares to storage before the restart. So do all nodes with `--keeper off` and on Kubernetes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decides on how many nodes the snapshots fit, before any rank allocates. It needs no torch."""
+"""Decides on how many nodes the snapshots fit, before any rank allocates. It needs no torch.
+
+Snapshots take at most half of a node's free memory. All ranks decide together what fits: four times the node's share of
+the state, twice the share without copies on another node, or nothing.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ arrived. So by default, that duration sets the pause before the next one.
 
 The ranks decide at *meetings*, where they combine their `Status`. All decisions follow from that and from counts of
 steps, never from a rank's own clock. So they are equal in all ranks, including the step of the next meeting.
+
+Each ordinary checkpoint starts the pause again, and after two checkpoints without a snapshot the keepers free the
+memory. A restart in the same job keeps the measured duration. A first snapshot that is slower than assumed is measured
+once more.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A snapshot is *safe* once a meeting (schedule.py) has seen it complete in all ranks, and on a second node if the run
 keeps copies. Only then may the one before it be overwritten. So there is always a step that all ranks have.
+
+While copies fail, the last snapshot that is on two nodes stays, and the job log withdraws the promise for a failed
+node. A rank that fails during a snapshot then falls back to that snapshot too. If a sample shows that the script has
+changed the weights during a snapshot, the snapshot is dropped, and later steps wait for their copies.
+
+With torchft or `--keeper both`, snapshots are spaced by their cost, and `titan` adds a snapshot at each sync step
+unless the last is still being copied. After a failure with a fixed interval, a keeper that has plenty of memory holds
+one more share of the state until it has written it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each rank's snapshot is one piece, with the same bytes everywhere. The keepers write the pieces to storage after a
 failure, when the run stops, and before the next training. A rank writes its own only if it has no memory for it.
+
+The final state of a training stays in the keepers until the command ends, unless the framework has just saved more than
+2 GiB. The next training waits until that state is in storage, and replaces it with its own final state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Writes and reads the checkpoints of ReplicatedOptimizer with torch.distributed.checkpoint."""
+"""Writes and reads the checkpoints of ReplicatedOptimizer with torch.distributed.checkpoint.
+
+Before anything is written, the parameters and the optimizer's state are checked for NaN and infinity, and the buffers
+for NaN. A replica that its peers have left behind skips a path at which a peer has completed a later step.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The replicas exchange their counts in the sync step, so all change the writer at the same commit. Other checkpoints stay
 with the first replica, which may be the only one that evaluates and saves the best model.
+
+The writer is the first replica among those with the fewest failed writes since their start, so the replicas take turns
+if the storage is full for all. This covers the paths of requested and periodic checkpoints, and paths that differ from
+them only in numbers, once each replica has had a request since its start.
 """
 
 from __future__ import annotations

@@ -22,59 +22,40 @@ markdown_extensions:
       toc_depth: 4
 
 nav:
-  - Guide:
+  - Start:
       - index.md
       - install.md
-      - trainer.md
-      - own-loop.md
-      - presets.md
+  - Train:
       - replicas.md
       - titan.md
       - meshes.md
       - monarch.md
-      - submitting.md
+      - trainer.md
+      - own-loop.md
+      - presets.md
+  - Run:
+      - jobs.md
       - checkpoints.md
+      - restarts.md
       - monitoring.md
       - troubleshooting.md
-      - changelog.md
-  - Administrators:
-      - administration.md
-      - slurm-settings.md
-      - health.md
-      - nodes.md
-      - security.md
-  - Elsewhere:
-      - containers.md
+      - gpus.md
       - kubernetes.md
-      - python.md
-  - "Reference: programs":
-      - frameworks.md
-      - keep.md
-      - preset-reference.md
-      - torchft.md
-      - titan-reference.md
-      - titan-data.md
-      - api.md
-  - "Reference: runs":
+  - Administer:
+      - administration.md
+      - security.md
+  - Background:
+      - how-it-works.md
+      - performance.md
+      - limits.md
+      - changelog.md
+  - Look up:
       - commands.md
       - settings.md
-      - requirements.md
-      - jobs.md
-      - launching.md
-      - gpus.md
-      - reports.md
-      - messages.md
       - run-folder.md
-  - "Reference: recovery":
-      - protection.md
-      - restarts.md
-      - restart-policy.md
-      - saving.md
-      - state.md
       - patches.md
-      - limits.md
-      - glossary.md
-  - Design:
-      - how-it-works.md
-      - decisions.md
-      - performance.md
+  - Python API:
+      - api-training.md
+      - api-runs.md
+      - api-meshes.md
+      - api-native.md

@@ -14,6 +14,33 @@ from slurm_ft.errors import UsageError
 from slurm_ft.util.installation import MANUAL
 from slurm_ft.util.spelling import require_known
 
+MOVED_PAGES = {
+    "api": "api-training",
+    "containers": "install",
+    "decisions": "how-it-works",
+    "frameworks": "trainer",
+    "glossary": "index",
+    "health": "administration",
+    "keep": "own-loop",
+    "launching": "jobs",
+    "messages": "troubleshooting",
+    "nodes": "administration",
+    "preset-reference": "presets",
+    "protection": "index",
+    "python": "meshes",
+    "reports": "monitoring",
+    "requirements": "install",
+    "restart-policy": "restarts",
+    "saving": "checkpoints",
+    "slurm-settings": "administration",
+    "state": "checkpoints",
+    "submitting": "jobs",
+    "titan-data": "titan",
+    "titan-reference": "titan",
+    "torchft": "replicas",
+}
+"""The pages of earlier releases, which stored logs and copied templates still name, and where their topics are now."""
+
 
 class Heading(NamedTuple):
     line: int
@@ -38,6 +65,8 @@ def _contents() -> dict[str, list[str]]:
 
 def read(page: str, section: str = "") -> str:
     """Returns a page, or one section with its subsections. Raises UsageError if there is none of that name."""
+    has_moved = page in MOVED_PAGES
+    page = MOVED_PAGES.get(page, page)
     require_known("page", page, page_names())
     lines = (MANUAL / f"{page}.md").read_text(encoding="utf-8").splitlines(keepends=True)
     if not section:
@@ -49,6 +78,8 @@ def read(page: str, section: str = "") -> str:
         homes = [name for name in page_names() if section in _anchors(name)]
         if len(homes) == 1:
             return read(homes[0], section)
+        if has_moved:
+            return read(page)
     require_known("section", section, anchors)
     first = next(heading for heading in headings if heading.anchor == section)
     ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)

@@ -5,6 +5,9 @@ The launcher's side is train/runtime/launcher.py.
 A *task* is a process that the agent has started with the run's command. Normally it is a rank. If it reaches a
 launcher, the launcher's processes take its place as ranks. A node's only task may start any number of them. If there
 are several tasks, each starts one.
+
+A wrapper's output goes to the log of its node's first rank. If the wrapper redirects the launcher, the ranks' output is
+redirected too.
 """
 
 from __future__ import annotations

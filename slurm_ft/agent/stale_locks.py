@@ -1,4 +1,8 @@
-"""Removes the lock files of ranks that have died. The next attempt would wait for them forever."""
+"""Removes the lock files of ranks that have died. The next attempt would wait for them forever.
+
+A lock counts as a rank's only if a torch extension build or a `SoftFileLock` has created it in the rank, and has not
+released it. A file's age or name is no proof.
+"""
 
 from __future__ import annotations
 

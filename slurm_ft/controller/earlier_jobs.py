@@ -3,6 +3,10 @@
 Submitting only checks the new spec. The head installs it once it holds the lease, because until then the earlier job
 may still read `run.json`. The controller records what changed, and warns if the training starts over.
 It only predicts where the ranks will resume; they decide that in train/recovery/resume.py.
+
+Starting over is no error, because a program may keep checkpoints that slurm-ft cannot see. A folder with an unrelated
+training is refused before the queue where possible. With plain sbatch, on Kubernetes, and for a command that the script
+computes, it is refused at the job's start.
 """
 
 from __future__ import annotations
@@ -92,7 +96,10 @@ class _ResumePoint(NamedTuple):
 
 
 def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> _ResumePoint | None:
-    """Returns what `last_save()` finds in this replica. Independent replicas have their own checkpoints."""
+    """Returns what `last_save()` finds in this replica. Independent replicas have their own checkpoints.
+
+    An added replica has none and starts from step 0, unless the run has a checkpoint from a job with a single replica.
+    """
     for save in recorded:
         part = save["parts"].get(str(replica)) if "parts" in save else (save["step"], save.get("path", ""))
         if not part:

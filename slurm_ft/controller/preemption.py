@@ -8,6 +8,12 @@ Slurm's signals do not tell a preemption from scancel, from an administrator or 
 
 But Slurm sets the job's PreemptTime before it sends any of them. Agents keep their ranks until they have the answer
 (agent/sigterm.py).
+
+Without a grace time, a batch shell that has neither `exec` nor a trap dies, and Slurm kills the controller with it. The
+ranks then write only a just-in-time checkpoint, once their agents stop waiting for the answer.
+
+SIGTERM to a single job step or rank restarts its replica. But a rank whose own handler answers such a signal with exit
+code 0 counts as finished.
 """
 
 from __future__ import annotations

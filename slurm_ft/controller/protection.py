@@ -1,4 +1,11 @@
-"""Records the statement of protection whenever it changes (core/protection.py), and enforces --require-protection."""
+"""Records the statement of protection whenever it changes (core/protection.py), and enforces --require-protection.
+
+The decision waits for the ranks' first steps (train/runtime/protection.py). A training without the hooks is ended once
+it has a process group or runs a backward pass on a GPU. A program that shows no sign of training gets no statement and
+is not ended, because it may be preparing data.
+
+Unless it has a preset, a run is checked once. If its protection degrades later, the log says so and training continues.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Compares the specs of two jobs in one run folder: whether they are the same training, and what changed.
 
 The results go into the event log, which other users may read, so they contain no secret values.
+
+Only the command and slurm-ft's options are compared. The contents of files, `--setup` lines, sbatch options and
+variables from the user's shell are not.
 """
 
 from __future__ import annotations

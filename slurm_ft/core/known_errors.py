@@ -1,4 +1,8 @@
-"""Classifies the error of a failed rank as a GPU, storage or network error."""
+"""Classifies the error of a failed rank as a GPU, storage or network error.
+
+The error is the exception of the first rank that fails, or the end of its log. A later GPU error of another rank takes
+precedence. The patterns for AMD GPUs are tested on the messages of ROCm 7.2.4, and the others on samples.
+"""
 
 from __future__ import annotations
 

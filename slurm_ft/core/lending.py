@@ -3,6 +3,12 @@
 A loan is an exchange: the lender gets the node that the borrower lacked, and waits for that one too. So each node stays
 in one replica, and a replica only ever misses nodes that have failed. Nothing is handed back. Nodes move only to
 complete a replica, which then lends none, so they cannot move back and forth.
+
+Real spares come first. Drained and bad nodes are not lent, nor are the nodes of a replica that was given up.
+
+An incomplete replica may hold the only copy of a state. In a torchft run, no replica then borrows until Slurm removes a
+missing node or `outage_timeout` has passed, and the replica that got furthest is completed. A replica that trains its
+own model neither lends nor borrows until Slurm removes a missing node.
 """
 
 from __future__ import annotations

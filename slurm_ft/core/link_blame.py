@@ -2,6 +2,10 @@
 
 controller/detect/links.py gathers the evidence. A replica at fault leaves like one that has lost a node. If none is, or
 the run cannot do without it, that is an outage.
+
+In a test, each rank runs an all-reduce of 4 MiB with its counterpart, through the training's backend. Refused votes,
+long intervals and evaluations cause no test. A node at fault is the last choice among the spares, and later jobs
+exclude it, until it has taken part in a commit.
 """
 
 from __future__ import annotations
@@ -94,7 +98,14 @@ def describe_retry(host: str, state: RunState) -> str:
 
 
 def culprits(evidence: Evidence, state: RunState) -> list[int]:
-    """Returns the members at fault, or [] if that is unclear. The cases are in the order of their certainty."""
+    """Returns the members at fault, or [] if that is unclear. The cases are in the order of their certainty.
+
+    - If one connected group is larger than any other, the members outside it are at fault.
+    - If there is no such group, or FAILURES_WITHOUT_PROOF sync steps have failed although all tests pass, the members
+      with an error of their own network card are. They must be at most half, and the others must not fail among
+      themselves.
+    - After that many failures with passing tests, a minority that is trying to join is at fault.
+    """
     members = evidence.members
     if evidence.group and evidence.tests_have_failed:
         return [number for number in members if number not in evidence.group]
@@ -127,7 +138,10 @@ def holders(evidence: Evidence, state: RunState) -> list[int]:
 
 
 def why_indispensable(leaving: Collection[int], evidence: Evidence, state: RunState, policy: Policy) -> str:
-    """Returns why the run cannot continue without these replicas, or ''."""
+    """Returns why the run cannot continue without these replicas, or ''.
+
+    It cannot if fewer than `min_replicas` would remain, or if the others would lose more than one sync step.
+    """
     others = [replica for replica in state.replicas if replica.id not in leaving]
     # A link that fails during an all-reduce may let only its own replica commit. That one step is worth repeating.
     group_steps = {evidence.steps[number] for number in evidence.group or ()}
@@ -161,7 +175,11 @@ def patience(state: RunState, policy: Policy) -> float:
 
 
 def verdict(evidence: Evidence, hosts: Collection[str], state: RunState) -> EndRun:
-    """Returns how a run ends whose outage has lasted too long. `hosts` are the nodes at fault, if they are known."""
+    """Returns how a run ends whose outage has lasted too long. `hosts` are the nodes at fault, if they are known.
+
+    The job is requeued if a node is at fault, or if the replicas have committed together in this job. Otherwise the
+    network settings may be wrong, and the run fails.
+    """
     error = evidence.error
     if hosts:
         why = f"{', '.join(hosts)} cannot communicate with the other replicas ({error})"

@@ -2,6 +2,15 @@
 
 One replica moves at a time, off all its unwanted nodes at once. Until its ranks are stopped, a move can be called off
 without loss. Recoveries have the first claim on spare nodes.
+
+The state moves by the first method that applies:
+
+- A torchft replica with a training peer finishes a sync step, and heals from its peers afterward. The peers keep
+  training, unless `min_replicas` makes them wait.
+- A program that saves on request writes a checkpoint. `--save-signal` cannot confirm a checkpoint, and does not count.
+- `keep` under DDP writes a just-in-time checkpoint. If that fails, the ranks are already stopping, so they move and
+  resume from the last checkpoint.
+- `keep` with snapshots that are copied to another node takes a snapshot, and waits for its copy.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Only the controller gives a state up, because only it knows why attempts have ended. It then names the state's training
 step in the environment of the next attempts, whose ranks set the state aside.
+
+Known errors, lost nodes, injected faults, stops, time limits and preemptions do not count against a state. Nor does
+`Connection closed by peer`, which hides the cause. torchft replicas give up the state in their keepers together, unless
+a replica still trains.
 """
 
 from __future__ import annotations

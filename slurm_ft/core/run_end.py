@@ -53,7 +53,12 @@ def how_to_regrow(leaving: Replica, state: RunState, policy: Policy, run_dir: st
 
 
 def why_left_behind(now: float, replica: Replica, state: RunState, policy: Policy) -> str:
-    """Returns why the replica should be stopped now that a torchft peer has finished, or ''."""
+    """Returns why the replica should be stopped now that a torchft peer has finished, or ''.
+
+    A replica that took part in the last sync step exits by itself, and a checkpoint that is being written is awaited. A
+    replica that is restarting or has not caught up is stopped at once. A replica that missed the last sync step gets
+    `agent_timeout`, unless it may be the only writer of a result. A first attempt without a commit gets `finish_grace`.
+    """
     if not state.uses_torchft or state.first_done is None or state.is_saving(replica):
         return ""
     if replica.state not in RANKS_RUN:  # it would find no peer to heal from, and would train from scratch
@@ -110,7 +115,10 @@ def verdict(now: float, state: RunState, policy: Policy) -> EndRun:
 
 def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
-    infrastructure error never gets it."""
+    infrastructure error never gets it.
+
+    EXIT_PERMANENT marks a crash loop: no failed replica has ever made progress, or most kept failing in the same way.
+    """
     if refusal := _final_refusal(state):
         return EndRun(EXIT_PERMANENT, refusal)
     persistent = blame.persistent_failure(now, state, policy)

@@ -1,6 +1,9 @@
 """Warns the run before the job's time limit, early enough to save a checkpoint and requeue.
 
 The head and the controller exchange two numbers through the run folder (controller/checkpoints/save_deadline.py).
+
+If the run needs longer than the job's --signal allows, the timer stops it earlier: 60 s plus the estimate of
+core/save_time.py and the time to store the state before the limit, but not before half of the job is over.
 """
 
 from __future__ import annotations

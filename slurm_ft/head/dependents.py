@@ -3,6 +3,9 @@
 A job of a chain that does not finish the training fails, so Slurm would never start the jobs that wait for it. Their
 dependency is therefore passed along the chain, until a job succeeds or the run ends for good. After a head failover,
 the job ends as cancelled even if the run has succeeded, so they are made to wait only for its end.
+
+Only the user's own jobs can be changed. The release after a failover also misses jobs that are submitted later, and
+jobs that wait for a whole array. A job with `afternotok` then starts even though the run has succeeded.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A job must stay able to start, so it excludes only as many nodes as the cluster can replace now. The choice is made anew
 for each job, and may lift exclusions. `excluded.json` lists those that slurm-ft has made: all others are the user's.
+
+A node can replace another if it is in service in the job's partition and reservation, and has the same CPUs, memory and
+GPUs, and with `--constraint` the same features. Exclusions apply to the requeued job, the rest of a chain, and a
+resubmitted job that is still pending.
 """
 
 from __future__ import annotations

@@ -272,6 +272,8 @@ def plan(
 
     `job` is None if Slurm is unreachable. The requeue is then attempted anyway, since Slurm rejects one that is not
     allowed.
+
+    Slurm's own requeues count toward `limit`, which cannot prevent them. The limit does not shorten a chain.
     """
     cancelled = job is not None and job.state.cancelled
     if end.code == EXIT_TRY_AGAIN and not cancelled:

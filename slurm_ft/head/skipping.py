@@ -1,4 +1,7 @@
-"""Decides whether a job has nothing to do, because the run that it would continue has ended."""
+"""Decides whether a job has nothing to do, because the run that it would continue has ended.
+
+An array task that finds the run finished by another task exits with code 0, unless a callback has paused the training.
+"""
 
 from __future__ import annotations
 

@@ -34,6 +34,9 @@ def preemption_signals_all(settings: Mapping[str, str]) -> bool:
 
 
 def refuse_expedite(options: Mapping[str, str]) -> None:
-    """Raises UsageError if these sbatch options request an expedited requeue."""
+    """Raises UsageError if these sbatch options request an expedited requeue.
+
+    Slurm 25.11 has that option. It would gain little, because `--no-kill` keeps the job when a node fails.
+    """
     if options.get("requeue", "").lower() == "expedite":
         raise UsageError(EXPEDITE_PROBLEM, EXPEDITE_HINT)

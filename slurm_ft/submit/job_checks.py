@@ -1,4 +1,7 @@
-"""Gives a job that plain sbatch or salloc has started the warnings that `slurm-ft submit` would have given."""
+"""Gives a job that plain sbatch or salloc has started the warnings that `slurm-ft submit` would have given.
+
+Without Slurm's accounting, the options on sbatch's command line are invisible, so only the script's options count.
+"""
 
 from __future__ import annotations
 

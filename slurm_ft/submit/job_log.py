@@ -2,6 +2,10 @@
 
 Background threads read both from the run folder. If the log or the run folder is unavailable, lines are lost but the
 run never blocks. The head records what it has copied, so that the next head continues from there after a failover.
+
+On NFS, a first head that was only cut off can replace some of its successor's lines with zeros when it returns.
+`slurm-ft logs` and `report` do not depend on the job log. If the copy is still behind after FLUSH_TIMEOUT at the end of
+the run, stderr says that it is incomplete.
 """
 
 from __future__ import annotations

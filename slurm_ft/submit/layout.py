@@ -1,4 +1,10 @@
-"""Chooses the number and size of a run's replicas. Reading the program only yields a first guess (core/relaunch.py)."""
+"""Chooses the number and size of a run's replicas. Reading the program only yields a first guess (core/relaunch.py).
+
+The guess is one replica per node if `--min-replicas` is set, or if the program imports torchft or
+`ReplicatedOptimizer`, or names a replica variable. Otherwise it is one replica on all nodes. An `srun` line or a
+launcher for several nodes gives one replica on its nodes, without the spares. A shell command that uses a replica
+variable is never relaunched.
+"""
 
 from __future__ import annotations
 

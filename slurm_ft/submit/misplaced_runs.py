@@ -2,6 +2,9 @@
 
 They took `--run-dir` as written and relative to the submission directory, whatever `cd` or `~` the script had. They
 numbered the later runs of a script after its first.
+
+A job whose own folder is empty continues such a run where it is, if the command and the working directory match.
+Otherwise its log names that run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,16 @@
 """Chooses among `train-12`, `train-12.2` and so on, when several commands of a script ask for one run folder.
 
 A command is recognized by its text, and not by its position: a script may skip the runs that it has finished.
+
+Where the text does not settle it:
+
+- A command that follows its own success with the default folder starts a new run, with a warning.
+- A command that follows its own failure, or is repeated with the same `--run-dir`, continues its run, with a warning.
+- If a command fits several runs after a requeue and one is unfinished, the job ends and names that folder. If all have
+  finished, the command counts as the first run that the script has not passed, and is skipped.
+- A command that has changed in a new submission continues the next run, with a warning if there are several.
+- Within one job, a command with other options is the next stage and gets its own folder, unless the same program was
+  interrupted by a requeue or Ctrl-C.
 """
 
 from __future__ import annotations

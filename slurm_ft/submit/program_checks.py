@@ -1,6 +1,9 @@
 """Checks that a run's program can start: in its job, and as far as possible before the queue.
 
 What only the job can know is no reason to refuse. So a problem is an error only if it is certain, and else a warning.
+
+A problem is not certain if the job could still put it right: after a `git pull` in its script, with a dependency, or
+for a path outside the working directory. `--dry-run` only warns about the program.
 """
 
 from __future__ import annotations

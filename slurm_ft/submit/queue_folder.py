@@ -3,6 +3,10 @@
 Only the job knows its run folder. Until it starts, `status`, `cancel` and the other commands use a folder that `submit`
 has created. That is usually the run folder itself. Otherwise the job moves its files, and leaves a link for whoever
 is still watching it.
+
+If the script computes its folder, the queued run appears as `runs/<job name>-<job id>` in the submission directory. The
+user may delete that link once the job has started. A script uses the same folders as under plain sbatch, unless
+`submit` was given `--run-dir` or `--runs`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Keeps a requeued or chained job with its runs, although its script may compute another folder each time."""
+"""Keeps a requeued or chained job with its runs, although its script may compute another folder each time.
+
+If the folder is not the one in the job's record (run_folder/job_record.py), the job warns, and then:
+
+- If the folder and the command differ only in dates, hexadecimal IDs, `version_N` or the job ID, it continues in the
+  earlier folder. The program gets its new arguments, so it may not find checkpoints that it manages alone.
+- If they differ otherwise and the earlier run has saved, it ends, and names the `--run-dir` that continues the run.
+- If nothing was saved or the earlier folder is gone, it starts over, and does not requeue itself again.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The scan follows the order of execution. It stops at the first statement that may change the result of a later import in
 a way that the steps of preloader.py cannot express.
+
+Only unconditional top-level imports are preloaded. The scan follows variables and `sys.path` entries that are made from
+literals and `__file__`. It stops at a computed variable, `load_dotenv()`, `os.chdir()`, `import unsloth` or a monkey
+patch, for example. The ranks import the rest, and the agent's log gives the reason.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The zygotes import while the training runs, on spare nodes too. The agent does not depend on them: a process that finds
 no zygote imports its packages itself.
+
+They serve programs behind a launcher, a wrapper or a console script, and scripts that import only inside functions.
+They need pinned files and Python 3.10, and are not used with `--image`. A process also imports by itself if anything
+differs that the imports depend on, such as a variable, the arguments, the working directory or a container.
 """
 
 from __future__ import annotations

@@ -98,7 +98,10 @@ def _is_torch(step: str) -> bool:
 
 
 def _import(step: str, unknown: set[str]) -> str:
-    """Runs an import step. Returns why forking is no longer safe, or ''."""
+    """Runs an import step. Returns why forking is no longer safe, or ''.
+
+    An import is unsafe if it initializes a GPU, starts a thread, or reads a variable such as RANK.
+    """
     module, _, name = step.partition(":")
     count = len(sys.modules)
     threads = set(threading.enumerate())

@@ -1,4 +1,9 @@
-"""Finds out which of the job's nodes Slurm is draining."""
+"""Finds out which of the job's nodes Slurm is draining.
+
+A run with spare nodes asks `sinfo` for the states DRAIN and FAIL. A drained node is no spare until Slurm resumes it. A
+vacated node keeps its keeper, and the controller if it is the head node. A move that has failed is tried again after 10
+minutes, and then at doubling intervals.
+"""
 
 from __future__ import annotations
 

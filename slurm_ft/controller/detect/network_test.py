@@ -1,6 +1,10 @@
 """Tests the nodes of a replica in pairs when core/network_faults.py asks for that.
 
 Only the result is recorded, so a new controller repeats a test that was interrupted.
+
+The test is that of `slurm-ft check --collectives --hosts`, except that slowness does not count. It takes about 100 s if
+a link is silent. Without GPUs, it uses the first interface in GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME, or else the
+node's name.
 """
 
 from __future__ import annotations

@@ -77,7 +77,10 @@ def _final_copy(script: Script) -> Command | None:
 
 
 def _only_forwards(trap: Command, script: Script) -> bool:
-    """Returns whether a trap does nothing that a requeue must not interrupt."""
+    """Returns whether a trap does nothing that a requeue must not interrupt.
+
+    It may forward the signal, log and test. An unknown command counts as work.
+    """
     statements = list(_commands_in_trap(trap, script))
     if all(_program(command) in FORWARDING for command in statements):  # any program may supply the PID
         return True

@@ -1,4 +1,8 @@
-"""Finds mistakes in a user's sbatch script, and suggests corrections."""
+"""Finds mistakes in a user's sbatch script, and suggests corrections.
+
+A script that trains without `slurm-ft run` is refused, with the line to write. If it is unclear which line trains, the
+script gets only a warning.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,15 @@
 Such a checkpoint has the weights and the optimizer, but may lack the rest, and nothing in it says whose it is. So each
 gets a *record* in the training's private folder: a fingerprint, and the small state of every rank. The fingerprint
 shows whether the load has worked and whether the files are still ours.
+
+The small state is the random generators, the data position, callbacks, `extra`, `requires_grad` and the modules'
+training mode. It is omitted if the weights have changed between the end of the step and the save, or if Lightning saves
+after an epoch or a validation and the script has `on_save_checkpoint` hooks. The framework then resumes as it would
+alone. A checkpoint without a record loads with the warning that it is unverified.
+
+A script that asks for the last checkpoint gets the training's own, and not what another training has written to the
+directory. If the run folder was too full to record the last checkpoints, the script's choice is used. If it makes no
+choice and all recorded checkpoints are gone, the run stops.
 """
 
 from __future__ import annotations

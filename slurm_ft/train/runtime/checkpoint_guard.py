@@ -5,6 +5,10 @@ not writing in place, so the guard first gives such a path a new file. It also d
 In doubt it has not: that only costs a warning and some space. The exception is a submitit function whose
 `checkpoint` method no task could call: if its retry ignores a checkpoint, the job fails, as in submitit.
 Like hooks.py, this module needs only the standard library.
+
+Checkpoints are the files written with `torch.save`, safetensors or `torch.distributed.checkpoint`, or with a suffix
+such as `.ckpt`, `.pkl` or `.npz`. An attempt has resumed if it loads a recent checkpoint before its third optimizer
+step. Trainer, Lightning and torchft programs need no guard.
 """
 
 from __future__ import annotations

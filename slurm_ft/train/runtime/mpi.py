@@ -3,6 +3,9 @@
 Ranks are not tasks of srun, so MPI makes each of them rank 0 of 1. That is worth a warning. The run is stopped only if
 it is known to differ from the user's srun: that would have connected the ranks, the program has asked for MPI's world,
 and it trains without a process group of all ranks.
+
+srun would have connected the ranks unless `--mpi`, SLURM_MPI_TYPE or the cluster's MpiDefault is `none`. The decision
+comes after 50 steps, or earlier if the program saves, overwrites a checkpoint or finishes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 The rank reports once. If that shows the guess to be wrong, it waits: the agent then kills it for the relaunch, or lets
 it continue because another rank has confirmed the layout. Like hooks.py, this module needs only the standard library.
+
+Several replicas become one if the program is about to make its first update without a torchft Manager, a read of a
+replica variable, or a process group across the replicas. One replica becomes one per node if the program creates a
+Manager, or reads such a variable after importing torchft. A relaunch does not count as a failure.
+
+A program that may still create a Manager can warm up for 50 optimizer steps, or until it saves with torch or
+safetensors, or finishes. A relaunch repeats these steps, but files that were written in another way remain. Trainer,
+Lightning and `keep` are checked at their first step. A program that steps no torch optimizer, or does so only inside
+`torch.compile`, keeps the guess.
 """
 
 from __future__ import annotations

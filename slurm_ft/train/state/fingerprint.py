@@ -6,6 +6,9 @@ sharded, padded or replicated, nor on the order of summation. It takes one pass 
 
 Frameworks cast between float32 and either 16-bit type when they save or load. So there is one mean for each type, and
 one of them must match.
+
+A fingerprint misses changes below that precision, permutations within a tensor, and tensor subclasses such as
+torchao's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,15 @@
 """Pins the script, modules and config files that a process reads, and notes those that it writes.
 
 It only observes, through an audit hook, so a first attempt runs as it would without slurm-ft.
+
+Other files that Python opens before the first update get no copy, only a warning if they change. The same holds for a
+config file that is too large, that compiled code reads, or whose link now leads elsewhere. These get neither:
+
+- files that the run's Python processes write, or that are read during training or more than MAX_READS times before it;
+- files that change between the submission's start and their first read, except modules beside the script or below the
+  working directory;
+- config files that a later job's batch script has generated (Slurm 23.02 or newer);
+- installed packages, hidden files, caches, JSON files in the run folder, and what data loader workers read.
 """
 
 from __future__ import annotations

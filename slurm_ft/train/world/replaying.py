@@ -2,6 +2,9 @@
 
 A module is always served from its copy. A config file may also be one that other jobs update, such as a table of
 results. So only those reads get the copy that the first attempt has made as well, and none once a training has started.
+
+A directory listing shows the real files. If the script writes a file whose copy it has read last, the content that it
+replaces is kept in the run folder's `secret/overwritten/`, with a warning.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 All seeds derive from the run's seed, and differ between ranks and between the processes of a command. A restart
 repeats them only if slurm-ft restores the state, which includes the generators. A program that resumes by itself would
 otherwise train on the same random data again.
+
+`default_rng()`, `RandomState()` and the program's own `random.Random()` repeat if they are created before the first
+update or after a training. `secrets`, `uuid`, `tempfile`, `os.urandom`, `torch.seed()` and new generators in forked
+workers never repeat. All ranks of any program share one PYTHONHASHSEED, unless the user sets it.
+
+If a script skips a finished training, the next training draws its random numbers. If that would give it the same
+initial weights, the replica restarts with new seeds. If the interrupted training gets other random numbers, and its
+data has changed or cannot be compared, the run stops, even after a resubmission.
 """
 
 from __future__ import annotations

@@ -86,7 +86,13 @@ class CheckpointGuard:
         return self._undecided is not None
 
     def watch_checkpointable(self, must_resume: bool) -> None:
-        """Precedes a submitit function with a `checkpoint` method. It has progress to save, even without torch."""
+        """Precedes a submitit function with a `checkpoint` method. It has progress to save, even without torch.
+
+        Without a torch optimizer, a checkpoint may look like a log or a configuration, so a repeated call is judged by
+        its files. It has resumed if it reads an earlier file with a name like `*.pt` or, without such files, a file
+        that was written repeatedly. If it reads no earlier file, the job fails before it overwrites a file with such a
+        name or replaces a file by renaming. In other cases it runs on, and a warning says where the files are kept.
+        """
         self._is_checkpointable = True
         self._must_resume = must_resume
         if self._counts_any_file:  # its state may be as small as a counter

@@ -10,6 +10,10 @@ winner claim last, because they may be partitioned.
 
 A try that fails because slurmctld is unreachable does not count. The agent then leaves the election to the others until
 slurmctld responds to it, and its orphan timeout starts again.
+
+The orphan timeout of keepers does not start again. Multi-node job steps run with `--no-kill`, so that their other
+agents survive the head node. If the controller of a replacement head keeps crashing, that head leaves the run to other
+nodes for the orphan timeout before it ends the run.
 """
 
 from __future__ import annotations

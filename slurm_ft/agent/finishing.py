@@ -1,4 +1,9 @@
-"""Tells whether ranks that outlive their peers still work, such as rank 0 when it exports the model."""
+"""Tells whether ranks that outlive their peers still work, such as rank 0 when it exports the model.
+
+A rank outlives its peers once another rank of its replica has exited with code 0, or another torchft replica has
+finished. Reading, writing and computing count as work, also in child processes. Spinning in a collective does not. TCP
+traffic counts only above the rate of heartbeats. With torchft or in a mesh, that minimum applies to all writes.
+"""
 
 from __future__ import annotations
 

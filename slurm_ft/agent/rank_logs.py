@@ -3,6 +3,9 @@
 A rank writes to a pipe. One thread of the agent reads it into a buffer, and another appends the buffer to the file.
 While the buffer is full, the pipe is not read and the rank waits, as under srun. Output is dropped only if the file
 system refuses it, as a full one does, and the log then says how much is missing.
+
+During a stall, a rank's success is reported only once its output is written, so the run waits for it. A failure is
+reported after two seconds, and its output follows. A transient write error is retried for 15 minutes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 The ranks keep such gradients out of the weights, so nothing is restarted unless a spare node can help. A rank that gets
 nothing but non-finite gradients raises an error, which the restart policy handles like any other.
+
+- A node is blamed for REPEATS such gradients within WINDOW, plus REPEATS for each that the median replica has. So bad
+  data or a learning rate that is too high blames no node.
+- The node stays until there is a spare, and a peer to heal from.
+- If the gradients continue on the spare, the node becomes a spare again, and the replica is not moved for 24 hours.
+- If several nodes of a replica have them together, all are named and none is replaced. With FSDP, only a non-finite
+  loss shows where the NaN began.
 """
 
 from __future__ import annotations

@@ -51,7 +51,25 @@ class Communicator:
     An `abort` from another thread ends that.
 
     The host library reports a lost peer as `PeerLost`. On GPUs, there may be only `TimedOut`. After either, call
-    `abort` and `close`, then create a communicator with a new ID.
+    `abort` and `close`, then create a communicator with a new ID. Do so in every rank. NCCL and RCCL can hang in an
+    abort: if `abort` keeps raising `TimedOut`, exit the process.
+
+        library = native.load()
+        group = native.unique_id(library)  # one rank creates and shares it, and stays alive until all have joined
+        with native.Communicator.create(library, group, rank, ranks) as comm:
+            comm.wait(30)  # waits for all ranks, or raises TimedOut
+            comm.all_reduce(tensor)  # does not block
+            comm.wait(30)  # waits for the result, or raises PeerLost or TimedOut
+
+    RCCL 2.27.7 behaves as follows, as tested without a GPU:
+
+    - If a peer on another node is killed, the rank that receives from it gets `PeerLost`. A frozen peer, or a peer on
+      the same node that dies or aborts, causes only `TimedOut`.
+    - While a collective is stuck, `shrink` does not finish, and a new group on that GPU connects only after the abort.
+      `comm.shrink([lost])` works on an idle communicator.
+    - If a peer never joins, the setup occupies a CPU core until `abort` or `close`. Other groups work meanwhile.
+    - Aborting a connected group with one rank per node frees its threads, descriptors and memory. Other aborts leak:
+      see `slurm-ft docs limits the-native-library`.
 
     Attributes:
         library: The native library that runs the collectives.

@@ -2,6 +2,13 @@
 
 An NFS failover or a Lustre eviction fails calls for a while, leaves open descriptors broken for good, and can discard
 data that write() had accepted. Standard library only: ranks import this in the program's Python.
+
+The files of a run recover as follows:
+
+- The event log is reopened, and what is missing of its last 1 MiB is written again.
+- `state.json`, `saved.json` and the lease are written again until that succeeds. On a full disk, `saved.json` is
+  rewritten in place.
+- The logs of slurm-ft's own processes are reopened at Python's next write, and `print` does not raise meanwhile.
 """
 
 from __future__ import annotations

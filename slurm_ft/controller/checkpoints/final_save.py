@@ -2,6 +2,19 @@
 
 The replicas that hold the last state ask for their turn until the write has ended (train/replicas/final_save.py). The
 checkpoint events say who writes and whether that has ended, so a new controller continues the same save.
+
+The turn is kept for the first replica of the last quorum, for up to the outage timeout, if that replica is alive and
+has the last state. The turn passes to the next replica in these cases:
+
+- The writer dies. The next replica writes once the writer's processes are gone.
+- The writer sends no heartbeat for 10 s, or takes over ten times `hang_after`, and is killed. If `hang_after` is 0, the
+  limit is the save timeout.
+- The write makes no progress for `hang_after`, or for less during a stop. The next replica writes beside it. A writer
+  that still hangs when its peers exit is killed.
+- The writer raises an error, or refuses a state that is not finite. Up to three replicas try. If all fail, the first
+  raises its error.
+
+With `blocking=False` or inside an `on_save` callback, the first replica that is still alive writes, and no peer waits.
 """
 
 from __future__ import annotations

@@ -6,6 +6,15 @@ left out hold its heartbeats back (agent/lighthouse_proxy.py). Once it wakes, it
 held_back.py keeps it from committing its outdated state.
 
 The notes carry all lasting state (core/progress.py). A new controller only starts the timers again.
+
+Peers that are already in a collective with the replica first wait for the timeout `collective`, which counts toward the
+limit here. The replica is not left out before the join timeout:
+
+- in a phase that the script has announced with `report_phase`, or while it writes a checkpoint;
+- for a pause that the waiting replicas have shared, or while it advances slowly;
+- for the rest of the job, once it has woken after being left out;
+- in the first steps of an attempt, or in the last step if the script reports `total_steps`;
+- with a longer `--timeout join`, with `--hang-after 0`, or with the user's own Lighthouse.
 """
 
 from __future__ import annotations

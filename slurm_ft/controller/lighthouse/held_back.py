@@ -1,6 +1,21 @@
 """Holds back a quorum that would overrule a newer state (core/holders.py), and sees to it that the wait ends.
 
-A new controller starts the timeouts again.
+A holder is an absent replica that has committed the quorum's step, or was healed past it.
+
+- If the holder stays away, it is asked to save. The quorum commits after the outage timeout, with a warning, but not
+  before a checkpoint in progress has ended.
+- If the holder fails, the quorum commits. Members that have not committed yet restart first, if a newer checkpoint was
+  written after they started.
+- If the holder has finished the training, the members are stopped, and replica 0 loads the final model instead.
+- If a stop has half of `save_within` left and no checkpoint yet, a quorum with work of its own commits and saves.
+- If a member has been that far itself, the script has rolled back on purpose, and the quorum commits.
+
+A script without a final save may leave its result to replica 0. So once the holders have exited or shut their Managers
+down without such a save, a replica may repeat the last sync step, or a training that ended before it had started. A
+waiting majority that includes replica 0 finishes the training itself.
+
+A vote waits for up to half of the Manager's timeout, and then fails, so that the script can try again. A new controller
+starts the timeouts again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps quorum IDs increasing across restarts of the Lighthouse."""
+"""Keeps quorum IDs increasing across restarts of the Lighthouse.
+
+The Lighthouse has no option for its first ID, so dummy quorums advance it. With `--min-replicas` above 1, placeholders
+must first fill two quorums, which takes one more second.
+"""
 
 from __future__ import annotations
 

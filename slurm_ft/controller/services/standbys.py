@@ -1,4 +1,8 @@
-"""Standby agents, which import the program ahead of time so that a new job step starts at once."""
+"""Standby agents, which import the program ahead of time so that a new job step starts at once.
+
+With standby agents, a multi-node replica restarts as one job step per node, as soon as its surviving agents have
+exited. If any standby agent is not ready, the replica gets a single new job step, which imports everything again.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,10 @@ Confirmation. The Lighthouse forms a quorum from whoever asks: from restarted re
 state evaluates, or from those that an isolated head node can reach. So a quorum that lacks a replica makes its first
 commit only after the controller has confirmed it (controller/lighthouse/confirmations.py). A majority that has kept
 training goes on if the controller does not answer.
+
+State from a checkpoint has no quorum ID, so it yields to a running replica at the same step. The Lighthouse's status
+page shows step 12 of quorum 3 as 12000000003. If another head has taken over, no confirmation comes: the replica
+discards the step, and joins the new Lighthouse.
 """
 
 from __future__ import annotations

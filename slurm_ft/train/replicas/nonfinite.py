@@ -1,4 +1,17 @@
-"""Reports this rank's non-finite gradients, and keeps them out of the averages of a script's own Manager."""
+"""Reports this rank's non-finite gradients, and keeps them out of the averages of a script's own Manager.
+
+Each way to train has its own response to such a gradient:
+
+- `ReplicatedOptimizer` rejects the step, and the loader continues with the next batch. With a GradScaler, it is a fault
+  only if the scale has fallen to 1 and other replicas are finite.
+- With `GlobalBatchLoader` or `titan --constant-batch`, other replicas retry the micro-batches, and the node is blamed
+  only if they succeed. After three failures the data is at fault: the step counts, but gets no update.
+- `titan --mode per-step` repeats at most one step. A replica whose gradient stays non-finite is left out of the
+  average, and a replica whose weights are not finite restarts and heals.
+- `titan` with DiLoCo or LocalSGD skips that replica's batch.
+- `DiLoCo` and `LocalSGD` use IntervalGuard. LocalSGD raises FloatingPointError if no replica is finite.
+- A script's own Manager uses GradientGuard, which reads each tensor once, and all-reduces one more number per step.
+"""
 
 from __future__ import annotations
 

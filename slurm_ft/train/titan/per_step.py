@@ -6,6 +6,9 @@ gradient of one pass, so a step with several passes averages their sum afterward
 In a new quorum nothing crosses replicas until the passes are over. A healing replica fetches its state in that time,
 and adds zeros. If it needs longer, its peers wait for the roll call on the host, with none of the model's collectives
 pending.
+
+That wait does not count against `comm.train_timeout_seconds`. The healing replica runs a pass of its own only if its
+peers could not commit without it.
 """
 
 from __future__ import annotations

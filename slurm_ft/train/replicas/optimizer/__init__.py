@@ -1,1 +1,10 @@
-"""The parts of ReplicatedOptimizer. sync_step.py has the protocol between replicas and is the place to start."""
+"""The parts of ReplicatedOptimizer. sync_step.py has the protocol between replicas and is the place to start.
+
+A restarted replica rejoins in four stages:
+
+- It fetches its peers' step, data position and small entries of `extra`, such as schedulers (preview.py).
+- It runs one forward and backward pass, which compiles the model. Peers do not wait, and the gradient is discarded.
+- It receives the weights and optimizer state directly into its own tensors, and applies the peers' average gradient.
+- In the next step, it compares a checksum of its parameters and `extra` with its peers'. If they differ, that step is
+  rejected, and the replica is healed once more.
+"""

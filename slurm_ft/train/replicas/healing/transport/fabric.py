@@ -6,6 +6,12 @@ knows when its tensors are free again. The receiver's memory is writable for one
 match its checksum.
 
 GPU memory that libfabric cannot register is staged: such chunks are written from and into buffers in host memory.
+The buffers take 64 MiB per connection at the receiver, and 4 MiB at the donor. Checksums are always computed in host
+memory. Socket and shared-memory providers need the receiver's CPU, so a thread polls during the transfer. A rank
+without a GPU uses the card with the node's address, or else the first card.
+
+Closing revokes the memory keys first. If the provider then hangs, the tensors are never freed. A donor continues, but a
+receiver restarts, because a late write could change its state.
 """
 
 from __future__ import annotations

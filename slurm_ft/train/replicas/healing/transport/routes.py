@@ -1,4 +1,9 @@
-"""Connects to a peer over the best route that works, and remembers the routes that have failed."""
+"""Connects to a peer over the best route that works, and remembers the routes that have failed.
+
+The routes are the fast cards, then the slower cards, and last the donor's default address. Cards on which the donor
+does not answer cost 1.25 s in all. A card that fails during a transfer costs about 4 s, and the chunks that have
+arrived are kept. After two cards that connect but deliver nothing, as with a wrong MTU, the default address is next.
+"""
 
 from __future__ import annotations
 

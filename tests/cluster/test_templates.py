@@ -46,6 +46,12 @@ WITH_OWN_TESTS = (
     "mesh_diloco.py",  # test_diloco_templates.py
     "monarch_diloco.py",  # test_diloco_templates.py
     "monarch_rl.py",  # test_monarch_rl.py
+    "train_diloco.py",  # tests/local/test_diloco_script.py
+    "mesh_train.py",  # tests/mesh/test_docs.py
+    "train_keep.py",  # tests/local/test_one_model_templates.py
+    "train_lightning.py",  # tests/local/test_one_model_templates.py
+    "train_preset.py",  # tests/local/test_one_model_templates.py
+    "train_trainer.py",  # tests/local/test_one_model_templates.py
 )
 
 

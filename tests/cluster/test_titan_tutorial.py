@@ -17,6 +17,7 @@ from tests.train import narrow_llama
 
 PAGE = (Path(__file__).parents[2] / "docs" / "titan.md").read_text()
 ASSETS = Path(slurm_ft.train.__file__).with_name("assets")
+VALIDATION = Path(__file__).with_name("programs") / "validation_loss.py"
 FASTER_IMPORTS = "from slurm_ft.util.garbage import collect_rarely; collect_rarely()\n"
 
 
@@ -70,7 +71,7 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     logs = "".join(path.read_text() for path in job.run.glob("replicas/*/attempt_*/0.log"))
     assert int(re.search(r"resumed from the checkpoint of step (\d+)", logs)[1]) >= saved
     first, second = re.findall(rf"validate step: +{steps} +loss: +([\d.]+)", logs)
-    script = FASTER_IMPORTS + re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
+    script = FASTER_IMPORTS + VALIDATION.read_text()
     environ = {**os.environ, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "1"}
     result = subprocess.run([sys.executable, "-c", script, model], env=environ, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr

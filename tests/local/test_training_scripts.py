@@ -12,7 +12,8 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from tests.gpu.environment import VIOLATION, available, emulated_gpu
-from tests.local.running import PYTHON, Run
+from tests.local.running import PYTHON, Run, environment, run_command
+from tests.manual_diff import BEFORE, PAGE
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 PROGRAM = Path(__file__).with_name("programs") / "weights_of.py"
@@ -66,10 +67,18 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert digest_of_rank_0(final, sharded=name == "train_fsdp") == weights[0][0]
 
 
+def test_the_program_before_the_conversion_learns_under_torchrun(tmp_path: Path) -> None:
+    judge = "assert torch.nn.functional.mse_loss(model.module.cpu()(inputs), data.tensors[1]) < 3  # 14 untrained"
+    (tmp_path / "before.py").write_text(f"{BEFORE}\n{judge}")
+    torchrun = [PYTHON, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    result = run_command([*torchrun, "before.py"], cwd=tmp_path, env=environment() | {"GLOO_SOCKET_IFNAME": "lo"})
+    assert result.returncode == 0, result.stderr
+    assert (tmp_path / "final.pt").exists() and "slurm_ft" not in BEFORE
+
+
 def digest_of_rank_0(path, sharded):
     """Loads the model with the snippet of the docs, in a process that cannot import slurm-ft."""
-    page = (Path(__file__).parents[2] / "docs" / "checkpoints.md").read_text()
-    snippet = textwrap.dedent(page.partition("With `path` as printed:")[2].partition("\n#")[0])
+    snippet = textwrap.dedent(PAGE.partition("With `path` as printed:")[2].partition("\nIf ")[0])
     code = f"""
 import hashlib, sys
 sys.modules.update(slurm_ft=None, torchft=None)

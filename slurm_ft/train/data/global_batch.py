@@ -41,6 +41,10 @@ class GlobalBatchLoader:
 
     The loader resets the gradients, and seeds the random number generators for each micro-batch.
 
+    It also handles DDP's `no_sync`, and keeps the gradients computed so far when a replica fails. Each epoch trains
+    every example exactly once, and a batch may span two epochs. If you resume with another `global_batch_size`, the
+    data continues at the same example. Shuffling takes 8 bytes per example in the first epoch, and 16 afterward.
+
     Args:
         data: A map-style dataset.
         batch_size: Examples per micro-batch.

@@ -5,6 +5,9 @@ stays on the GPU, in the room that torchft's copy of the local weights takes lat
 
 torchft also reduces each parameter by itself, or copies them all into buckets. Here the pseudo-gradients are computed
 directly into buckets.
+
+A fragment still reduces each parameter by itself with `fragment_sync_delay` or `should_quantize`, or if its parameters
+are frozen, empty, not contiguous, or on several devices.
 """
 
 from __future__ import annotations

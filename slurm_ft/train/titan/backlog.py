@@ -2,6 +2,15 @@
 
 All members of a commit derive the same backlog from the same contributions. It is part of the committed data position
 (data.py), so a batch has one owner whichever replica dies, returns or resumes.
+
+A takeover begins when a replica is MAX_LAG_STEPS behind, for whatever reason, and sooner toward the last step. The
+other replicas train its batches before their own, so all shards advance together.
+
+A finite dataset ends with its shortest shard, and failures leave less than one step of one replica untrained. A run
+that ends at `--steps` has trained fewer batches, evenly from all shards, and leaves what absent replicas have missed in
+about the last two sync intervals. Further epochs and batches with a non-finite gradient count as trained.
+
+A run that switches to `--constant-batch` during a takeover skips the rest of the backlog, and logs how much.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The members of a quorum divide the micro-batches of the global batch (replicas/takeover.py), and repeat the roll call
 until each is in exactly one finite gradient.
+
+Unless the config sets its size, the global batch is one micro-batch per data-parallel rank of the first job. Replicas
+beyond the number of micro-batches have no work. A failed step is repeated on the same data. Randomness is seeded by
+`debug.seed`, the step and the micro-batch, and the loss is the mean over all unmasked tokens of the global batch.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ has not seen, wherever its weights come from.
 torchtitan's loaders cannot be resharded. So the data keeps the shards of the first job, one per replica of that job,
 and a job with another replica count divides the batches of those shards evenly among its replicas (`Layout`).
 A replica that has fallen behind is moved up to the others, and the batches in between go to the backlog (backlog.py).
+
+With several DiLoCo fragments, the data of a failed sync step is not repeated, because the other fragments keep what
+they have learned from it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each checkpoint carries it as a zip archive, and passes it on to the training that loads it. So an export depends
 neither on the run's command and directory, nor on the model that it started from still being there.
+
+The tokenizer is the run's. If the starting model has the same tokenizer, its chat template and generation settings are
+kept. `--checkpoint.last_save_in_hf` writes the same tokenizer and `config.json` as an export.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Converts a checkpoint of `titan` to a model for transformers, in one process and one layer at a time."""
+"""Converts a checkpoint of `titan` to a model for transformers, in one process and one layer at a time.
+
+Incomplete checkpoints, and saves whose checksums do not match, are refused. A save that its run deletes meanwhile is
+still exported, unless NFS withdraws the open files. The export then fails, and leaves no folder.
+
+Stock models also export with another version of Python. If the model cannot be rebuilt, the error names the versions
+that wrote the checkpoint.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A parameter in no fragment would never be synchronized. One in two fragments diverges, because each outer optimizer
 takes the other's update for progress and amplifies it.
+
+By default a fragment is a range of consecutive layers. Frozen parameters, as with LoRA, are not synchronized.
 """
 
 from __future__ import annotations

@@ -30,7 +30,11 @@ LLAMA_SCALING = {
 
 
 def settings_of(config: Any, tokenizer: Any, start: Settings) -> Settings:
-    """Returns the settings of the trained model, or {} if they are unknown. `start` has those it started with."""
+    """Returns the settings of the trained model, or {} if they are unknown. `start` has those it started with.
+
+    For Llama 3 and Qwen3, the sizes and RoPE settings come from the trained model. The context length comes from
+    `start`, or else from the published model, and a longer `--seq-len` raises it.
+    """
     model = upstream.model_config(config)
     family = FAMILIES.get(type(model).__qualname__)
     if family is None:

@@ -102,6 +102,8 @@ class LocalStep:
 
         A read may stall or seek for minutes. The other ranks would meanwhile wait in a collective, whose timeout ends
         the replica. That timeout stays short, because it finds a hung GPU soonest and dumps the flight recorder.
+
+        A slow read therefore counts against `--hang-after`, and not against `comm.train_timeout_seconds`.
         """
         for count, batch in enumerate(batches, 1):
             if count == self._trainer.batches_per_step:

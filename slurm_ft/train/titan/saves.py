@@ -5,6 +5,10 @@
 A thread writes them to a draft (recovery/drafts.py). The run's `saved.json` lists the complete checkpoints.
 The controller deletes old ones (controller/checkpoints/retention.py). Other runs and exports read them through
 save_reader.py.
+
+Each rank of the writer saves all that it holds, so with HSDP inside a replica, a save has every copy. After a resume,
+all replicas have the writer's inner optimizer state. A state with NaN or infinity is not written. If the last save does
+not fit on the disk, the final model is still written, and the run exits with code 1.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""What `titan` replicas exchange in a sync step: gradients or weights, buffers, and data positions."""
+"""What `titan` replicas exchange in a sync step: gradients or weights, buffers, and data positions.
+
+Persistent buffers are averaged at each sync step. In per-step mode the MoE expert bias follows the tokens of all
+replicas, as in plain torchtitan. Without `--constant-batch`, replicas have equal weight in an average, even if masked
+labels leave them different numbers of tokens.
+"""
 
 from __future__ import annotations
 

@@ -3,31 +3,32 @@
 from __future__ import annotations
 
 import difflib
-import textwrap
 from pathlib import Path
 
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
 from slurm_ft.cli.templates import program, text
-
-ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "replicas.md").read_text()
+from tests.manual_diff import AFTER, PAGE
 
 
-def as_code_block(code: str) -> str:
-    """Indents code as in a Markdown page."""
-    return textwrap.indent(code, "    ")
+def test_the_diff_of_the_page_results_in_train_ddp() -> None:
+    code = program("train_ddp").partition('"""\n\n')[2]
+    assert AFTER.splitlines() == [line for line in code.splitlines() if not line.startswith("#")]
 
 
-def test_the_page_shows_train_ddp_and_what_is_different_in_train_fsdp() -> None:
+def test_the_page_shows_the_loop_of_train_diloco() -> None:
+    loop = PAGE.partition("## DiLoCo")[2].partition("```python\n")[2].partition("```")[0]
+    assert "with DiLoCo(" in loop and loop in text("train_diloco.py")
+
+
+def test_the_page_shows_what_is_different_in_train_fsdp() -> None:
     ddp = program("train_ddp")
     fsdp = program("train_fsdp")
-    assert as_code_block(ddp) in PAGE
     lines = difflib.ndiff(ddp.partition("STEPS =")[2].splitlines(True), fsdp.partition("STEPS =")[2].splitlines(True))
     changed = [line for line in lines if line[0] in "+-"]
     assert changed[0] == "- model = DistributedDataParallel(model)\n"
-    assert as_code_block("".join(line[2:] for line in changed[1:])) in PAGE
+    assert "".join(line[2:] for line in changed[1:]) in PAGE
 
 
 def test_a_training_script_comes_with_its_sbatch_script_and_is_never_overwritten(tmp_path: Path) -> None:

@@ -2,6 +2,10 @@
 
 Files are cut into blocks that can be read on their own. The blocks are lined up in a random order, and each rank gets
 an equally long part of that line. So all ranks have about as much data, from all over the dataset.
+
+A resume reads the current block again. A block is 16 KiB of JSONL or 1 MiB of text, or up to 1/8,192 of a large
+dataset. In Parquet it is a row group. For compressed files, UTF-16 and the formats that `datasets` reads, a resume
+passes over the current file from its start.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Its reader, pandas, continues a field after a stray quote, and drops the extra fields of some rows. Python's `csv`
 divides a file into the same rows, and shows both faults.
+
+A row with more fields than the header makes the file count as damaged. Three faults go unnoticed: a stray opening quote
+if the next quote happens to end a field, an unquoted line break, and an extra separator in a row that also lacks a
+field. Files inside an archive are not checked, nor is a dataset whose README sets CSV options other than `sep`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the data files of a dataset, and opens them."""
+"""Finds the data files of a dataset, and opens them.
+
+Suffixes may be in upper case. Of the subsets in a dataset's README, `en` is preferred, then the default subset, and
+then the first that is present. A folder from `save_to_disk` is read without its `cache-*.arrow` files.
+"""
 
 from __future__ import annotations
 

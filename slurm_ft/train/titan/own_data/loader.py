@@ -1,4 +1,13 @@
-"""A torchtitan data loader that packs documents from local files as torchtitan's own loaders do."""
+"""A torchtitan data loader that packs documents from local files as torchtitan's own loaders do.
+
+Each pass shuffles a rank's blocks, and the records within 2 MB of text. A rank for which there is no document repeats
+the documents of other ranks. Memory depends on the longest record and the number of files, but not on their size.
+
+A bad record is skipped. In a text file, up to 65,536 characters around the fault are skipped.
+
+A checkpoint of plain torchtitan or of an earlier release continues with the loader that wrote it, unless
+`--checkpoint.exclude_from_loading dataloader` is passed.
+"""
 
 from __future__ import annotations
 

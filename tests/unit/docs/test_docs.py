@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 import slurm_ft
-from slurm_ft import errors, mesh
+from slurm_ft import errors
 from slurm_ft.cli import COMMANDS, cli
 from slurm_ft.core.events import Kind
 from slurm_ft.train import titan
@@ -176,7 +176,8 @@ def test_the_pages_that_are_made_from_the_code_are_current() -> None:
 
 def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
     module = make_docs()
-    del module.PAGES["api.md"]  # which takes seconds
+    for name in module.api_names.PAGES:  # which take seconds
+        del module.PAGES[name]
     for name, make in module.PAGES.items():
         (tmp_path / name).write_text(make(), encoding="utf-8")
     assert module.stale(tmp_path) == []
@@ -186,11 +187,10 @@ def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
 
 
 def test_the_api_reference_covers_the_public_names_and_exceptions() -> None:
-    text = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    text = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("docs/api-*.md"))
     documented = set(re.findall(r"^### `\S*\.(\w+)`$", text, re.MULTILINE))
     exceptions = {name for name, item in vars(errors).items() if hasattr(item, "exit_code")} - {"ClickException"}
-    assert {"mesh", "monarch", "native", "train"} <= documented
-    assert {*slurm_ft.__all__, *exceptions} - set(mesh.__all__) <= documented
+    assert {*slurm_ft.__all__, *exceptions} <= documented
     assert "    shared: bool = False,\n" in text
     assert "- `shared`: Skip the check that the run folder is on a shared file system.\n" in text
 

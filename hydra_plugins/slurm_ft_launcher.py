@@ -2,6 +2,10 @@
 
 It uses submitit's `slurm_ft` executor, and accepts the settings of Hydra's `submitit_slurm` launcher plus slurm-ft's.
 Hydra imports this file in every application, so submitit and slurm-ft are imported only when a sweep starts.
+
+A sweep is one job array, which `hydra.launcher.array_parallelism` throttles. An exception in any task fails its rank,
+and the job is retried. If the retries fail too, the sweeper gets a failed run once all jobs of its batch have ended.
+Its error is submitit's, with the task's traceback.
 """
 
 from __future__ import annotations

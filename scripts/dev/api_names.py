@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class Name(NamedTuple):
-    """A function, a class, or a module whose docstring introduces a section. Lists are separated by spaces.
+    """A function, a class or a module. Lists are separated by spaces.
 
     Attributes:
         path: The import path below `slurm_ft`.
@@ -19,6 +19,7 @@ class Name(NamedTuple):
         without: The attributes to leave out.
         constructor: Whether users create instances themselves.
         note: A paragraph after the docstring.
+        text_only: Show only the docstring, as the text of the section.
     """
 
     path: str
@@ -27,6 +28,7 @@ class Name(NamedTuple):
     without: str = ""
     constructor: bool = True
     note: str = ""
+    text_only: bool = False
 
 
 class Page(NamedTuple):
@@ -63,7 +65,7 @@ TRAINING = Page(
             Name("train.StepSampler", "batch"),
         ],
         "Keeping state across restarts": [
-            Name("train.kept"),
+            Name("train.kept", text_only=True),
             Name("train.keep"),
             received("train.kept.Kept", "restore step batches begin commit close", only="count epoch active"),
             received("train.kept.Restored"),
@@ -101,14 +103,15 @@ RUNS = Page(
             Name("core.spec.Lighthouse"),
             Name("core.preset.Preset", without="is_set"),
         ],
-        "submitit parameters": [Name("submitit_plugin")],
+        "submitit parameters": [Name("submitit_plugin.executor.SlurmFTExecutor", text_only=True)],
         "Results": [
             received(
                 "observe.status.RunStatus",
                 "state age elapsed",
-                without="note jobs queued queue_error never_ran is_mesh",
+                without="note queued queue_error never_ran is_mesh",
             ),
             received("observe.status.ReplicaRow"),
+            received("observe.status.JobRow"),
             received(
                 "observe.report.Report",
                 only="status training goodput incidents final_model checkpoints tokens steps skipped sessions resumes "
@@ -208,7 +211,7 @@ MESHES = Page(
             received("mesh.PayloadTooLarge"),
         ],
         "Monarch": [
-            Name("monarch"),
+            Name("monarch", text_only=True),
             Name("monarch.SlurmFTJob", "state replacement restart on_save report save last_save close"),
             received("monarch.Slot", "race", without="heard"),
             Name("monarch.Team", "run of wait sync call_newest"),
@@ -226,7 +229,7 @@ NATIVE = Page(
     "[`lasting_memory`](api-meshes.md#slurm_ftmeshlasting_memory), which has an example.",
     {
         "Loading a library": [
-            Name("native"),
+            Name("native", text_only=True),
             Name("native.load"),
             Name("native.built"),
             received("native.Library", "describe device_count"),

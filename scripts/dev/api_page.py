@@ -44,8 +44,10 @@ def lines(root: Path, page: Page) -> Iterator[str]:
 
 
 def entry(name: Name, item: Member) -> Iterator[str]:
-    if not item.is_module:  # the docstring of a module is the text of its section
-        yield from (f"### `slurm_ft.{name.path}`", "")
+    if name.text_only:
+        yield from docstring(item, name)
+        return
+    yield from (f"### `slurm_ft.{name.path}`", "")
     if item.is_function:
         yield from code(decorators(item) + signature(item.name, item))
     elif item.is_class:

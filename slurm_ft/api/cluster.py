@@ -125,6 +125,13 @@ class Cluster:
         This process is the meshes' client, so the nodes must be able to connect to it. The job ends with the `with`
         block, on `Allocation.release`, or when this process ends in any way.
 
+        The job ends within seconds of this process's death, even while it is queued, and after six minutes if this
+        machine becomes unreachable. It is never requeued. When it is cancelled or reaches its time limit, its meshes
+        stop.
+
+        The nodes connect to this machine's address on the route to them, which `SLURM_FT_ADDRESS` overrides. The
+        meshes' processes get the job's environment, including the changes of `setup`.
+
         Args:
             nodes: The number of nodes, including spares.
             name: The name of the job.
@@ -152,6 +159,11 @@ class Cluster:
 
         With `Cluster(requeue=True)`, the function is called again after a requeue or the loss of its node, and its
         training meshes continue their runs. Otherwise it is called once.
+
+        The job is requeued only if the function has started a training mesh or a `SlurmFTJob`. After these have saved,
+        the function has 10 s to end before it gets SIGTERM. If its node falls silent, another node calls it about two
+        minutes later, and the other replicas train until then. After such a takeover, Slurm shows the finished job as
+        cancelled, but `result()` works.
 
         Args:
             function: The meshes' client. It is serialized with cloudpickle.

@@ -130,6 +130,9 @@ class Allocation:
     def here(surroundings: Mapping[str, str] | None = None, *, environ: Mapping[str, str] | None = None) -> Allocation:
         """Returns the allocation of the Slurm job in which this process runs.
 
+        The job is cancelled if Slurm removes this node while a mesh or a `SlurmFTJob` is open, but never because the
+        program has ended. If the node has gone silent, as after a power loss, the cancellation takes over five minutes.
+
         Args:
             surroundings: The older name of `environ`.
             environ: The environment variables that describe the job. Default: `os.environ`.
@@ -256,6 +259,14 @@ class Allocation:
     ) -> ProcessMesh:
         """Starts worker processes on the nodes without waiting for them. Calls wait until the workers are up.
 
+        A default mesh has no controller, and warns once of the policy fields and settings that need a controller, and
+        of `last_save()`. Its program may be suspended for six minutes. Its processes end at once if the program dies,
+        and after 10 s if their node cannot reach the program.
+
+        For a training mesh, this returns once the controller is up, in a job step on the first node. Training goes on
+        while the program is suspended, but a restarted replica waits for its call. As under torchrun, a restart reads
+        edited files anew.
+
         Args:
             per_host: The dimensions within a node and their sizes. Default: `{"gpu": 1}`.
             replicas: The number of equal groups into which the nodes are divided. Leftover nodes become spares.
@@ -275,7 +286,8 @@ class Allocation:
                 ordinary run, with its controller, checkpoints and hang detection. Its run folder is always kept.
             run_dir: The run folder of a training mesh. Pass an existing one to resume. In a program that is called
                 again, the default is `<name>-<job ID>` in `folder`.
-            image: The container image for the processes of a training mesh. Default: the setting `image`.
+            image: The container image for the processes of a training mesh. Default: the setting `image`. It needs
+                cloudpickle, and the same minor version of Python as this program.
 
         Returns:
             A mesh with the dimensions `replica` and `host`, followed by those of `per_host`.

@@ -35,6 +35,8 @@ def next_id() -> int:
 class Options:
     """Options of a call. Set them with `ProcessMesh.options` or `Endpoint.options`.
 
+    A transfer that takes over 10 s is mistaken for a lost node, so load large data in the workers.
+
     Attributes:
         timeout: Seconds after which a missing response becomes a `CallTimeout`. None waits indefinitely.
         limit: The maximum pickled size in bytes of the arguments and of each result. Default: 16 MiB.
@@ -298,8 +300,9 @@ class Caller:
 class Stream:
     """Yields one `Arrival` per process in the order in which the results arrive. Supports `for` and `async for`.
 
-    for arrival in trainer.step.stream(batch):
-        print(arrival.point, arrival.get())
+    Example:
+        for arrival in trainer.step.stream(batch):
+            print(arrival.point, arrival.get())
     """
 
     def __init__(

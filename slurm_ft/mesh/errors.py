@@ -109,6 +109,8 @@ class MeshFailure(MeshError):
 class SupervisionError(MeshError):
     """A process failed before it responded to the call.
 
+    In a training mesh, a planned move to a spare node also causes this error.
+
     Attributes:
         failure: The `MeshFailure` with the cause.
     """

@@ -82,6 +82,8 @@ class Future(Generic[R]):
         Workers skip a call that has not started. An async call is canceled at an `await`. A sync call is interrupted as
         by Ctrl-C, which takes effect only after any running C function returns.
 
+        To end a call that is stuck in C code, use `ProcessMesh.restart`.
+
         Returns:
             False if the call had already completed or been canceled.
         """

@@ -2,6 +2,13 @@
 
 `call(...).get()` returns its errors, so a program can reach its end as if the training had finished. It has handled
 a failure once it has looked at the errors of an interrupted call, or has called the training function again.
+
+After an unhandled failure, closing the mesh or its allocation raises `UsageError`. A script that closes neither prints
+that error at its end, and exits with the run's code instead of its own. In a training mesh, a last call that fails on
+its way to `as_rank` counts too. The unchecked errors of other calls are only logged.
+
+It is no error to use `cancel()` or `restart()`, to close a mesh that is still training, or to lose a replica whose
+torchft peers finish.
 """
 
 from __future__ import annotations

@@ -30,6 +30,36 @@ def lasting_memory(name: str, size: int) -> Memory:
     It lasts until the mesh stops, or the node's job step is restarted or replaced. A process that dies while it writes
     leaves the memory half written: mark such phases in it.
 
+    In a training mesh, replacing one node ends the job steps of its whole replica, and so frees their memory.
+
+    These actors add numbers with a native communicator, and keep the total across a restart:
+
+        import torch
+        from slurm_ft import Actor, Allocation, endpoint
+        from slurm_ft.mesh import current_mesh, lasting_memory
+
+        class Sum(Actor):
+            def __init__(self):
+                memory = lasting_memory("total", 8)
+                self.total = memory.tensor().view(torch.float64)
+                if not memory.imported:  # the first start
+                    self.total.zero_()
+
+            @endpoint
+            def add(self, value):
+                with current_mesh().communicator("gpu") as group:  # in a loop, create it once
+                    share = torch.full_like(self.total, value)
+                    share.item()  # waits for the GPU, because the communicator has its own stream
+                    group.all_reduce(share)
+                    group.wait()
+                return self.total.add_(share).item()
+
+        with Allocation.local().processes(per_host={"gpu": 2}, preload=("torch",)) as mesh:
+            sums = mesh.spawn("sums", Sum)
+            print(*sums.add.call(1.0).get().values())  # 2.0 2.0
+            mesh.slice(gpu=1).restart().get()
+            print(*sums.add.call(1.0).get().values())  # 4.0 4.0
+
     Args:
         name: Tells the allocations of one process apart.
         size: The size in bytes.

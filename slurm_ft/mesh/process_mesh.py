@@ -33,6 +33,24 @@ class ProcessMesh(MeshBase):
 
     A slice is also a `ProcessMesh` and shares its processes with the original. All methods are thread-safe. Use the
     mesh in a `with` or `async with` block to stop it on exit.
+
+    A default mesh's run folder is `runs/mesh-JOB-ID`. `slurm-ft inject` supports the faults `kill`, `term`, `segv`,
+    `agent` (the node's host process), `host` and `partition` in it. `slurm-ft stop` stops it without a checkpoint, and
+    `slurm-ft cancel` also cancels the job, including a program that runs there. Its reports show goodput only if the
+    program reports steps, and do not count the updates that a rollback loses.
+
+    A training mesh's run folder is `runs/NAME-JOB-ID`, or `runs/NAME-JOB` in a program that is called again. The folder
+    and its just-in-time checkpoints are kept even with `Allocation.local`.
+
+    These are the usual exit codes of a mesh's run:
+
+        0      the program has closed the mesh
+        1      an exception has ended the `with` block, or an unhandled failure has left a training unfinished
+        75     the job has ended, or the program of a training mesh has died
+        93     a training mesh was in a crash loop
+        130    Ctrl-C
+        143    `slurm-ft stop` or `cancel`, Slurm's SIGTERM to a launched program, or a training mesh was closed
+               during a call or a training
     """
 
     def __init__(
@@ -146,6 +164,10 @@ class ProcessMesh(MeshBase):
         From the loss of such an actor until the hook has returned, other calls to all processes of that `spawn` wait.
         If the hook fails, or one of its calls to a recreated actor, calls that include the actor raise `RestoreError`.
 
+        Waiting calls keep their order. They include the calls of a failure handler, unless it uses `wait=False`. The
+        hook also waits for the survivors' async calls. After a `RestoreError`, `restart` the actor's process to try
+        again.
+
         Args:
             hook: Receives a `Restore` in a thread of this program, once the lost processes are back and the survivors
                 have finished their calls. It may call any mesh. It runs again if a process is lost meanwhile.
@@ -162,6 +184,9 @@ class ProcessMesh(MeshBase):
 
     def spawn(self, name: str, cls: type[Actor], *args: Any, **kwargs: Any) -> ActorMesh:
         """Creates an actor in every process, and creates it again whenever a process restarts.
+
+        If the constructor raises at the first `spawn`, the error is logged and reaches every caller. If a constructor
+        that has worked raises in a restart, its process fails with exit code 1.
 
         Args:
             name: The name of the actor in logs and errors.
@@ -198,6 +223,13 @@ class ProcessMesh(MeshBase):
         Handlers run newest first, followed by the owner's `__supervise__`. If none handles the failure, the restart
         policy decides. Each handler runs in its own thread and may use the mesh. A handler that raises or takes more
         than 60 s is skipped. In a training mesh, all handlers only observe.
+
+        Recovery waits for the handler, so a handler that calls the failed process must use `options(wait=False)`. The
+        policy's last resort is `Action.PROPAGATE`. A node that Slurm has removed from the job is replaced or given up,
+        even if a handler asks for a restart.
+
+        A crashed process is detected within milliseconds. A lost node is detected when its job step ends, or after
+        `Policy.agent_timeout` without a heartbeat.
 
         Args:
             handler: Receives a `MeshFailure`. It returns an `Action`, any other truthy value for `Action.LEAVE`, or a
@@ -261,6 +293,9 @@ class ProcessMesh(MeshBase):
 
     def stop(self, grace: float = STOP_GRACE) -> None:
         """Stops all processes of the whole mesh, even if called on a slice.
+
+        Stopping cancels async tasks and releases the actors, which flushes their files. A warning names the processes
+        that are still busy after `grace`, 2 s by default. The allocation does not end.
 
         Args:
             grace: Seconds that busy processes get before they are killed. Idle processes exit immediately. A

@@ -37,6 +37,14 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     In a training mesh, only this block is watched for hangs. If it has used torchft, its end is that of the run's
     training: the processes still answer calls, but cannot enter it again.
 
+    `keep` recognizes a training in a training mesh also by the arguments of its call and its actor: numbers, strings
+    and paths, also inside lists, dicts, dataclasses and namespaces.
+
+    In a default mesh, the replica's ranks share one restart budget, and can recover only from torchft peers. Once a
+    peer has finished, later calls that enter with the same URL return `TrainingFinished`, so give each training its own
+    Lighthouse. This also affects a replica that was killed while it exported the model, so let every replica return or
+    write the result.
+
     Args:
         lighthouse: The URL of a Lighthouse that serves only this training. A training mesh has its own.
         timeout: Seconds to wait for the replica's other processes. In a training mesh, entering does not wait.

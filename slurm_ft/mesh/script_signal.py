@@ -1,4 +1,8 @@
-"""Tells the run of a training mesh about the `--signal` of the user's own batch script."""
+"""Tells the run of a training mesh about the `--signal` of the user's own batch script.
+
+If the signal would kill the script, the run warns, and stops three minutes before it. A `--signal` on sbatch's command
+line is visible only through Slurm's accounting.
+"""
 
 from __future__ import annotations
 

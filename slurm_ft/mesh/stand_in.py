@@ -1,6 +1,9 @@
 """`as_rank` in a mesh that has no agents and no controller.
 
 The worker's event loop stands in for the agent: it receives the rank's reports, and passes them on to the client.
+
+As under `slurm-ft run`, a replica's commits are refused while a peer has a newer state. Once that peer has left
+`as_rank`, the replica's processes restart, and their call returns `TrainingFinished`.
 """
 
 from __future__ import annotations

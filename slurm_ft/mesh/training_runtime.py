@@ -1,4 +1,16 @@
-"""The client-side runtime of a training mesh. It follows the mesh's run, and ends it when the mesh is closed."""
+"""The client-side runtime of a training mesh. It follows the mesh's run, and ends it when the mesh is closed.
+
+The run's restart policy decides about failures. Served calls are no progress, so equal failures of a role that reports
+no steps are a crash loop (`Policy.same_failures`). A SIGKILL outside of `as_rank` counts only against the budgets,
+unless memory ran out.
+
+Outside of `as_rank`, a process may wait for any time unless a signal has stopped it. An exception there goes to the
+caller, but also restarts the replica if the rank's peers have gone on into the block. A hang is reported at the
+replica's first process.
+
+Calls to a replica that was given up raise `MeshFailure`. A replica that has finished its torchft training answers calls
+until it fails, and is not restarted. `Context.incarnation` keeps counting in a resumed run.
+"""
 
 from __future__ import annotations
 

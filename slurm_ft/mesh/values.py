@@ -87,7 +87,7 @@ class ValueMesh(Generic[R]):
         return self._values[rank]
 
     def slice(self, **selection: int | builtins.slice) -> ValueMesh[R]:
-        """Returns the results of the selected processes, renumbered from 0. See `Region.slice`."""
+        """Returns the results of the selected processes, renumbered from 0. See `ProcessMesh.slice`."""
         self._inspected = True
         region = self.extent.slice(**selection)
         ranks = dict(enumerate(region))

@@ -119,6 +119,10 @@ class MeshView:
         This is a collective: all its processes must run it within the same sync call. When one of them is lost, the
         others' collectives raise a `NativeError` at once. Call it again in all of them to get a new one.
 
+        Before you create the new communicator, abort any that you have derived with `split` or `shrink`. The library
+        can notice a loss before the mesh does. A call that reaches the lost process before `ProcessMesh.generation` has
+        risen fails, so repeat it. The host library uses shared memory, and cannot span nodes.
+
         Args:
             dimension: The processes that differ only in this dimension form a group, ranked by their coordinate in it.
                 Default: all processes of this view.

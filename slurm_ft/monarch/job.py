@@ -47,6 +47,11 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
     Create it before any other use of Monarch, because a process can select its transport (mutual TLS) only once.
 
+    The restart policy and the settings apply, except for `same_failures` and `image`. A killed or stopped worker loop,
+    a lost, unhealthy or drained node, and a killed controller are handled as in any run. With neither `on_save` nor a
+    requeue, the job runs up to its time limit. Actors have the environment of their job step, without torchrun's
+    variables.
+
     Args:
         meshes: The number of nodes for each mesh name. Nodes are assigned in this order, with spares last.
         spares: The number of nodes reserved to replace failed ones of any role.
@@ -166,6 +171,8 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
     def replacement(self, slot: Slot) -> Slot:
         """Waits until the replacement for a lost slot is up and returns it.
 
+        If the run stops meanwhile, this raises `JobEnded` without saving. `save` can still write a checkpoint.
+
         Args:
             slot: The lost slot.
 
@@ -181,6 +188,9 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
 
         All processes of the slot end. The failure appears in the reports and counts against the restart budgets, so
         a spare replaces a node on which it recurs. A slot that is lost already is not restarted again.
+
+        Monarch reports a dead actor through `SupervisionError`, `__supervise__` and `unhandled_fault_hook`. Without a
+        call of this method, reports show only a warning, and only if the failed call went through `Slot.race`.
 
         Args:
             slot: The slot of that actor.
@@ -264,7 +274,11 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarc
     # --- The end ---------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Ends the run. Lets idle actors finish their files first."""
+        """Ends the run. Lets idle actors finish their files first.
+
+        The actors get up to 20 s to run `__cleanup__`, also after a stop. If the run stops before the program closes
+        the job, Monarch may kill the actors that an actor on another node has spawned.
+        """
         self._close(None)
 
     def _close(self, error: BaseException | None) -> None:

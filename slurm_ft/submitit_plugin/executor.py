@@ -34,7 +34,30 @@ __all__ = ["JobState", "SlurmFTExecutor", "SlurmFTJob"]
 
 
 class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are skipped by mypy
-    """A SlurmExecutor whose jobs restart failed tasks within their allocation."""
+    """A SlurmExecutor whose jobs restart failed tasks within their allocation.
+
+    `submitit.AutoExecutor(folder, cluster="slurm_ft")` selects this executor. Parameters (including those prefixed
+    `slurm_`), `map_array`, `batch()`, `checkpoint`, `JobEnvironment`, `TorchDistributedEnvironment`, and a job's
+    output, state and exceptions work as in submitit. Once the restart budgets are exhausted, `job.result()` raises with
+    the first failure. Slurm's accounting is not required: a job counts as ended if neither its run folder nor squeue
+    shows it.
+
+    The settings apply where you set no parameter, including `partition`, `time` and `gpus_per_node`. A job that names
+    its own partition, GPUs, CPUs, memory or `gres` gets no `gpus_per_node`, `cpus_per_node` or `mem` from the settings,
+    and no such size or `--exclusive` from `sbatch_args` and `srun_args`. Naming only `nodes`, `tasks_per_node` or
+    `constraint` keeps these defaults. The submission prints which options were applied.
+
+    By default, all tasks start as one replica, and are relaunched as one replica per node if they create a torchft
+    Manager. Setting a layout parameter avoids this restart, and enables hang detection. The spares are taken from the
+    requested nodes.
+
+    These additional parameters act like the options of `slurm-ft run` with the same names:
+
+        layout         slurm_ft_nodes_per_replica, slurm_ft_min_replicas, slurm_ft_spares
+        restarts       slurm_ft_restarts_in_place, slurm_ft_restarts_by_step
+        checkpoints    slurm_ft_save_every, slurm_ft_keep_saves
+        in seconds     slurm_ft_hang_after, slurm_ft_outage_timeout, slurm_ft_reconnect_timeout
+    """
 
     job_class = SlurmFTJob
 

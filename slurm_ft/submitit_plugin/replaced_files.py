@@ -2,6 +2,9 @@
 
 submitit would not have made that call, so it must destroy nothing. The survivor may hold the bad state that made its
 peer fail, and the deadline may end it in the middle of a write.
+
+The files of the last `preserved.MAX_REPLACED` calls are kept until the run succeeds, and a warning says where. This
+covers writes through Python, torch and safetensors, to files that the user owns and may write.
 """
 
 from __future__ import annotations

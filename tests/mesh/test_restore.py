@@ -3,7 +3,6 @@
 import asyncio
 import os
 import queue
-import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ import pytest
 from slurm_ft import Actor, Allocation, endpoint
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import ActorError, CallTimeout, RestoreError, SupervisionError, context
-from tests.mesh.test_docs import PAGE, output_of
+from tests.mesh.test_docs import examples, output_of
 from tests.waiting import STARTUP, wait_until
 
 pytestmark = [pytest.mark.compares, pytest.mark.usefixtures("pickled_by_value")]
@@ -193,5 +192,5 @@ def test_bad_arguments_are_refused(pair, arguments):
 
 @pytest.mark.long
 def test_example_of_several_roles(tmp_path):
-    (example,) = re.findall(r"```py\n(.*?)```", PAGE.with_name("meshes.md").read_text(), re.DOTALL)
+    (example,) = examples("Several roles")
     assert output_of(example, tmp_path) == ["2 2"]

@@ -120,7 +120,7 @@ RUNS = Page(
             ),
             received("observe.training.Training", only="step total_steps loss loss_step eta lost protection work"),
             received("observe.work.Work"),
-            received("observe.lost_updates.LostUpdates"),
+            received("observe.lost_updates.LostUpdates", without="is_none"),
             received("observe.goodput.Goodput"),
             received(
                 "observe.incidents.Incident",

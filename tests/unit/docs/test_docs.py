@@ -249,7 +249,7 @@ FOREIGN = ("srun: error: ", "Node failure on", "Unable to reset NCCL", "terminat
 def test_the_messages_that_are_explained_are_those_of_the_code() -> None:
     source = "\n".join(path.read_text(encoding="utf-8") for path in ROOT.glob("slurm_ft/**/*.py"))
     source = re.sub(r'"\s*\n\s*f?"', "", source)  # a sentence over two lines
-    text = (ROOT / "docs" / "messages.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
     unknown = []
     for cell in re.findall(r"^\| (`.*?) \| ", text, re.MULTILINE):
         for message in re.findall(r"`([^`]+)`", cell):

@@ -7,6 +7,9 @@ The record has the RNG states, the data position, the modules' other state and `
 0 has to ask the others. Nothing is recorded if a rank does not answer within 10 s, if the loop holds a batch that it
 has not trained, or if the checkpoint is sharded. The resume then warns. If the script draws random numbers between a
 step and its save, as an evaluation may, ranks with their own seeds get new RNG states, also with a warning.
+
+If the loaded weights differ from the saved weights, an automatic restart stops. A different optimizer state causes only
+a warning.
 """
 
 from __future__ import annotations

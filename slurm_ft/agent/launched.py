@@ -166,7 +166,7 @@ class LaunchedRanks:
                     warning = (
                         f"slurm-ft could not attach to {seen[pid]}: its ranks are not observed, and its node count "
                         "and address do not follow the replica "
-                        "(see `slurm-ft docs launching if-slurm-ft-cannot-attach`)"
+                        "(see `slurm-ft docs troubleshooting if-slurm-ft-cannot-attach`)"
                     )
                     self._announce(seen[pid], 0, len(self._tasks), [warning])
                     return

@@ -35,5 +35,5 @@ class ProtectionReports:
 
     def on_unattached(self, reason: str) -> None:
         """Speaks for a rank 0 that trains without slurm-ft's hooks."""
-        state = {"reason": reason, "remedy": "see `slurm-ft docs launching if-slurm-ft-cannot-attach`"}
+        state = {"reason": reason, "remedy": "see `slurm-ft docs troubleshooting if-slurm-ft-cannot-attach`"}
         self.handle_packet(0, {"states": [state], "world": 0, "settled": True})

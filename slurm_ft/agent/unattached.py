@@ -30,7 +30,7 @@ NESTED_LAUNCHER = (
 SPAWNED = "a worker that the script has started, as with mp.spawn (let --ranks-per-node or torchrun start the ranks)"
 COST = (
     "only a nonzero exit code runs the command again, and it gets no progress reports, hang detection or "
-    "checkpoint requests (see `slurm-ft docs launching if-slurm-ft-cannot-attach`)"
+    "checkpoint requests (see `slurm-ft docs troubleshooting if-slurm-ft-cannot-attach`)"
 )
 NO_HOOKS = (
     "--no-hooks: slurm-ft saves and restores only what the script asks for. A restart runs the command again, and may "

@@ -35,7 +35,7 @@ def metrics_command(
 ) -> None:
     """Print, write or serve a run's metrics in Prometheus format.
 
-    Works on any machine that can read the run folder. `slurm-ft docs reports prometheus` lists the metrics.
+    Works on any machine that can read the run folder. `slurm-ft docs monitoring prometheus` lists the metrics.
     """
     if sum((file is not None, listen is not None, grafana)) > 1:
         raise UsageError("--write, --serve and --grafana are mutually exclusive", "choose one")

@@ -59,7 +59,7 @@ def nodes_command(
     """Show failures by node and cause, and name the nodes to drain.
 
     Reads the records of all users from the directory in the setting node_records, or else your own runs. It drains
-    nothing. `slurm-ft docs nodes` explains when a node counts as bad.
+    nothing. `slurm-ft docs administration node-records` explains when a node counts as bad.
     """
     if as_json + prometheus + hostlist > 1:
         raise UsageError("--json, --prometheus and --hostlist are mutually exclusive", "choose one")
@@ -87,7 +87,7 @@ def read_records(since: str | None, until: str | None, runs_folder: str, own: bo
     if own or not directory:
         summary = Summary(nodes.own_records(Path(runs_folder), start), start, end)
         if not own and not summary.runs:
-            common.warn("the setting node_records is not set, so only your runs were read: see `slurm-ft docs nodes`")
+            common.warn("the setting node_records is not set, so only your runs were read: see `slurm-ft docs administration node-records`")
         return Reading(summary, f"your runs in {runs_folder}", {})
     reader = Reader(Path(directory), start, end)
     summary = Summary(reader.read(), start, end)

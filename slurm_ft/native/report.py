@@ -20,7 +20,7 @@ BUILD_NEEDS = {
     "cuda": "g++ and the CUDA toolkit (`module load cuda`, or set CUDA_HOME)",
     "host": "g++",
 }
-OPTIONAL = "`slurm-ft docs requirements` shows how to reinstall with it. Training does not use it by default"
+OPTIONAL = "`slurm-ft docs install` shows how to reinstall with it. Training does not use it by default"
 
 
 @dataclass(frozen=True)

@@ -73,11 +73,11 @@ KEYS = (
     Key(
         "health_check",
         "text",
-        "command that fails on an unhealthy node: see `slurm-ft docs health`",
+        "command that fails on an unhealthy node: see `slurm-ft docs administration health-checks`",
         (env.HEALTH_CHECK,),
     ),
     Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
-    Key("node_records", "text", "shared directory of node failures: see `slurm-ft docs nodes`", (env.NODE_RECORDS,)),
+    Key("node_records", "text", "shared directory of node failures: see `slurm-ft docs administration node-records`", (env.NODE_RECORDS,)),
     Key("share_records", "flag", "false keeps your runs out of node_records", (env.SHARE_RECORDS,), True),
     Key(
         "bad_nodes",
@@ -88,10 +88,10 @@ KEYS = (
         choices=BAD_NODES,
     ),
     Key("bad_nodes_for", "duration", "how long a failure counts against a node", (), int(HostSpec.bad_nodes_for)),
-    Key("image", "text", "the container image that ranks run in: see `slurm-ft docs containers`", (env.IMAGE,)),
+    Key("image", "text", "the container image that ranks run in: see `slurm-ft docs install containers`", (env.IMAGE,)),
     Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
-    Key("on_event", "text", "command to run on important events: see `slurm-ft docs reports`", (env.ON_EVENT,)),
+    Key("on_event", "text", "command to run on important events: see `slurm-ft docs monitoring the-report`", (env.ON_EVENT,)),
     Key(
         "save_every", "text", "the interval of periodic checkpoints: see `slurm-ft docs checkpoints`", (env.SAVE_EVERY,)
     ),
@@ -377,7 +377,7 @@ def sample() -> str:
         "[timeouts]",
         '# collective = "5m"',
         "",
-        "# A preset for --preset NAME: see `slurm-ft docs preset-reference`.",
+        "# A preset for --preset NAME: see `slurm-ft docs presets defining-a-preset`.",
         "# [presets.NAME]",
         '# checkpoints = ["step_{step}"]',
         '# resume_args = "--resume {checkpoint}"',

@@ -23,7 +23,7 @@ DOCUMENTED_VARIABLES = re.compile(
     r"|PYTHON(PATH|HASHSEED|UNBUFFERED)|(TORCHINDUCTOR|TRITON)_CACHE_DIR|RES_OPTIONS|RUST_LOG|THP_MEM_ALLOC_ENABLE"
     r"|no_proxy|NO_PROXY|HIP_SKIP_ABORT_ON_GPU_ERROR|PYTHONFAULTHANDLER|TORCH_NCCL_ASYNC_ERROR_HANDLING|OUTSIDE"
 )
-"""docs/launching.md lists the differences from torchrun."""
+"""docs/jobs.md#how-ranks-start lists the differences from torchrun."""
 
 
 @pytest.fixture

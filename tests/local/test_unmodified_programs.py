@@ -153,7 +153,7 @@ with synchronising:
             first = steps - 5 * manager.current_step()
 again, weights = steps - 5 * manager.current_step() - first, torch.cat([p.view(-1) for p in model.parameters()])
 print(again, manager.current_step(), weights.double().sum().item(), flush=True)
-os._exit(0)  # torch's threads may abort a finalizing interpreter; see docs/messages.md
+os._exit(0)  # torch's threads may abort a finalizing interpreter; see docs/troubleshooting.md#messages
 """
 
 

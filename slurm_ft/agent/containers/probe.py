@@ -48,4 +48,4 @@ async def probe_container(container: Container, python: str) -> None:
         process.kill()
         process.wait()
     if reason:
-        raise UsageError(f"cannot run ranks in this container: {reason}", "see `slurm-ft docs containers`")
+        raise UsageError(f"cannot run ranks in this container: {reason}", "see `slurm-ft docs install containers`")

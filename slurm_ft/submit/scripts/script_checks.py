@@ -118,7 +118,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     unread_spans = {call.command.span for call in unread}
     if not chosen or any(item.command.span in unread_spans for item in chosen):
         where = f"; `{unread[-1].path}` may contain it" if unread else ""
-        return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs submitting`)"
+        return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs jobs`)"
     first = chosen[0].command
     raise UsageError(
         f"{missing}: line {first.line} would run without fault tolerance: `{_shorten(first.source)}`",

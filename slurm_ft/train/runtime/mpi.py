@@ -114,7 +114,7 @@ class _MpiUse:
 def _remedy(rank: str, size: str, local_rank: str) -> str:
     return (
         f'use `rank = int(os.environ["{rank}"]); world_size = int(os.environ["{size}"]); '
-        f'local_rank = int(os.environ["{local_rank}"])` instead (see `slurm-ft docs launching mpi`)'
+        f'local_rank = int(os.environ["{local_rank}"])` instead (see `slurm-ft docs jobs mpi`)'
     )
 
 

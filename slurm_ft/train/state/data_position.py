@@ -79,7 +79,7 @@ class DataPosition:
             warn(
                 "data_position",
                 "the data loader did not resume exactly: its random transforms or its order differ from before the "
-                "restart; see `slurm-ft docs frameworks data`",
+                "restart; see `slurm-ft docs trainer data`",
             )
         self._expected = None
         return batch

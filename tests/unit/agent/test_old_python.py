@@ -1,4 +1,4 @@
-"""Code that runs in a rank must also work on a container image's older Python (docs/containers.md)."""
+"""Code that runs in a rank must also work on a container image's older Python (docs/install.md#containers)."""
 
 from __future__ import annotations
 

@@ -87,7 +87,10 @@ def read_records(since: str | None, until: str | None, runs_folder: str, own: bo
     if own or not directory:
         summary = Summary(nodes.own_records(Path(runs_folder), start), start, end)
         if not own and not summary.runs:
-            common.warn("the setting node_records is not set, so only your runs were read: see `slurm-ft docs administration node-records`")
+            common.warn(
+                "the setting node_records is not set, so only your runs were read: "
+                "see `slurm-ft docs administration node-records`"
+            )
         return Reading(summary, f"your runs in {runs_folder}", {})
     reader = Reader(Path(directory), start, end)
     summary = Summary(reader.read(), start, end)

@@ -55,7 +55,8 @@ def report_command(
 ) -> None:
     """Report a run's replicas, incidents, recovery times and goodput, with recommendations.
 
-    Works during and after the run. With OTHER, compares two runs. `slurm-ft docs monitoring the-report` defines each number.
+    Works during and after the run. With OTHER, compares two runs.
+    `slurm-ft docs monitoring the-report` defines each number.
     """
     paths = [runs.find(name, runs_folder) for name in (run, other)[: 1 if other is None else 2]]
     if other is not None and (html or sacct):

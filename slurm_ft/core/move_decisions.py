@@ -42,7 +42,7 @@ class Obstacle(NamedTuple):
 ENDING = Obstacle("the training is ending")
 CANNOT_SAVE = Obstacle(
     "the program cannot save its state on request",
-    "use slurm_ft.train.on_save (see `slurm-ft docs restarts`), "
+    "use slurm_ft.train.on_save (see `slurm-ft docs restarts moving-off-a-node`), "
     "or add --force to restart from the last checkpoint",
 )
 TRY_AGAIN = "training continues on the same nodes; see `slurm-ft logs`, then try again"

@@ -73,11 +73,16 @@ KEYS = (
     Key(
         "health_check",
         "text",
-        "command that fails on an unhealthy node: see `slurm-ft docs administration health-checks`",
+        "command that fails on an unhealthy node: see `slurm-ft docs administration checking-nodes-during-a-run`",
         (env.HEALTH_CHECK,),
     ),
     Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
-    Key("node_records", "text", "shared directory of node failures: see `slurm-ft docs administration node-records`", (env.NODE_RECORDS,)),
+    Key(
+        "node_records",
+        "text",
+        "shared directory of node failures: see `slurm-ft docs administration node-records`",
+        (env.NODE_RECORDS,),
+    ),
     Key("share_records", "flag", "false keeps your runs out of node_records", (env.SHARE_RECORDS,), True),
     Key(
         "bad_nodes",
@@ -91,7 +96,12 @@ KEYS = (
     Key("image", "text", "the container image that ranks run in: see `slurm-ft docs install containers`", (env.IMAGE,)),
     Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
-    Key("on_event", "text", "command to run on important events: see `slurm-ft docs monitoring the-report`", (env.ON_EVENT,)),
+    Key(
+        "on_event",
+        "text",
+        "command to run on important events: see `slurm-ft docs monitoring getting-notified`",
+        (env.ON_EVENT,),
+    ),
     Key(
         "save_every", "text", "the interval of periodic checkpoints: see `slurm-ft docs checkpoints`", (env.SAVE_EVERY,)
     ),

@@ -113,22 +113,23 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
     assert lost.exact or program == "loop"  # which reports no steps
 
 
-def readme_script():
-    """Returns the README's sbatch script for two nodes with one GPU each."""
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    script = textwrap.dedent(re.search(r"    #!/bin/bash\n.*? exec .*?\n", readme, re.DOTALL)[0])
+def manual_script():
+    """Returns the manual's first sbatch script for two nodes with one GPU each."""
+    page = (Path(__file__).parents[2] / "docs" / "jobs.md").read_text()
+    script = textwrap.dedent(re.search(r"    #!/bin/bash\n.*? exec .*?\n", page, re.DOTALL)[0])
+    script = script.replace("/shared/env/bin", str(BIN))
     script = script.replace(" --exclusive", "")  # which would add the node's other GPUs
     return re.sub(r"--nodes=\d+", "--nodes=2", re.sub(r"--gpus-per-node=\d+", "--gpus-per-node=1", script))
 
 
 @pytest.mark.parametrize("index", [1, pytest.param(0, marks=pytest.mark.long)])
 @pytest.mark.usefixtures("impatient_cluster")
-def test_readme_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, index):
+def test_manual_script_outlives_a_node(devcluster, torchrun_weights, tmp_path, index):
     """Node 0 runs the batch script. The script writes no checkpoint, so only the survivor has the state."""
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "stop"}
     environ["OMP_NUM_THREADS"] = "1"
     write_project(tmp_path, "trainer")
-    (tmp_path / "job.sbatch").write_text(readme_script())
+    (tmp_path / "job.sbatch").write_text(manual_script())
 
     def call(*argv):
         return subprocess.run(argv, cwd=tmp_path, env=environ, capture_output=True, text=True).stdout.strip()

@@ -37,7 +37,7 @@ exec slurm-ft run --run-dir run {arguments}
 
 
 class PreemptibleJob(BatchRun):
-    """The README's sbatch script, on two nodes."""
+    """The manual's sbatch script, on two nodes."""
 
     def __init__(self, cluster, folder, arguments, signal, environ):
         super().__init__(folder / "run")

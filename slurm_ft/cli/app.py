@@ -47,6 +47,8 @@ COMMANDS = {
     "module": "Print or write the modulefile of an installation.",
     "completion": "Print the completion script of bash, zsh or fish.",
 }
+COMMON = ("submit", "run", "status", "logs", "explain", "report", "stop", "list", "templates", "docs")
+"""The commands that most users need. The help lists them first."""
 
 EXIT_INTERRUPTED = 128 + signal.SIGINT
 EXIT_BROKEN_PIPE = 128 + signal.SIGPIPE
@@ -85,8 +87,10 @@ class LazyGroup(click.Group):
             _exit_on_broken_pipe()
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        with formatter.section("Common commands"):
+            formatter.write_dl([(name, COMMANDS[name]) for name in COMMON])
+        with formatter.section("Other commands"):
+            formatter.write_dl([(name, line) for name, line in COMMANDS.items() if name not in COMMON])
 
 
 EPILOG = """\b

@@ -87,6 +87,7 @@ GROUPS = {
 OTHER = "Other options"
 WANTS_BRIEF = "slurm_ft.wants_brief_help"
 BRIEF_HELP = {
+    "--replicas": "Groups of nodes that fail and recover separately.",
     "--run-dir": "Folder for logs and state. Reuse it to resume.",
     "--spares": "Idle nodes that replace failed ones.",
     "--save-every": "Checkpoint interval, such as 30m or 500 (steps).",
@@ -94,7 +95,7 @@ BRIEF_HELP = {
     "--ranks-per-node": "Processes per node; by default, one per GPU.",
     "--cluster": "`local` runs on this machine, without Slurm.",
     "--verbose": "Also print routine events.",
-    "--nodes-per-replica": "Nodes that train one model.",
+    "--nodes-per-replica": "Nodes in each replica.",
     "--gpus-per-node": "GPUs per node.",
     "--time": "Time limit, such as 8h.",
     "--partition": "Slurm partition.",

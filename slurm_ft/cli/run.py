@@ -79,7 +79,16 @@ def _given_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 class RunCommand(Configured, GroupedCommand):
-    brief = ("--run-dir", "--spares", "--save-every", "--preset", "--ranks-per-node", "--cluster", "--verbose")
+    brief = (
+        "--replicas",
+        "--run-dir",
+        "--spares",
+        "--save-every",
+        "--preset",
+        "--ranks-per-node",
+        "--cluster",
+        "--verbose",
+    )
 
 
 @click.command(cls=RunCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})

@@ -9,7 +9,7 @@ import time
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.errors import RunFailed
+from slurm_ft.errors import EXIT_DONE, RunFailed
 from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs, status, story, text, training
 from slurm_ft.observe.jobs import JobWatch, array_id_of, array_warning, describe_job, whole_run
@@ -91,7 +91,8 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
         *story.outcome_lines(whole, ledger.end_reason),
         *story.last_failure_lines(ledger),
     ]
-    for line in (*lines, *status.note_lines(whole), *table):
+    protection = training.protection_lines(summary) if whole.ended != EXIT_DONE else []  # nothing is left to lose
+    for line in (*lines, *status.note_lines(whole), *table, *(["", *protection] if protection else [])):
         click.echo(line)
 
 

@@ -63,6 +63,7 @@ Examples:
 
 class SubmitCommand(Configured, GroupedCommand):
     brief = (
+        "--replicas",
         "--nodes-per-replica",
         "--gpus-per-node",
         "--spares",

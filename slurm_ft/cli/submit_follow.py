@@ -26,6 +26,7 @@ from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.queue_folder import await_run_folder
 
 DETACHED = "detached from the run"
+COLUMNS = 120
 
 
 def follow_run(
@@ -58,7 +59,17 @@ def follow_run(
                 gone = _watch(paths, job_id, slurm_cluster)
                 is_script = False
             since = _await_start(paths, since, gone) if since else 0
-            code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since, verbose=verbose)
+            code = follow(
+                paths,
+                sys.stdout,
+                sys.stdout.isatty(),
+                gone,
+                history=history,
+                since=since,
+                verbose=verbose,
+                columns=COLUMNS,
+                summary_follows=True,
+            )
             next_job = _next_job(paths, job_id, code, slurm_cluster, since) if uses_slurm else ""
         except KeyboardInterrupt:
             history = 0  # what was shown is not shown again

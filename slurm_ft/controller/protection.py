@@ -128,6 +128,7 @@ class ProtectionTracker:
             save_every=spec.policy.save_every or str(defaults.get("every", "")),
             jit_dir=spec.replica.jit_dir,
             is_submitit=is_submitit(spec.replica),
+            is_titan=spec.replica.command[:1] == ("titan",),
         )
 
     def _ranks(self, replica: int) -> int:

@@ -73,6 +73,7 @@ class Setup:
         save_every: The interval of such requests, in the syntax of `--save-every`.
         jit_dir: The value of `--jit-dir`.
         is_submitit: Whether the program is a function of submitit or Hydra, which has no presets.
+        is_titan: Whether the program is `titan`, which declares its whole state itself.
     """
 
     replicas: int = 1
@@ -87,6 +88,7 @@ class Setup:
     save_every: str = ""
     jit_dir: str = ""
     is_submitit: bool = False
+    is_titan: bool = False
 
 
 class Loss(IntEnum):
@@ -116,7 +118,7 @@ UNVERIFIED = Cost(Loss.UNKNOWN, "the steps since the last checkpoint (unverified
 class Statement:
     """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy.
 
-    `models` is None unless it was seen.
+    `models` is None unless it was seen. `has_own_code` is False if no user's script can have undeclared state.
     """
 
     ranks: int
@@ -127,6 +129,7 @@ class Statement:
     job: Cost
     causes: tuple[str, ...]
     delay: str
+    has_own_code: bool = True
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -164,7 +167,8 @@ class Statement:
         else:
             costs = f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}"
             costs += f"; a lost job, {self.job.text}"
-        where = f" The state goes to {' and '.join(self.stores)}. {UNDECLARED}" if self.stores else ""
+        caveat = f" {UNDECLARED}" if self.has_own_code else ""
+        where = f" The state goes to {' and '.join(self.stores)}.{caveat}" if self.stores else ""
         summary = f"protection: {self._training()}. {costs}.{where}"
         return [summary, f"to improve it: {'; '.join(self.advice)}"] if self.advice else [summary]
 
@@ -249,6 +253,7 @@ def _assess(state: Description, setup: Setup) -> Statement:
         job=job,
         causes=tuple(filter(None, causes)),
         delay=_spare_advice(state, setup),
+        has_own_code=not setup.is_titan,
     )
 
 
@@ -301,7 +306,8 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     if state.reason:
         return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
     if _has_peers(state, setup):
-        remedy = "sync more often" if in_memory else "pass --keeper live; your own loop also needs keep()"
+        use_keeper = "pass --keeper live" if setup.is_titan else "pass --keeper live; your own loop also needs keep()"
+        remedy = "sync more often" if in_memory else use_keeper
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
         return "no other replica is left to heal from (resume the run on more nodes)"

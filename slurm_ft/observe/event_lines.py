@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,6 +26,7 @@ from slurm_ft.observe import story
 from slurm_ft.observe.event_text import (
     FORMATTERS,
     Data,
+    describe_lost_peer,
     describe_progress,
     describe_run_end,
     describe_save,
@@ -34,9 +36,13 @@ from slurm_ft.observe.incidents import IncidentTracker
 from slurm_ft.observe.ledger import MALFORMED, Ledger
 from slurm_ft.observe.lost_updates import LostUpdateCounter
 from slurm_ft.observe.pace import Pace
-from slurm_ft.observe.text import clean, pad, plural, span, words
+from slurm_ft.observe.text import clean, pad, plural, span, width, words
 
 REPEAT_INTERVAL = 10.0
+AFTERMATH = 60.0
+"""For this many seconds after a failure is detected, it explains why the other replicas have lost a peer."""
+LOST_PEERS = -2
+"""Reports of a lost peer have a rate limit of their own, so that they cannot hide another error."""
 NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
 """Events whose message also names the Kubernetes node."""
 ALWAYS_ROUTINE = frozenset({Kind.HOST_PLACED, Kind.RANK_DONE, Kind.QUORUM, Kind.JIT_STARTED, Kind.STEP_LAUNCHED})
@@ -51,10 +57,13 @@ class EventFormatter:
 
     By default only milestones and incidents get a line; `verbose` adds routine events. In both modes, a commit gets a
     line only if it is the first of an attempt, fails for the first time, or succeeds on a retry.
+
+    The statement of protection is wrapped to `columns`, if given. A job log keeps it on one line, for grep.
     """
 
-    def __init__(self, verbose: bool = False) -> None:
+    def __init__(self, verbose: bool = False, columns: int | None = None) -> None:
         self._verbose = verbose
+        self._columns = columns
         self.start: float | None = None
         self._state = RunState()  # empty if the events begin in the middle of a job
         self._replicas = 0
@@ -107,13 +116,30 @@ class EventFormatter:
             parts = [news]
         else:
             parts = self._parts(event, message)
-        prefix = pad(f"{event.t - self.start:.1f}s", 8, right=True)
         replica = None if self._roles and event.kind in OF_PROGRAM else event.replica
+        prefix = self._prefix(event.t - self.start, replica)
+        lines = [prefix + clean(part) for part in parts if part]
+        if self._columns and event.kind is Kind.PROTECTION:
+            wrapper = textwrap.TextWrapper(
+                self._columns, subsequent_indent=" " * self.indent, break_long_words=False, break_on_hyphens=False
+            )
+            lines = [wrapper.fill(line) for line in lines]
+        return "\n".join(lines) or None
+
+    @property
+    def indent(self) -> int:
+        """The width of the columns that precede a message."""
+        return width(self._prefix(0.0, None))
+
+    def _prefix(self, seconds: float, replica: int | None) -> str:
+        """Each line names its replica, because a column heading would be lost among the output of the ranks."""
+        prefix = pad(f"{seconds:.1f}s", 8, right=True)
         if self._replicas != 1:
-            prefix += " " + pad("-" if replica is None else str(replica), 3, right=True)
+            widest = f"replica {max(0, self._replicas - 1)}"
+            prefix += "  " + pad("" if replica is None else f"replica {replica}", len(widest))
         if self._roles:
             prefix += " " + pad(clean(role_of(self._roles, replica)), max(map(len, self._roles)))
-        return "\n".join(f"{prefix}  {clean(part)}" for part in parts if part) or None
+        return f"{prefix}  "
 
     def _parts(self, event: Event, message: str | None) -> list[str]:
         """Of a statement of protection, only the lines that have changed are shown."""
@@ -209,7 +235,7 @@ class EventFormatter:
             case Kind.NONFINITE:
                 return not self._is_due(event, event.replica)
             case Kind.TORCHFT_ERROR:  # every surviving rank reports the same failure
-                return not self._is_due(event, None)
+                return not self._is_due(event, LOST_PEERS if describe_lost_peer(str(data.get("error"))) else None)
             case Kind.JIT_ENDED | Kind.JIT_STORED:
                 return self._is_routine_save(event)
             case Kind.SAVE_ENDED:  # a just-in-time checkpoint follows
@@ -272,9 +298,14 @@ class EventFormatter:
             return self._commit(event)
         if kind is Kind.COMMITS:
             failed = (
-                _not_committed(replicas, commits) for replicas, commits in from_record(event) if not commits.committed
+                _not_committed(replicas, commits, self._vote_error(commits.error, replicas, event.t))
+                for replicas, commits in from_record(event)
+                if not commits.committed
             )
             return "; ".join(failed)
+        if kind is Kind.TORCHFT_ERROR:
+            error = self._vote_error(str(data.get("error") or "?"), [event.replica], event.t)
+            return error and f"rank {data.get('rank', '?')}: torchft reports {error}"
         if kind is Kind.NONFINITE:
             node = f"replica {event.replica} on {data.get('host', '?')}"
             return f"{node} has a non-finite gradient at step {data.get('step', '?')}; it is not applied"
@@ -288,6 +319,21 @@ class EventFormatter:
             return describe_run_end(data, bool(self._roles))
         return FORMATTERS[kind](data) if kind in FORMATTERS else None
 
+    def _vote_error(self, error: str, replicas: Sequence[int | None], t: float) -> str:
+        """Returns what to show of an error that these replicas have had at time `t`.
+
+        An error that only says that a peer is gone is left out if that peer's failure has its own line. Otherwise it
+        is shortened, since it may be the only sign of a failed network. Any other error is shown in full.
+        """
+        lost_peer = describe_lost_peer(error)
+        if self._verbose or not lost_peer:
+            return error
+        is_explained = any(
+            incident.replica not in replicas and t - incident.failed - incident.stages["detected"] < AFTERMATH
+            for incident in self._incidents.latest.values()
+        )
+        return "" if is_explained else lost_peer
+
     def _commit(self, event: Event) -> str | None:
         data = event.data
         step = data.get("step", "?")
@@ -300,7 +346,7 @@ class EventFormatter:
         first = key not in self._committed
         self._committed.add(key)
         if again:
-            return f"sync step {step} was committed on a retry: no work was lost"
+            return f"sync step {step} was committed on a retry"
         if not first:
             return None
         training = f" (training step {data['train_step']})" if isinstance(data.get("train_step"), int) else ""
@@ -321,7 +367,8 @@ class EventFormatter:
         total_steps = self._pace.total_steps
         eta = self._pace.seconds_left(step, total_steps)
         lost = self._lost_updates.total
-        shown_lost = lost if (self._has_failed or lost.at_least) and not self._roles else None
+        counts_batches = self._state.uses_torchft and lost.is_none  # see `training.lines`
+        shown_lost = lost if (self._has_failed or lost.at_least) and not (self._roles or counts_batches) else None
         loss = get_float(event.data, "loss")
         return describe_progress(step, total_steps, eta, loss, shown_lost, get_int(event.data, "loss_step"))
 
@@ -335,9 +382,7 @@ def _is_clearing_hang(replica: Replica) -> bool:
     return replica.failure is not None and replica.failure.hung and replica.state in (State.BROKEN, State.CLEARING)
 
 
-def _not_committed(replicas: Sequence[int], commits: Commits) -> str:
+def _not_committed(replicas: Sequence[int], commits: Commits, error: str) -> str:
     subject = f"replica {replicas[0]}" if len(replicas) == 1 else f"{len(replicas)} replicas"
     lost = plural(commits.lost, "training step")
-    return f"sync step {commits.last} was not committed by {subject} ({lost} each)" + (
-        f": {commits.error}" if commits.error else ""
-    )
+    return f"sync step {commits.last} was not committed by {subject} ({lost} each)" + (f": {error}" if error else "")

@@ -6,16 +6,19 @@ With DiLoCo or LocalSGD, one sync step covers many training steps.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Kind, get_int, get_number
+from slurm_ft.core.known_errors import LOST_CONTACT
 from slurm_ft.core.phases import RESUMED
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.saves import NOT_HANDLED
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
+from slurm_ft.core.vote_errors import ABORTED, is_local
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
@@ -25,6 +28,9 @@ from slurm_ft.util.units import format_bytes
 
 RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "without using the budget"}
 """Display names of the stored restart levels. `in place` is shown unchanged."""
+
+LOST_MEMBER = re.compile(r"a rank of this replica has lost a peer|a member of this (quorum|process group) was lost.*")
+"""The errors with which train/replicas interrupts a survivor."""
 
 NO_REASON = "no reason given"
 Data = Mapping[str, Any]
@@ -196,6 +202,8 @@ def _checkpoint_ended(data: Data) -> str | None:
     what = f"{'final ' if data.get('final') else ''}checkpoint of training step {data.get('step', '?')}"
     if data.get("requested") and not data.get("final"):
         return None  # SAVE_ENDED reports it
+    if data.get("complete") and data.get("model") and data["model"] != data.get("path"):
+        return f"{what} written"  # the run's last lines name the model, and this path would be mistaken for it
     if data.get("complete"):
         return f"{what} written" + (f" to {data['path']}" if data.get("path") else "")
     return f"{what} failed: {data['error']}" if data.get("error") else None
@@ -225,6 +233,18 @@ def describe_jit(data: Data) -> str:
     return f"{what} saved ({size}){jit_caveat(data)}"
 
 
+def describe_lost_peer(error: str) -> str:
+    """Returns a few words for the error of a commit vote if it only says that a peer is gone, otherwise ''."""
+    if is_local(error):
+        return ""
+    if error == ABORTED or "NCCL communicator was aborted" in error:
+        return "an aborted collective"
+    if own := LOST_MEMBER.search(error):
+        return f"that {own[0]}"
+    found = LOST_CONTACT.search(error)
+    return f"a lost peer ({found[1] or found[2]})" if found else ""
+
+
 def _held_back(data: Data) -> str:
     others = plural(len(data.get("replicas") or ()), "replica")
     return f"its state of sync step {data.get('step', '?')} is the newest, so {others} must wait to heal from it"
@@ -249,7 +269,6 @@ FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RANKS_STARTED: _ranks_started,
     Kind.PHASE: lambda data: f"{data['phase']} from {describe_source(data)}" if data.get("phase") in RESUMED else None,
     Kind.PROGRESSED: _progressed,
-    Kind.TORCHFT_ERROR: lambda data: f"rank {data.get('rank', '?')}: torchft reports {data.get('error', '?')}",
     Kind.RANK_FAILED: _rank_failed,
     Kind.HANG_LOCATED: lambda data: str(data.get("what", "")),
     Kind.LAUNCHER: lambda data: f"{data.get('name', '?')} sets the ranks per node to {data.get('ranks_per_host', '?')}",

@@ -2,7 +2,10 @@
 
 An incident is a replica that has failed or was left out, a head failover, diverged weights or a series of failed votes.
 Its cause comes from core/root_cause.py, and the effects of a stop do not count. Timelines contain only observed stages:
-a script without torchft joins no quorum and has recovered at its first progress.
+a script without torchft joins no quorum and has recovered at its first progress. A head failover ends with the first
+commit under the new head.
+
+The steps that survivors have lost exclude steps that a retry has saved. Overlapping incidents never count a step twice.
 """
 
 from __future__ import annotations

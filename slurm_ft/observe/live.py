@@ -35,8 +35,6 @@ from slurm_ft.run_folder.event_log import Follower, read_before
 from slurm_ft.run_folder.paths import RunPaths
 
 POLL_SECONDS = 0.2
-INDENT = 14
-"""Width of the time and replica columns that precede an event's message."""
 REDRAW_SECONDS = 1.0
 UP_AND_CLEAR = "\x1b[{}A\x1b[J"
 
@@ -57,14 +55,20 @@ def follow(
     since: int = 0,
     verbose: bool = False,
     mid_job: bool = False,
+    columns: int | None = None,
+    summary_follows: bool = False,
 ) -> int | None:
     """Prints a run's events until it ends, and returns its exit code. Returns None if `until` returns True first.
 
     Waits for the event log if it does not exist yet. `history` limits the number of lines for past events; None prints
     all. Events before byte `since` belong to earlier jobs and are skipped. `verbose` adds routine events to the
     milestones and incidents. With `mid_job`, the events before `since` belong to this job and were printed elsewhere.
+    Without a terminal, the statement of protection is wrapped to `columns`, if given. If the caller's
+    `summary_follows`, a successful run leaves only the table's first lines on the terminal.
     """
-    view = View(paths, out, is_tty, now, size, policy, verbose)
+    view = View(
+        paths, out, is_tty, now, size, policy, EventFormatter(verbose, None if is_tty else columns), summary_follows
+    )
     if since:
         view.skip_history(mid_job)
     source = Follower(paths.events, since) if history is None or since else view.catch_up(history)
@@ -90,7 +94,8 @@ class View:
         now: Callable[[], float],
         size: Callable[[], os.terminal_size],
         policy: Policy | None,
-        verbose: bool,
+        formatter: EventFormatter,
+        summary_follows: bool,
     ) -> None:
         self._paths = paths
         self._out = out
@@ -100,7 +105,8 @@ class View:
         self._size = size
         self._policy = policy
         self._ledger = Ledger()
-        self._formatter = EventFormatter(verbose)
+        self._formatter = formatter
+        self._summary_follows = summary_follows
         self._drawn = 0
         self._drawn_at = float("-inf")
         self.ended: int | None = None
@@ -150,7 +156,8 @@ class View:
         columns, rows = self._size()
         drawing = self._table(now, columns, rows)
         erase = UP_AND_CLEAR.format(self._drawn) if self._drawn else ""
-        body = [part for line in lines for part in text.wrap(line, columns - 1, INDENT)] + drawing
+        indent = min(self._formatter.indent, columns // 3)
+        body = [part for line in lines for part in text.wrap(line, columns - 1, indent)] + drawing
         self._out.write(erase + "".join(line + "\n" for line in body))
         self._out.flush()
         self._drawn = len(drawing)
@@ -160,10 +167,12 @@ class View:
         status = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
         if not status.replicas:
             return [text.fit("waiting for the run to start", columns - 1)]
-        summary = training.wrapped_lines(training.summarize(self._ledger, status), columns - 1)
+        summary = text.wrap_all(training.lines(training.summarize(self._ledger, status)), columns - 1)
         shown = choose(status, max(1, rows - 5 - len(summary)))
         lines = table(shown, now, columns_for(status, COLUMNS))
         top = text.paint(text.fit(headline(status, now), columns - 1), color(status.state()), self._use_color)
+        if self._summary_follows and self.ended == 0:
+            return ["", top, *summary[:1]]
         body = [
             text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._use_color)
             for line, row in zip(lines, [None, *shown], strict=True)

@@ -1,6 +1,11 @@
 """Counts the updates that restarts have undone: the step reached before each, less the step that it resumed from.
 
-Both steps must have been observed. If one was not, the count is only a lower bound.
+Both steps must have been observed. If one was not, the count is only a lower bound. That happens before the training
+has resumed, when a replica or job is lost together with its last reports, and if the program does not report every
+step.
+
+With torchft, only committed steps that are rolled back count; work that a failed vote discards belongs to the incident.
+The counts of separate trainings are added.
 """
 
 from __future__ import annotations
@@ -22,6 +27,11 @@ class LostUpdates(NamedTuple):
     at_least: int = 0
     exact: bool = True
     counted_restarts: int = 0
+
+    @property
+    def is_none(self) -> bool:
+        """Whether it is certain that no update was lost."""
+        return self.exact and not self.at_least
 
     def describe(self) -> str:
         if self.exact:

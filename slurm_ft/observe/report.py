@@ -264,6 +264,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += filter(None, [_goodput_line(report), *_time_lines(report)])
     if report.skipped and (report.skipped.failed or (report.skipped.absent and not report.training.has_failed)):
         output.append(report.skipped.describe())
+    if protection := training.protection_lines(report.training):
+        output += ["", *protection]
     output += report.failure_lines
     output += unhealthy_node_lines(report.unhealthy, report.status.cluster)
     if report.damaged:
@@ -299,10 +301,10 @@ def incident_lines(incident: Incident, survivors: bool, has_several: bool = True
         return [line, *state]
     if not survivors:
         return [line, *state]
-    lost = f"up to {text.plural(incident.lost, 'training step')} each" if incident.lost else "0 training steps"
+    lost = f"; survivors lost up to {text.plural(incident.lost, 'training step')} each" if incident.lost else ""
     activity = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"
     activity = activity if incident.survivor_commits else "no survivor committed"
-    return [f"{line}   survivors lost {lost}", *state, f"      {activity} while replica {incident.replica} was down"]
+    return [line, *state, f"      {activity} while replica {incident.replica} was down{lost}"]
 
 
 def _goodput_line(report: Report) -> str:
@@ -332,7 +334,7 @@ def _time_lines(report: Report) -> list[str]:
     if report.sessions > 1:
         overheads.append(f"waited between jobs {text.span(total_waited(report.status))} (not part of the goodput)")
     unit = "replica-seconds" if len(report.status.replicas) > 1 else "seconds"
-    return [f"{unit}: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
+    return [f"time in {unit}: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:

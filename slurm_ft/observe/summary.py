@@ -6,7 +6,7 @@ from slurm_ft.core.events import get_int
 from slurm_ft.core.preset import ADDED_ARGUMENTS
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT, EXIT_TRY_AGAIN, STOP_CODES
-from slurm_ft.observe import results, story
+from slurm_ft.observe import results, story, text
 from slurm_ft.observe.event_text import describe_end
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.run_folder import outcome
@@ -32,13 +32,30 @@ def data_lines(ledger: Ledger) -> list[str]:
     skipped = ledger.skipped
     if skipped is None or not (skipped.total or ledger.incidents.all):
         return []
-    lines = ledger.work.lines()
+    work = ledger.work
+    lines = work.lines()
+    if missing := work.planned_batches - work.batches:
+        lines.append(f"  missing because a replica was absent or a step failed: {missing}")
     own_count = ledger.counter.own_count
     if taken_over := get_int(own_count, "taken_over"):
-        lines.append(f"{taken_over} batches that absent replicas had left were trained later")
+        lines.append(f"  among the {work.batches}, taken over from the data of absent replicas: {taken_over}")
     if own_count or ledger.sessions[-1].exact_data:  # the data position is then committed together with the weights
-        lines.append("repeated data: none because of failures")
+        lines.append("  repeated because of failures: 0")
     return lines
+
+
+def recovery_lines(ledger: Ledger) -> list[str]:
+    """Concludes a successful run of torchft replicas that has had failures."""
+    incidents = ledger.incidents.all
+    if not incidents or not ledger.work.planned_batches:
+        return []
+    first = incidents[0]
+    if len(incidents) > 1 or first.replica < 0 or first.outcome != "healed":
+        outcome = f"{sum(incident.outcome == 'healed' for incident in incidents)} recovered"
+    else:
+        outcome = f"replica {first.replica} {story.outcome(first)}"
+        outcome += ", while the other replicas kept training" if first.survivor_commits else ""
+    return [f"{text.plural(len(incidents), 'failure')}: {outcome} (details: `slurm-ft report`)"]
 
 
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
@@ -51,7 +68,7 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
     ledger = ledger_of(paths)
     warning = lost_events_warning(paths, ledger, code)
     if not code:
-        lines = data_lines(ledger) + results.lines(ledger.checkpoints.results())
+        lines = recovery_lines(ledger) + data_lines(ledger) + results.lines(ledger.checkpoints.results())
         return [*lines, f"warning: {warning}"] if warning else lines
     if warning:
         return [warning]

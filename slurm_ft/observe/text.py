@@ -66,6 +66,11 @@ def wrap(text: str, cells: int, indent: int) -> list[str]:
     return [fit(line, cells) for line in lines]
 
 
+def wrap_all(lines: Iterable[str], cells: int) -> list[str]:
+    """Wraps each line for a screen of this width."""
+    return [part for line in lines for part in wrap(line, cells, 2)]
+
+
 def fit(text: str, cells: int) -> str:
     """Truncates `text` to a width of `cells`, with an ellipsis."""
     if width(text) <= cells:

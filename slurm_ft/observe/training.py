@@ -107,19 +107,22 @@ def _awaits_resume(ledger: Ledger) -> bool:
 
 
 def lines(training: Training) -> list[str]:
-    """Returns the leading block of `status`, `report`, `top` and the report page."""
-    lost = training.lost if training.has_failed and not training.has_roles else None
+    """Returns the leading block of `status`, `report`, `top` and the report page.
+
+    With torchft, failures cost batches. "updates lost: 0" would seem to contradict that count, and is left out.
+    """
+    counts_batches = training.work.planned_batches and training.lost.is_none
+    lost = training.lost if training.has_failed and not (training.has_roles or counts_batches) else None
     progress = describe_progress(
         training.step, training.total_steps, training.eta, training.loss, lost, training.loss_step
     )
-    protection = [text.clean(line) for line in lines_of(training.protection or {})]
     work = training.work.lines() if training.has_failed else []
-    return list(filter(None, [progress, *work, *protection]))
+    return list(filter(None, [progress, *work]))
 
 
-def wrapped_lines(training: Training, cells: int) -> list[str]:
-    """Like `lines`, for a screen of this width."""
-    return [part for line in lines(training) for part in text.wrap(line, cells, 2)]
+def protection_lines(training: Training) -> list[str]:
+    """Returns the statement of protection. It rarely changes, so views show it after the news."""
+    return [text.clean(line) for line in lines_of(training.protection or {})]
 
 
 def to_json(training: Training) -> dict[str, Any]:

@@ -5,6 +5,8 @@ contributed to it, and a rollback takes them back. The replicas' token counters 
 copies the donor's or starts again at zero. They only tell the size of a batch.
 
 `titan` keeps an exact count with its weights. It reports that with each new quorum, and the commits continue from it.
+Its tokens include padding and batches with a non-finite gradient. For another loop with torchft, the count may be off
+by one sync interval of a replica at each start or failure.
 """
 
 from __future__ import annotations

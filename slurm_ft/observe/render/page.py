@@ -6,6 +6,7 @@ long lists show only the newest or worst entries.
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -181,6 +182,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "about": _subtitle(status, now, alive),
         "results": results.lines(data.checkpoints),
         "training": training.lines(data.training),
+        "protection": training.protection_lines(data.training),
         "answers": answers,
         "axis": axis,
         "participants": participants_chart(changes, axis, max([1, *(session.replicas for session in ledger.sessions)]))
@@ -251,8 +253,13 @@ def _templates() -> jinja2.Environment:
         lstrip_blocks=True,
         finalize=lambda value: text.clean(value) if type(value) is str else value,
     )
-    environment.filters.update(hostlist=text.hostlist, number=text.number, color=color)
+    environment.filters.update(hostlist=text.hostlist, number=text.number, color=color, bind_units=_bind_units)
     return environment
+
+
+def _bind_units(sentence: str) -> str:
+    """Keeps a browser from breaking the line between a number and its unit."""
+    return re.sub(r"(?<=\d) (?=(ms|s|min|h|d)\b|%)", "\N{NO-BREAK SPACE}", sentence)
 
 
 def content(values: Mapping[str, Any], live: int = 0) -> str:

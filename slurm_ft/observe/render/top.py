@@ -253,7 +253,7 @@ class Top(App[None]):
         top.highlight_words([state], COLORS[status.color(state)])
         lines = {
             "headline": top,
-            "training": Text("\n".join(training.wrapped_lines(view.training, cells))),
+            "training": Text("\n".join(text.wrap_all(training.lines(view.training), cells))),
             "figures": Text(text.fit(stats_line(view), cells)),
             "loss": Text(loss_line(view, cells)),
             "incidents": Text("\n".join(text.fit(line, cells) for line in footer_lines(view)), no_wrap=True),

@@ -42,6 +42,12 @@ def test_the_help_lists_every_command_with_one_line(folder: Path, flag: str) -> 
         assert line.split()[0] in result.stdout
 
 
+def test_the_help_leads_with_ten_common_commands(folder: Path) -> None:
+    common = call(folder, "-h").stdout.partition("Common commands:")[2].partition("Other commands:")[0]
+    names = [name for name in COMMANDS if f"\n  {name} " in common]
+    assert len(names) == 10 and {"submit", "run", "status", "docs"} <= set(names)
+
+
 @pytest.mark.parametrize("name", OWN)
 def test_help_ends_with_two_examples(folder: Path, name: str) -> None:
     result = call(folder, name, "-h")

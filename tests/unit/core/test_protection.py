@@ -137,3 +137,10 @@ def test_submitit_is_not_advised_to_use_presets(pattern):
     advice = " ".join(assess([Description(pattern=pattern)], Setup(is_submitit=True)).advice)
     assert "load its latest checkpoint" in advice
     assert "--checkpoints" not in advice and "presets" not in advice
+
+
+@pytest.mark.parametrize("is_titan", [False, True])
+def test_titan_gets_no_advice_for_scripts(is_titan):
+    summary, advice = assess([DILOCO], replace(REPLICAS, is_titan=is_titan)).lines()
+    assert ("Undeclared state" in summary) == ("keep()" in advice) == (not is_titan)
+    assert "--keeper live" in advice

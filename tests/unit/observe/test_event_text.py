@@ -16,7 +16,7 @@ from tests.histories import History, failed_run, healed_run, write_run
 
 def messages(events, verbose=False):
     lines = "\n".join(filter(None, map(EventFormatter(verbose).line, events))).splitlines()
-    return [re.sub(r"^ *\S+s( +[\d-]+)?  ", "", line) for line in lines]
+    return [re.sub(r"^ *\S+s(  replica \d+)?  +", "", line) for line in lines]
 
 
 def test_default_output_has_only_milestones_and_incidents():
@@ -97,3 +97,45 @@ def test_only_a_verified_state_is_a_resume(phase):
     assert shown == ([resumed] if is_resume else [])
     (incident,) = Ledger(events).incidents.all
     assert ("healed" in incident.stages, incident.source == "jit") == (is_resume, is_resume)
+
+
+GLOO = "RuntimeError: [/__w/gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:4711. GLHF!"
+NCCL = "DistBackendError: NCCL error in: NCCLUtils.cpp:94, remote process exited or there was a network error"
+OWN_FAULT = "DistBackendError: NCCL error: ncclUnhandledCudaError: Cuda failure 'out of memory'"
+
+
+def after_kill():
+    return History(2).launch(0.1, 1).ranks(0.5, 1).killed(10, 1)
+
+
+@pytest.mark.parametrize(
+    ("error", "replica", "t", "shown"),
+    [
+        (GLOO, 0, 11, None),
+        (NCCL, 0, 11, None),
+        ("process_group_abort", 0, 11, None),
+        ("DistBackendError: NCCL communicator was aborted on rank 0.", 0, 11, None),
+        ("ConnectionAbortedError: a member of this quorum was lost", 0, 9, "that a member of this quorum was lost"),
+        (GLOO, 0, 9, "a lost peer (Connection closed by peer)"),
+        (GLOO, 0, 500, "a lost peer (Connection closed by peer)"),
+        (GLOO, 1, 11, "a lost peer (Connection closed by peer)"),
+        (OWN_FAULT, 0, 11, OWN_FAULT),
+        ("PeerGone: chunk 3 has a wrong checksum", 0, 11, "PeerGone: chunk 3 has a wrong checksum"),
+    ],
+)
+def test_raw_error_of_a_survivor_needs_the_verbose_option(error, replica, t, shown):
+    events = after_kill().at(t, Kind.TORCHFT_ERROR, replica, rank=0, error=error).sorted()
+    reports = [message for message in messages(events) if "torchft" in message]
+    assert reports == ([f"rank 0: torchft reports {shown}"] if shown else [])
+    assert f"rank 0: torchft reports {error}" in messages(events, verbose=True)
+
+
+def test_lost_peer_does_not_hide_its_cause():
+    history = History(2).at(1, Kind.TORCHFT_ERROR, 0, error=GLOO).at(2, Kind.TORCHFT_ERROR, 1, error=OWN_FAULT)
+    assert OWN_FAULT in messages(history.events)[-1]
+
+
+@pytest.mark.parametrize(("model", "where"), [("/final", ""), ("/save", " to /save"), ("", " to /save")])
+def test_final_checkpoint_names_no_other_path_than_the_model(model, where):
+    history = History(1).at(1, Kind.CHECKPOINT_ENDED, 0, step=9, final=True, complete=True, path="/save", model=model)
+    assert messages(history.events)[-1] == f"final checkpoint of training step 9 written{where}"

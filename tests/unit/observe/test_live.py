@@ -44,8 +44,8 @@ def test_plain_output_and_exit_code_without_a_terminal(tmp_path: Path) -> None:
     assert follow(paths, out, False, wait=growing(paths, failed_run())) == 1
     lines = out.getvalue().splitlines()
     assert "\x1b" not in out.getvalue()
-    assert lines[0] == "    0.0s   -  run titan in job 4711 started: 2 replicas on 2 nodes"
-    assert "    3.3s   1  attempt 2: 1 rank started, restarted in place" in lines
+    assert lines[0] == "    0.0s             run titan in job 4711 started: 2 replicas on 2 nodes"
+    assert "    3.3s  replica 1  attempt 2: 1 rank started, restarted in place" in lines
     assert lines[-1].endswith("run ended with exit code 1 (the training failed): 1 of 2 replicas failed")
 
 
@@ -68,7 +68,7 @@ def test_retried_commit_is_not_reported_as_lost(tmp_path: Path) -> None:
     follow(paths, out, False, verbose=True)
     assert out.getvalue().count("not committed") == 1
     assert "sync step 3 was not committed (20 training steps)\n" in out.getvalue()
-    assert "sync step 3 was committed on a retry: no work was lost\n" in out.getvalue()
+    assert "sync step 3 was committed on a retry\n" in out.getvalue()
 
 
 def test_until_ends_the_view_after_a_final_read(tmp_path: Path) -> None:
@@ -226,12 +226,33 @@ def test_terminal_shows_one_table_below_the_events(tmp_path: Path, monkeypatch: 
     assert code == 0
     assert sum(line.startswith("REPLICA") for line in shown) == 1
     assert shown[-9].startswith("titan  job 4711  DONE:0")
-    assert shown[-8] == "training step 20, loss 3.0000, updates lost: 0"
+    assert shown[-8] == "training step 20, loss 3.0000"
     assert shown[-7].startswith("trained 57 of 60 planned")
     assert shown[-5].startswith("REPLICA STATE")
     assert [line.split()[1] for line in shown[-4:-1]] == ["DONE"] * 3
     assert not any("waiting for the run" in line for line in shown)
     assert all(width(line) < 60 for line in shown)
+
+
+@pytest.mark.parametrize(("is_tty", "columns"), [(True, None), (False, 80), (False, None)])
+def test_statement_of_protection_is_shown_once(tmp_path, monkeypatch, is_tty, columns) -> None:
+    monkeypatch.setenv("NO_COLOR", "1")
+    statement = "protection:" + " word" * 40
+    paths = write_run(tmp_path, History(2).at(1, Kind.PROTECTION, lines=[statement]).ended(2).sorted())
+    out = io.StringIO()
+    follow(paths, out, is_tty, size=small(80), columns=columns)
+    shown = screen(out.getvalue())
+    assert " ".join(" ".join(shown).split()).count(statement) == 1
+    assert (max(map(width, shown)) <= 80) == bool(is_tty or columns)
+
+
+@pytest.mark.parametrize("run", [healed_run, failed_run])
+def test_summary_of_a_successful_run_replaces_the_table(tmp_path, monkeypatch, run) -> None:
+    monkeypatch.setenv("NO_COLOR", "1")
+    paths = write_run(tmp_path, [])
+    out = io.StringIO()
+    code = follow(paths, out, True, wait=growing(paths, run(), 5), size=small(), summary_follows=True)
+    assert any(line.startswith(("REPLICA", "trained")) for line in screen(out.getvalue())) == bool(code)
 
 
 def test_small_terminal_prefers_unhealthy_replicas() -> None:

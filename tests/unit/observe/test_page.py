@@ -238,3 +238,7 @@ def test_straggler_is_not_reported_as_out_of_sync(tmp_path: Path) -> None:
     )
     health = answers(tmp_path / "b", history.sorted())[0]
     assert (health.headline, health.detail) == ("No, its replicas are out of sync", "replica 1 diverged")
+
+
+def test_duration_does_not_break_before_its_unit(tmp_path: Path) -> None:
+    assert "recovered in 3.7\N{NO-BREAK SPACE}s" in page.of_run(write_run(tmp_path, healed_run()))

@@ -90,8 +90,8 @@ def test_the_report_keeps_the_roles_and_failed_actors_of_an_earlier_job() -> Non
 def test_event_lines_attribute_steps_to_no_role() -> None:
     h = restarted(reports=True).at(30, Kind.PROGRESS, 0, attempt=1, step=8).ended(31, 75, "preempted")
     lines = list(filter(None, map(EventFormatter().line, h.sorted())))
-    assert "    5.0s   1 generators  an actor failed: bad batch (on node2)" in lines
-    assert lines[-2].startswith("   30.0s   -             training step 8")
+    assert "    5.0s  replica 1 generators  an actor failed: bad batch (on node2)" in lines
+    assert lines[-2].startswith("   30.0s                        training step 8")
     assert "lost" not in lines[-2]
     assert lines[-1].endswith("exit code 75 (unfinished): preempted")
 

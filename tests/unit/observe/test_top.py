@@ -78,7 +78,7 @@ def test_shows_progress_and_recent_incidents(tmp_path: Path) -> None:
     async def scenario(screen: Screen) -> None:
         shown = await screen.shows("node3", "q quit")
         assert "titan  job 4711  DONE:0  elapsed 0:26  1 restart" in shown
-        assert "training step 20, loss 3.0000, updates lost: 0" in shown
+        assert "training step 20, loss 3.0000" in shown
         assert "goodput 93.3 %  1.0 steps/s  3.1k tokens/s" in shown
         assert "loss █" in shown and "3.0000" in shown
         assert "0:14 ago  2-0 SIGKILL on node3 (injected): recovered in place in 3.7s" in shown

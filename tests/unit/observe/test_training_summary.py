@@ -1,14 +1,17 @@
 """Tests the summary with which the views begin: step of total, ETA, loss and lost updates."""
 
 import pytest
+from click.testing import CliRunner
 
-from slurm_ft.core.events import Kind
+from slurm_ft.cli import cli
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe import report, training
 from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.render import page
 from slurm_ft.observe.status import from_ledger
-from tests.histories import T0, History, write_run
+from slurm_ft.observe.summary import exit_summary, recovery_lines
+from tests.histories import T0, History, failed_run, healed_run, write_run
 
 
 def summary(history):
@@ -109,6 +112,7 @@ def test_rollback_of_all_torchft_replicas_counts_once():
         history.killed(13, replica).cleared(14, replica).ranks(15, replica, 2).joins(16, replica, 2)
         history.commit(20, replica, 7, attempt=2)
     assert summary(history).lost == (4, True, 0)
+    assert "updates lost: 4" in training.lines(summary(history))[0]
 
 
 def test_relaunch_with_another_layout_is_startup_and_no_failure():
@@ -158,3 +162,27 @@ def test_report_of_a_finished_run_has_the_counted_optimizer_steps(tmp_path):
     history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0).done(9, 0).ended(10)
     state = {"t": T0 + 11, "replicas": [{"id": 0, "state": "DONE", "attempt": 1, "step": 40}]}
     assert report.of_run(write_run(tmp_path, history.sorted(), state)).training.step == 40
+
+
+def test_replicas_end_with_a_conclusion_and_one_count_of_lost_work(tmp_path):
+    assert exit_summary(write_run(tmp_path, healed_run()), 0) == [
+        "1 failure: replica 2 recovered in 3.7 s, while the other replicas kept training (details: `slurm-ft report`)",
+        "trained 57 of 60 planned replica batches (95.0 %), 58368 of 61440 tokens",
+        "  missing because a replica was absent or a step failed: 3",
+    ]
+    assert recovery_lines(Ledger(failed_run()))[0].startswith("2 failures: 0 recovered")
+    progress = Event(T0 + 40, Kind.PROGRESS, 0, {"attempt": 1, "step": 20})
+    *_, line = map(EventFormatter().line, [*healed_run()[:-1], progress])
+    assert line.endswith("training step 20")
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_views_end_with_the_statement_of_protection(tmp_path, is_done):
+    statement = "protection: 1 rank trains one model."
+    history = trained().at(2, Kind.PROTECTION, lines=[statement])
+    paths = write_run(tmp_path, (history.ended(400) if is_done else history).sorted())
+    status = CliRunner().invoke(cli, ["status", str(paths.root)]).stdout
+    assert "DONE" in status and statement not in status if is_done else status.splitlines()[-1] == statement
+    assert report.lines(report.of_run(paths))[-1] == statement
+    html = page.of_run(paths)
+    assert html.index(statement) > html.index("Is the run healthy?")

@@ -36,13 +36,14 @@ def run(**options):
 
 def test_last_lines_prefer_the_programs_own_count():
     h = history(exact=False)
-    [estimate] = data_lines(Ledger(h.sorted()))
+    estimate, _ = data_lines(Ledger(h.sorted()))
     assert estimate.startswith("trained 16 of 20 planned replica batches (80.0 %), ")
     h.at(19.6, Kind.BATCHES, 0, attempt=1, trained=17, skipped=0, taken_over=2)  # as in release 0.4.0
     assert data_lines(Ledger(h.sorted())) == [
         "trained 17 of 20 planned replica batches (85.0 %), 17408 of 20480 tokens",
-        "2 batches that absent replicas had left were trained later",
-        "repeated data: none because of failures",
+        "  missing because a replica was absent or a step failed: 3",
+        "  among the 17, taken over from the data of absent replicas: 2",
+        "  repeated because of failures: 0",
     ]
 
 

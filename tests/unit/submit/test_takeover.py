@@ -205,6 +205,6 @@ def test_failover_after_the_last_commit_counts_as_healed() -> None:
 
 def test_failover_is_reported_in_one_line() -> None:
     lines = [line for line in map(EventFormatter().line, history()) if line and "head" in line]
-    assert [line.split("  ")[-1] for line in lines] == [
+    assert [line.split("  ")[-1].strip() for line in lines] == [
         "no heartbeat from the head on node1 for 10.0s: node2 takes over"
     ]

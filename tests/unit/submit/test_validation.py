@@ -222,4 +222,5 @@ def test_only_a_wait_for_the_chains_success_is_passed_on(dependency, expected):
 def test_short_help_fits_on_one_screen(command):
     brief = call(command, "-h").stdout
     assert len(brief.splitlines()) <= 24 and "--run-dir" in brief and "--keeper" not in brief
+    assert "\n  --replicas N" in brief
     assert "--keeper" in call(command, "--help").stdout

@@ -76,6 +76,7 @@ class Setup:
         temporary_folder: Where the program writes its checkpoints, if that is deleted with a pod.
         may_be_temporary: Its working directory is such a place, and no checkpoint has shown yet where they go.
         is_jit_temporary: `jit_dir` is such a place.
+        is_titan: Whether the program is `titan`, which declares its whole state itself.
     """
 
     replicas: int = 1
@@ -93,6 +94,7 @@ class Setup:
     temporary_folder: str = ""
     may_be_temporary: bool = False
     is_jit_temporary: bool = False
+    is_titan: bool = False
 
 
 class Loss(IntEnum):
@@ -124,7 +126,7 @@ TEMPORARY = Cost(Loss.EVERYTHING, "everything that is in its pods")
 class Statement:
     """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy.
 
-    `models` is None unless it was seen.
+    `models` is None unless it was seen. `has_own_code` is False if no user's script can have undeclared state.
     """
 
     ranks: int
@@ -135,6 +137,7 @@ class Statement:
     job: Cost
     causes: tuple[str, ...]
     delay: str
+    has_own_code: bool = True
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -172,7 +175,8 @@ class Statement:
         else:
             costs = f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}"
             costs += f"; a lost job, {self.job.text}"
-        where = f" The state goes to {' and '.join(self.stores)}. {UNDECLARED}" if self.stores else ""
+        caveat = f" {UNDECLARED}" if self.has_own_code else ""
+        where = f" The state goes to {' and '.join(self.stores)}.{caveat}" if self.stores else ""
         summary = f"protection: {self._training()}. {costs}.{where}"
         return [summary, f"to improve it: {'; '.join(self.advice)}"] if self.advice else [summary]
 
@@ -259,6 +263,7 @@ def _assess(state: Description, setup: Setup) -> Statement:
         job=job,
         causes=tuple(filter(None, causes)),
         delay=_spare_advice(state, setup),
+        has_own_code=not setup.is_titan,
     )
 
 
@@ -315,7 +320,8 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     if state.reason:
         return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
     if _has_peers(state, setup):
-        remedy = "sync more often" if in_memory else "pass --keeper live; your own loop also needs keep()"
+        use_keeper = "pass --keeper live" if setup.is_titan else "pass --keeper live; your own loop also needs keep()"
+        remedy = "sync more often" if in_memory else use_keeper
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
         return "no other replica is left to heal from (resume the run on more nodes)"
@@ -348,7 +354,7 @@ def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:
     if job in (UNVERIFIED, UNLOCATED):
         return ""
     if job.loss is Loss.UNKNOWN and setup.is_submitit:
-        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs python`"
+        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs jobs submitit`"
         return f"slurm-ft cannot tell whether the function resumes ({remedy})"
     if job.loss is Loss.UNKNOWN and state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"

@@ -1,4 +1,8 @@
-"""Finds mistakes in a user's sbatch script, and suggests corrections."""
+"""Finds mistakes in a user's sbatch script, and suggests corrections.
+
+A script that trains without `slurm-ft run` is refused, with the line to write. If it is unclear which line trains, the
+script gets only a warning.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +118,7 @@ def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     unread_spans = {call.command.span for call in unread}
     if not chosen or any(item.command.span in unread_spans for item in chosen):
         where = f"; `{unread[-1].path}` may contain it" if unread else ""
-        return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs submitting`)"
+        return f"{missing}{where}: without it, the job has no fault tolerance (see `slurm-ft docs jobs`)"
     first = chosen[0].command
     raise UsageError(
         f"{missing}: line {first.line} would run without fault tolerance: `{_shorten(first.source)}`",

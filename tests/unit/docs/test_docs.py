@@ -14,8 +14,9 @@ import pytest
 from click.testing import CliRunner
 
 import slurm_ft
-from slurm_ft import errors, mesh
+from slurm_ft import errors
 from slurm_ft.cli import COMMANDS, cli
+from slurm_ft.cli.docs import MOVED_PAGES, page_names
 from slurm_ft.core.events import Kind
 from slurm_ft.train import titan
 
@@ -176,7 +177,8 @@ def test_the_pages_that_are_made_from_the_code_are_current() -> None:
 
 def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
     module = make_docs()
-    del module.PAGES["api.md"]  # which takes seconds
+    for name in module.api_names.PAGES:  # which take seconds
+        del module.PAGES[name]
     for name, make in module.PAGES.items():
         (tmp_path / name).write_text(make(), encoding="utf-8")
     assert module.stale(tmp_path) == []
@@ -186,11 +188,10 @@ def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
 
 
 def test_the_api_reference_covers_the_public_names_and_exceptions() -> None:
-    text = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    text = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("docs/api-*.md"))
     documented = set(re.findall(r"^### `\S*\.(\w+)`$", text, re.MULTILINE))
     exceptions = {name for name, item in vars(errors).items() if hasattr(item, "exit_code")} - {"ClickException"}
-    assert {"mesh", "monarch", "native", "train"} <= documented
-    assert {*slurm_ft.__all__, *exceptions} - set(mesh.__all__) <= documented
+    assert {*slurm_ft.__all__, *exceptions} <= documented
     assert "    shared: bool = False,\n" in text
     assert "- `shared`: Skip the check that the run folder is on a shared file system.\n" in text
 
@@ -232,6 +233,17 @@ def test_all_tables_of_contents_have_every_page_in_one_order() -> None:
     assert re.findall(r"- ([\w-]+)\.md", (ROOT / "mkdocs.yml").read_text(encoding="utf-8")) == listed
 
 
+def test_former_page_names_lead_to_pages():
+    assert set(MOVED_PAGES.values()) <= set(page_names())
+    assert not MOVED_PAGES.keys() & set(page_names())
+
+
+def test_the_readme_lists_every_example_program():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    listed = set(re.findall(r"\(sbatch_templates/(\w+\.py)\)", readme))
+    assert listed == {path.name for path in ROOT.glob("sbatch_templates/*.py")}
+
+
 def test_the_manual_has_the_changes_of_this_version_with_their_date() -> None:
     changelog = CliRunner().invoke(cli, ["docs", "changelog"]).stdout
     releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", changelog, re.MULTILINE)
@@ -249,7 +261,7 @@ FOREIGN = ("srun: error: ", "Node failure on", "Unable to reset NCCL", "terminat
 def test_the_messages_that_are_explained_are_those_of_the_code() -> None:
     source = "\n".join(path.read_text(encoding="utf-8") for path in ROOT.glob("slurm_ft/**/*.py"))
     source = re.sub(r'"\s*\n\s*f?"', "", source)  # a sentence over two lines
-    text = (ROOT / "docs" / "messages.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
     unknown = []
     for cell in re.findall(r"^\| (`.*?) \| ", text, re.MULTILINE):
         for message in re.findall(r"`([^`]+)`", cell):

@@ -1,7 +1,7 @@
 """Presents a summary of node records as a table, as JSON or for Prometheus.
 
 Node hours count the time in a replica, not as an idle spare. Lost hours count a replica's nodes from a failure to its
-next progress. Unlike goodput, they leave out repeated steps and the waiting of other replicas.
+next progress.
 """
 
 from __future__ import annotations

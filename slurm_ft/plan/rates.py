@@ -76,10 +76,7 @@ def read_table(file: Path | None = None) -> Rates:
 
 
 def from_records(summary: Summary, source: str) -> Rates:
-    """Returns the rates in node records, without those of an outlier. Raises UsageError if they have no failure.
-
-    Failures with the causes `program`, `outage` and `straggler` do not count.
-    """
+    """Returns the rates in node records, without those of an outlier. Raises UsageError if they have no failure."""
     by_user = {user: Counter[Cause]() for user in summary.by_user}
     for user, _, failure in summary.total.reports:
         if failure.cause in RECORDED_CAUSES:

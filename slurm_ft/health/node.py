@@ -58,10 +58,7 @@ def gpu_faults(requirements: NodeRequirements) -> list[str]:
     """Reports missing GPUs and GPU memory used outside this job.
 
     A keeper in live mode holds GPU memory that the driver attributes to no process once the rank has died. That is not
-    a fault.
-
-    The expected number of GPUs comes from `--gpus`, Slurm or the site settings. Without such a keeper, over 512 MiB of
-    GPU memory without a known owner is a fault.
+    a fault. Without such a keeper, a GPU with no known user may have at most `gpus.IDLE_BYTES` in use.
     """
     devices = gpus.all_gpus(requirements.root)
     holders = gpus.holders(requirements.root)

@@ -1,8 +1,7 @@
 """The parts of the check, and how each one is run on the nodes at hand.
 
 `ddp` has a large buffer and two kills: in a backward pass, and before a forward pass. `replicas` also aborts an
-all-reduce once, and its plain training is DDP. The model is so small that a GPU copies a snapshot in milliseconds, so
-only a severe stall fails the check.
+all-reduce once, and its plain training is DDP. A GPU copies a snapshot of the small model in milliseconds.
 """
 
 from __future__ import annotations

@@ -4,11 +4,11 @@ torch ends the process after any NCCL error, and cannot abort a communicator tha
 collective waits for it while holding the lock that `abort` needs. So the group is created without torch's error
 handling, and connects in a thread that can be left behind. torchft's timers and survivors.py do the aborting.
 
-Importing this module needs only the standard library.
-
 The thread is abandoned when a member is lost or cannot connect, or after SETUP_TIMEOUT. Unless the user has changed
 that variable, later groups get a shorter limit (setup_limit.py). RCCL 2.27.7 blocks while it connects, so an abandoned
 thread may keep a core busy. torchft uses torch's original NCCL backend, even where nccl2 is the default.
+
+Importing this module needs only the standard library.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ If it has not, no rank exits. A wrapper script would go on to its next command, 
 
 The training is unfinished only if its checkpoint has advanced in this attempt, and one of these holds:
 
-- The checkpoint's step is below the preset's `total_steps`.
+- The step that the program has reached is below the preset's `total_steps`.
 - The total is unknown or has been passed, and the program was sent its save signal after its first step.
 
 So a program that finishes while the run is being stopped gets one more job, in which it resumes and exits.

@@ -4,12 +4,6 @@ A resume skips the code behind the last step, including a `break`. If a loop tha
 gets the script's last checkpoint instead, or starts over. Its end is known if it had called `close`, or had come to a
 `break` or `return` in a `for` loop over `Kept.batches`. A loop that has caught an exception before the next batch and
 called `close` falls back in the same way. A loop that has ended on SIGTERM is continued.
-
-A new training that starts from the step of `last_save()` stops the run if its process has finished the training of
-another model before. If another process has, it only gets a warning.
-
-If a resumed loop has no dict in `extra`, a file with `best` in its name moves to `.set-aside/` before `torch.save`
-overwrites it. That happens once for each name.
 """
 
 from __future__ import annotations

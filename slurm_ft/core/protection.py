@@ -333,7 +333,7 @@ def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:
     if job == UNVERIFIED:
         return ""
     if job.loss is Loss.UNKNOWN and setup.is_submitit:
-        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs python`"
+        remedy = "make it load its latest checkpoint whenever there is one: see `slurm-ft docs jobs submitit`"
         return f"slurm-ft cannot tell whether the function resumes ({remedy})"
     if job.loss is Loss.UNKNOWN and state.pattern:
         options = f"--checkpoints {shlex.quote(state.pattern)}, and --resume-args with its own option for resuming"

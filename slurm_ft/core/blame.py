@@ -2,14 +2,15 @@
 
 A node is bad if it is unreachable, fails its health check or the network test, or reports a GPU hardware error. It is
 also bad if a job step fails to start or dies on it twice, or if its failures exceed `Policy.host` and far outnumber
-those of other nodes. Running out of memory marks no node as bad. The mark lasts as long as the run folder. A later job
-that gets the node anyway uses it as its last spare, but not for a straggler or an outage.
+those of other nodes. Running out of memory marks no node as bad. The mark lasts as long as the run folder, except that
+a node which was merely missing is avoided for one job. A later job that gets a bad node anyway uses it as its last
+spare, but not for a straggler or an outage.
 
 A node is only suspected if the same failure occurs there `Policy.same_failures` times and nowhere else, or uses up the
 budgets there. It becomes a spare again if the failure follows the replica, or was a lack of memory.
 
-An outage ends when the replica trains past the failure, or runs for ten minutes if it reports no steps. So a file that
-stays unreadable still ends the run.
+An outage ends only when the replica trains past the failure, or runs for ten minutes if it reports no steps. So a file
+that stays unreadable still ends the run.
 """
 
 from __future__ import annotations
@@ -139,8 +140,8 @@ def why_give_up_state(now: float, replica: Replica, state: RunState, policy: Pol
 
     At least MIN_FAILED_RESUMES attempts of this job must have loaded the state and failed before their first update,
     and no state of this or a later step may have been given up in this job. If the failure was seen on one node only, a
-    spare gets the state first. Without a spare, a run on several nodes ends and keeps the state, as it does after a GPU
-    hardware error.
+    spare gets the state first. Without a spare, a replica in a run on several nodes then keeps the state, as it does
+    after a GPU hardware error. That caution is dropped while a peer has a newer state.
     """
     loaded = replica.loaded
     last = state.last_failure_of(replica.id)

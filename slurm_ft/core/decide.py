@@ -14,8 +14,8 @@ This module starts and stops replicas, and leaves these questions to others:
     move_decisions.py       when a healthy replica leaves a drained, slow or unwanted node
 
 Before a run fails or ends for lack of nodes, its surviving ranks are asked to save. They get LAST_SAVE_TIMEOUT, or
-`save_within` if that is longer, and another hour to finish a checkpoint that they have begun. Ranks cannot save while
-they wait for a quorum, so below `min_replicas` the Lighthouse is restarted without that minimum. A script with
+`save_within` if that is longer, plus `save_timeout` to finish a checkpoint that they have begun. Ranks cannot save
+while they wait for a quorum, so below `min_replicas` the Lighthouse is restarted without that minimum. A script with
 `on_save` that reports every step, committed or not, then saves its last regular step. Other programs, including
 `titan`, may commit with the remaining replicas until they save.
 """

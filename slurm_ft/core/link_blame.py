@@ -101,10 +101,13 @@ def culprits(evidence: Evidence, state: RunState) -> list[int]:
     """Returns the members at fault, or [] if that is unclear. The cases are in the order of their certainty.
 
     - If one connected group is larger than any other, the members outside it are at fault.
-    - If there is no such group, or FAILURES_WITHOUT_PROOF sync steps have failed although all tests pass, the members
-      with an error of their own network card are. They must be at most half, and the others must not fail among
+    - If no pair was tested, the members that are `on_trial` are at fault.
+    - If the tests show no such group, or pass although FAILURES_WITHOUT_PROOF sync steps have failed, the members with
+      an error of their own network card are at fault. They must be at most half, and the others must not fail among
       themselves.
     - After that many failures with passing tests, a minority that is trying to join is at fault.
+
+    The last two cases require that the replicas have committed together before.
     """
     members = evidence.members
     if evidence.group and evidence.tests_have_failed:

@@ -4,8 +4,9 @@ There are two waits. While a node is *unreachable*, the ranks keep running, beca
 network may recover. Once the job step is gone and no spare is left, the replica is *parked* until a node returns or
 lending.py finds one. Otherwise, `lacking` tells run_end.py that other nodes would cure the failure.
 
-A free spare ends the first wait at once, unless no other torchft replica could give it the state. Otherwise the wait
-lasts `reconnect_timeout`, or `outage_timeout` if no reachable replica has the same state and no survivor can save it.
+Enough free spares end the first wait at once, unless a torchft replica would have no peer to heal from. Otherwise the
+wait lasts `reconnect_timeout`. It is extended to `outage_timeout` if no reachable replica has the same state and no
+survivor can save it.
 
 Ranks are kept only where the controller can probe the node. In local runs, on Kubernetes, and behind a firewall that
 drops the probe, the job step ends after `agent_timeout`. Behind a firewall and after a head failover, the last torchft
@@ -24,8 +25,9 @@ def lacking(replica: Replica, state: RunState) -> list[str]:
 
     A suspect counts only in an outage. Otherwise its launch may have failed through a mistake in the run's setup.
 
-    A failed health check ends the run once the budget of job steps is used up, or after `outage_timeout` if the run has
-    trained. A failed network test does so after `outage_timeout`, and a GPU error when restarts have not cured it.
+    If the run cannot do without the replica, a failed health check ends it once the budget of job steps is used up, or
+    after `outage_timeout` if the run has trained. A failed network test does so after `outage_timeout`, and a GPU error
+    when restarts have not cured it.
     """
     if replica.has_finished or replica.refusal:
         return []

@@ -117,7 +117,8 @@ def failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
     infrastructure error never gets it.
 
-    EXIT_PERMANENT marks a crash loop: no failed replica has ever made progress, or most kept failing in the same way.
+    EXIT_PERMANENT marks a rank's refusal to continue, or a crash loop: no failed replica has ever made progress, or
+    most replicas kept failing in the same way.
     """
     if refusal := _final_refusal(state):
         return EndRun(EXIT_PERMANENT, refusal)

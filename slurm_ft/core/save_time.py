@@ -3,8 +3,8 @@
 Unless `--save-within` fixes the time, a request is extended:
 
 - while ranks that will save keep training or are evaluating, for up to the `save` timeout;
-- while a training step is under way, for four step times. With torchft, or before the step time is known,
-  `--hang-after` is added;
+- while a training step is under way, for four step times and at least `save_within`. With torchft, or before the step
+  time is known, `--hang-after` is added;
 - while a checkpoint is being written, or the steps pause after `--save-signal`, for up to the `save` timeout or three
   times the duration of recent checkpoints.
 

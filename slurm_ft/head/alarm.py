@@ -2,8 +2,8 @@
 
 The head and the controller exchange two numbers through the run folder (controller/checkpoints/save_deadline.py).
 
-If the run needs longer than the job's --signal allows, the timer stops it earlier: 60 s plus the estimate of
-core/save_time.py and the time to store the state before the limit, but not before half of the job is over.
+If the run needs longer to save than the job's --signal allows, the timer advances the warning by the difference. It
+leaves at least half of the time for training. With `--save-within`, the warning is never advanced.
 """
 
 from __future__ import annotations

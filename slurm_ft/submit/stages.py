@@ -6,6 +6,8 @@ If the folder is not the one in the job's record (run_folder/job_record.py), the
   earlier folder. The program gets its new arguments, so it may not find checkpoints that it manages alone.
 - If they differ otherwise and the earlier run has saved, it ends, and names the `--run-dir` that continues the run.
 - If nothing was saved or the earlier folder is gone, it starts over, and does not requeue itself again.
+
+If the new folder already has a run, the job uses that folder.
 """
 
 from __future__ import annotations

@@ -98,10 +98,7 @@ def _is_torch(step: str) -> bool:
 
 
 def _import(step: str, unknown: set[str]) -> str:
-    """Runs an import step. Returns why forking is no longer safe, or ''.
-
-    An import is unsafe if it initializes a GPU, starts a thread, or reads a variable such as RANK.
-    """
+    """Runs an import step. Returns why forking is no longer safe, or ''."""
     module, _, name = step.partition(":")
     count = len(sys.modules)
     threads = set(threading.enumerate())

@@ -2,13 +2,12 @@
 
 A write is *overdue* after the longest of the `save` timeout, ten times `--hang-after`, and three times the duration of
 recent checkpoints. Its replica is restarted as hung, and the limit doubles in case the storage is merely slow. The run
-only notes an overdue write if no peer trains with the same state, if the script's own code writes, or with
-`--hang-after 0`.
+logs a note instead if no peer trains with the same state, if the script's own code writes, or with `--hang-after 0`.
 
 During a stop, a write is *stalled* if a rank's storage has taken no data for the longest of a third of `--save-within`,
 the duration of recent checkpoints, and the time for which the write had advanced. That may be the stop's write or an
-earlier write. The stalled replica is killed only if it is blocked in the write while its peers wait for a quorum.
-Without a stop, that happens after `--hang-after`.
+earlier write. Without a stop, `--hang-after` replaces the first of these times. The stalled replica is killed only if
+it is blocked in the write while its peers wait for a quorum, or if a peer has written the final model.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ order to requeue itself. After a preemption, the end of the grace time takes its
 The keepers need time as well, to store a state whose size rank 0 has written to `state_bytes`. If the ranks have not
 saved by then, they begin with the last snapshot. `titan` writes `sharded_save_bytes` instead, which reserves no time
 for the keepers.
-
-The wait for a new snapshot ends when the keepers must begin, but not before half of the time to save is over.
 """
 
 from __future__ import annotations

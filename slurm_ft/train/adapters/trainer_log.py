@@ -1,6 +1,6 @@
 """Serializes Trainer's `log_history` at a cost that does not grow with its length.
 
-The history is packed as it grows, so a resume may lack later edits to entries that are more than 256 entries old.
+The history is packed as it grows, so a resume may lack later edits to entries that are more than CHUNK_ENTRIES old.
 """
 
 from __future__ import annotations

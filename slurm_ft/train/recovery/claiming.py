@@ -5,7 +5,7 @@ Only rank 0 runs this. It needs only the standard library.
 A finished training resumes at its last step, and makes no update unless it was paused. Only the last training's final
 state is kept, so an earlier training resumes from its newest checkpoint. It is repeated in full if its best checkpoint
 was overwritten or deleted. If a start from the beginning would overwrite the checkpoints of an interrupted training,
-the run stops instead.
+the run stops instead, unless it has `--force-resume`.
 """
 
 from __future__ import annotations

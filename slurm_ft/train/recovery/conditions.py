@@ -1,8 +1,8 @@
 """Compares the data and the settings of a resumed training with those under which its state was saved.
 
 The conditions are the data's length, the indexes of a split, a sample of the rows, the batch size, the length of the
-training, and the main hyperparameters. Of a stream, only the last batch is compared. A restart with `--no-pin-files` is
-treated like a resubmission.
+training, and the main hyperparameters. Streams are not compared here: state/data_position.py only warns if the last
+batch differs. A restart with `--no-pin-files` is treated like a resubmission.
 """
 
 from __future__ import annotations

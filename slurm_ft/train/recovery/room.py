@@ -1,7 +1,4 @@
-"""Compares a training state with the memory and the storage that would have to take it, long before they have to.
-
-The check sees user and group quotas on Lustre and on local file systems.
-"""
+"""Compares a training state with the memory and the storage that would have to take it, long before they have to."""
 
 from __future__ import annotations
 

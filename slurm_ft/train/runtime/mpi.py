@@ -5,7 +5,7 @@ it is known to differ from the user's srun: that would have connected the ranks,
 and it trains without a process group of all ranks.
 
 srun would have connected the ranks unless `--mpi`, SLURM_MPI_TYPE or the cluster's MpiDefault is `none`. The decision
-comes after 50 steps, or earlier if the program saves, overwrites a checkpoint or finishes.
+comes after WARM_UP_STEPS, or earlier if the program saves, overwrites a checkpoint or finishes.
 """
 
 from __future__ import annotations

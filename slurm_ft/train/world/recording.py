@@ -3,7 +3,9 @@
 It only observes, through an audit hook, so a first attempt runs as it would without slurm-ft.
 
 Other files that Python opens before the first update get no copy, only a warning if they change. The same holds for a
-config file that is too large, that compiled code reads, or whose link now leads elsewhere. These get neither:
+config file that is too large, that compiled code reads, or whose link now leads elsewhere.
+
+The following files get neither a copy nor a warning:
 
 - files that the run's Python processes write, or that are read during training or more than MAX_READS times before it;
 - files that change between the submission's start and their first read, except modules beside the script or below the

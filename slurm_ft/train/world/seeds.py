@@ -8,9 +8,9 @@ otherwise train on the same random data again.
 update or after a training. `secrets`, `uuid`, `tempfile`, `os.urandom`, `torch.seed()` and new generators in forked
 workers never repeat. All ranks of any program share one PYTHONHASHSEED, unless the user sets it.
 
-If a script skips a finished training, the next training draws its random numbers. If that would give it the same
-initial weights, the replica restarts with new seeds. If the interrupted training gets other random numbers, and its
-data has changed or cannot be compared, the run stops, even after a resubmission.
+If a script skips a finished training, the next training gets the random numbers of the skipped training. If that would
+give it the same initial weights, the replica restarts with new seeds. If the interrupted training gets other random
+numbers, and its data has changed or cannot be compared, the run stops. Only `--force-resume` overrides that.
 """
 
 from __future__ import annotations

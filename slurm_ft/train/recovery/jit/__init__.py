@@ -8,10 +8,10 @@
 
 ../catalog.py finds the checkpoints of a training, in the keepers' memory and in storage.
 
-Besides after a failure, the ranks save when they are stopped, after an NCCL error or timeout, and when training ends,
-so that a failure while the script saves its result costs nothing. Under Trainer, weights that PEFT has frozen are
-omitted. Buffers and module state beyond 1 MiB are saved from one survivor for all ranks, and beyond 1 GiB as they are
-at the failure.
+The ranks also save when they are stopped, and after an NCCL error or timeout. They save when training ends too, so that
+a failure while the script saves its result costs nothing. That last save is omitted if the framework has just saved a
+large state. Under Trainer, weights that PEFT has frozen are omitted. Buffers and module state beyond 1 MiB are saved
+from one survivor for all ranks. Beyond 1 GiB, they are saved as they are at the failure.
 
 Each rank's own state is about 50 kB, plus its small buffers and module state, and reaches the host in one copy. The
 rank reads it before and after the update, and once more around each group of step-end callbacks that may change it or

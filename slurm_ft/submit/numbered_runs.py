@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Any
 
 from slurm_ft.controller.spec_changes import program_of
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, RunFolderError, TryAgain
 from slurm_ft.head.requeue import FINISHED
@@ -66,6 +67,10 @@ class _Run:
             return False
         return self.code == 128 + signal.SIGINT or not (self.is_reached or self.code in FINISHED)
 
+    @property
+    def was_stopped(self) -> bool:
+        return self._ledger.state.stop_reason is Reason.USER_STOP
+
     def is_same(self, spec: RunSpec) -> bool:
         return self.spec == with_recorded_layout(spec, self.paths)
 
@@ -102,7 +107,7 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str, is_named: bool = False)
         has_twin = any(run.is_same(spec) for run in runs)
         warning = f"after a requeue, this job could not tell its identical commands apart: {OWN_FOLDERS}"
         return _numbered(root, len(runs) + 1), warning if has_twin else ""
-    may_be_another = chosen.is_reached if recognized else len(runs) > 1
+    may_be_another = (chosen.is_reached and not (is_named and chosen.was_stopped)) if recognized else len(runs) > 1
     warning = f"this command continues the run in {chosen.paths.root}; if that is another training, {OWN_FOLDERS}"
     return chosen.paths, warning if may_be_another else ""
 

@@ -2,6 +2,8 @@
 
 import pytest
 
+from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import RunFolderError, TryAgain
 from slurm_ft.head.skipping import skip_reason
@@ -15,7 +17,7 @@ from tests.histories import History
 def run(tmp_path, monkeypatch):
     """Leaves what a `slurm-ft run` would. Returns the folder's name, with a `!` for a warning."""
 
-    def run(arguments="", code=0, job="7", restart=0, is_named=False, program="train.py"):
+    def run(arguments="", code=0, job="7", restart=0, is_named=False, program="train.py", stop=None):
         monkeypatch.setenv("SLURM_RESTART_COUNT", str(restart))
         spec = RunSpec("x", ReplicaSpec(("python", program, *arguments.split())))
         paths, warning = folder_in_job(str(tmp_path / "x"), spec, job, is_named)
@@ -25,7 +27,10 @@ def run(tmp_path, monkeypatch):
             paths.create()
             write_json(paths.spec, spec.to_json())
             Session("s", job, ("node1",)).write(paths)
-            events = History(1, restart=restart).ended(1, code).sorted()
+            history = History(1, restart=restart)
+            if stop:
+                history.at(0.5, Kind.STOP_REQUESTED, why="a stop", reason_code=stop, code=code)
+            events = history.ended(1, code).sorted()
             paths.events.write_text("".join(event.to_line() for event in events))
         return paths.root.name + "!" * bool(warning)
 
@@ -48,6 +53,14 @@ def test_a_requeue_does_not_guess_among_identical_commands(run, tmp_path):
 @pytest.mark.parametrize("first", [{"code": 1}, {"is_named": True}], ids=str)
 def test_a_retry_or_a_named_folder_continues_with_a_warning(run, first):
     assert [run(**first), run(**first)] == ["x", "x!"]
+
+
+@pytest.mark.parametrize(
+    ("is_named", "stop", "second"),
+    [(True, Reason.USER_STOP, "x"), (False, Reason.USER_STOP, "x!"), (True, Reason.OTHER, "x!")],
+)
+def test_only_a_named_run_that_the_user_has_stopped_continues_without_a_warning(run, is_named, stop, second):
+    assert [run(code=143, is_named=is_named, stop=stop), run(is_named=is_named)] == ["x", second]
 
 
 def test_the_next_identical_command_does_not_take_a_run_that_is_being_requeued(run, tmp_path):

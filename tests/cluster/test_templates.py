@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -40,7 +39,7 @@ SITE_VARIANTS = ("infiniband_mi300x", "nvidia_h100")
 WITH_OWN_TESTS = (
     "chain",
     "debug_one_node",
-    "skypilot.yaml",
+    "skypilot.yaml",  # test_skypilot.py
     "any_script",  # tests/centre/test_install.py
     "kubernetes_amd.yaml",  # tests/kubernetes
     "llama3_8b_faults",  # test_fault_experiment.py
@@ -153,25 +152,6 @@ def test_command_line_overrides_script_options_which_override_directives(folder:
     spec = (link / "run.json").read_text()
     assert '"name": "typed"' in spec
     assert '"restarts": 7' in spec
-
-
-def test_run_in_skypilots_single_node_step_uses_all_nodes(
-    folder: Folder, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """Creates the job and the job step as SkyPilot does."""
-    lines = text("skypilot.yaml").partition("run: |\n")[2].replace("train.py", "train.py 3")
-    (folder.place / "task.sh").write_text(textwrap.dedent(lines))
-    job = folder.call("sbatch", "--parsable", "--nodes=4", "--no-kill", "--wrap=sleep infinity").strip()
-    wait_until(lambda: "RUNNING" in folder.call("squeue", "--noheader", f"--jobs={job}", "--format=%T"), STARTUP)
-    folder.environ["SKYPILOT_NUM_NODES"] = "1"
-    output = tmp_path_factory.mktemp("lasting")
-    folder.environ["OUTPUT_DIR"] = str(output)
-    step = (f"--jobid={job}", "--nodes=1", "--ntasks-per-node=1", "--mem=0", "--exclusive", "--kill-on-bad-exit")
-    try:
-        assert "3 of 3 replicas finished" in folder.call("srun", *step, "bash", "task.sh")
-        assert (output / "run" / "events.jsonl").exists() and (output / "train.py").exists()
-    finally:
-        folder.call("scancel", job)
 
 
 def test_rejected_job_shows_slurms_reason(folder: Folder) -> None:

@@ -80,14 +80,21 @@ class ProtectionTracker:
         if is_first:
             self._described_replica = peer.replica
         if is_first or known != set(self._descriptions):  # most nodes repeat what another has said
+            self._warn_of(self._temporary_outputs())
             self.check()
 
     def on_checkpoint(self) -> None:
         """Warns of a checkpoint that will be deleted with its pod. The final one is too late for the statement."""
-        folders = {self._temporary_folder(each) for each in self._newest_checkpoints()}
+        self._warn_of({self._temporary_folder(each) for each in self._newest_checkpoints()})
+
+    def _warn_of(self, folders: set[str]) -> None:
         for folder in sorted(folders - self._temporary_folders - {""}):
             self._temporary_folders.add(folder)
             self._supervisor.note(notes.WARNING_PREFIX + describe_temporary(folder))
+
+    def _temporary_outputs(self) -> set[str]:
+        """Returns the folders that the ranks are likely to write to, and that are deleted with their pods."""
+        return {each.folder for each in self._descriptions if each.folder and self._backend.is_temporary(each.folder)}
 
     def _newest_checkpoints(self) -> list[Checkpoint]:
         """Returns each owner's newest checkpoint of this job. An earlier job may have had other volumes."""
@@ -157,7 +164,7 @@ class ProtectionTracker:
             jit_dir=spec.replica.jit_dir,
             is_submitit=is_submitit(spec.replica),
             temporary_folder=max(temporary_folders, default=""),
-            may_be_temporary=not has_lasting_checkpoint and self._backend.is_temporary("."),
+            may_be_temporary=not has_lasting_checkpoint and bool(self._temporary_outputs()),
             is_jit_temporary=bool(spec.replica.jit_dir) and self._backend.is_temporary(spec.replica.jit_dir),
             is_titan=spec.replica.command[:1] == ("titan",),
         )

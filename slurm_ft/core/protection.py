@@ -45,6 +45,7 @@ class Description:
     pattern: str = ""
     reason: str = ""
     remedy: str = ""
+    folder: str = ""
     world: int = 1
     settled: bool = False
 
@@ -74,7 +75,7 @@ class Setup:
         jit_dir: The value of `--jit-dir`.
         is_submitit: Whether the program is a function of submitit or Hydra, which has no presets.
         temporary_folder: Where the program writes its checkpoints, if that is deleted with a pod.
-        may_be_temporary: Its working directory is such a place, and no checkpoint has shown yet where they go.
+        may_be_temporary: Its `Description.folder` is such a place, and no checkpoint has reached a volume yet.
         is_jit_temporary: `jit_dir` is such a place.
         is_titan: Whether the program is `titan`, which declares its whole state itself.
     """
@@ -345,7 +346,7 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
 
 def describe_temporary(folder: str) -> str:
     remedy = "write to a volume, or move the working directory there with `workingDir` in --pod-template"
-    return f"the checkpoints in {folder} are on no persistent volume, and are deleted with their pod ({remedy})"
+    return f"{folder} is on no persistent volume, so checkpoints and models there are deleted with their pod ({remedy})"
 
 
 def _checkpoint_advice(state: Description, setup: Setup, job: Cost) -> str:

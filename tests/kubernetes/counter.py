@@ -10,6 +10,7 @@ folder = Path(os.environ["SLURM_FT_RUN"])
 
 
 def save(step):
+    time.sleep(float(os.environ.get("SAVE_SECONDS", 0)))
     path = Path(f"{folder.name}-step-{step}")
     path.write_text(str(step))
     return path

@@ -251,13 +251,44 @@ def test_preempted_run_saves_and_resumes_without_a_restart_budget(kubernetes, su
     torch.testing.assert_close(weights, model.state_dict())
 
 
+def test_checkpoint_counts_if_the_head_is_preempted_too_and_all_new_pods_queue(kubernetes, submit):
+    template = amd_template()
+    template["spec"]["schedulingGates"] = [{"name": "example.com/queue"}]
+    job = submit("--env=SAVE_SECONDS=15", source=COUNTER, template=template)
+
+    def admit_until_attempt(number):
+        for pod in job.pods():
+            if "schedulingGates" in pod["spec"]:
+                path = f"/api/v1/namespaces/default/pods/{pod['metadata']['name']}"
+                kubernetes.api(path, {"spec": {"schedulingGates": None}}, "PATCH")
+        return len(job.events(Kind.PROGRESSED)) == number
+
+    job.wait_until(lambda: admit_until_attempt(1))
+    job.preempt()
+    job.wait_until(lambda: not any("nodeName" in pod["spec"] for pod in job.pods()), "the run holds no node")
+    job.wait_until(lambda: admit_until_attempt(2))
+    (saved,) = job.events(Kind.SAVE_ENDED)
+    assert saved.data["complete"]
+    assert (job.folder / "starts").read_text().split() == ["0", str(saved.data["step"])]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["train_trainer.py", "train_lightning.py"])
+def test_output_directory_in_the_pod_gets_a_warning_and_is_no_protection(submit, name):
+    command = ("sh", "-c", f"cd /tmp && python /runs/{name}")
+    job = submit(source=CHECKOUT / "sbatch_templates" / name, command=command)
+    warning = job.until(Kind.NOTE, None, lambda event: event.data["text"].startswith("warning: /tmp/"))
+    assert "is on no persistent volume" in warning.data["text"]
+    assert not job.until(Kind.PROTECTION).data["protected"]
+
+
 def test_checkpoint_in_the_pod_is_no_protection(submit):
     template = amd_template()
     container(template)["workingDir"] = "/tmp"
     command = ("python", f"/runs/{COUNTER.name}")
     job = submit("--require-protection", "--save-every=20", source=COUNTER, template=template, command=command)
     assert job.until(Kind.RUN_ENDED).data["code"] == 93
-    job.noted("warning: the checkpoints in /tmp are on no persistent volume")
+    job.noted("warning: /tmp is on no persistent volume")
     statements = [(event.data["protected"], event.data["lost_job"]) for event in job.events(Kind.PROTECTION)]
     assert statements == [(False, "unknown"), (False, "everything")]
 

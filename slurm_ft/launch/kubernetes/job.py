@@ -286,14 +286,13 @@ def _exists(api: Api, manifest: Manifest) -> bool:
 
 def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str], None]) -> int:
     """Shows the head pods' output until the run ends, and returns the run's exit code."""
-    last_warning = ""
+    last_warnings: dict[str, str] = {}
     shown: dict[str, int] = {}
 
-    def warn_once(message: str) -> None:
-        nonlocal last_warning
-        if message and message != last_warning:
+    def warn_once(message: str, subject: str = run) -> None:
+        if message and message != last_warnings.get(subject):
             warn(message)
-        last_warning = message
+        last_warnings[subject] = message
 
     while True:
         try:
@@ -301,13 +300,14 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
             pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
             for pod in sorted(pods, key=lambda item: item["metadata"]["creationTimestamp"]):
                 if pod["status"].get("phase", "Pending") == "Pending":
-                    warn_once(pending_reason(pod) or _kubelet_warning(api, pod["metadata"]["name"]))
+                    name = pod["metadata"]["name"]
+                    warn_once(pending_reason(pod) or _kubelet_warning(api, name), name)
                 else:
                     _show_log(api, pod, shown, show)
             if is_suspended(job):
                 warn_once(f"the Job {run} is suspended; the run continues when it is resumed")
-            elif not pods:
-                warn_once(_head_creation_error(api, run))
+            else:
+                warn_once("" if pods else _head_creation_error(api, run))
             if job is None:
                 raise SlurmFTError(f"the Job {run} was deleted, which ended the run")
             if code := next(filter(None, map(stop_code, pods)), None):
@@ -337,8 +337,8 @@ def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
 def _kubelet_warning(api: Api, name: str) -> str:
     """Returns a pending pod's last warning, or ''. Its status does not show a volume or a network that fails."""
     with contextlib.suppress(Refused):
-        events = (item for item in api.events(name) if item.get("type") == "Warning")
-        messages = [item["message"] for item in events if item.get("reason") != "FailedScheduling"]
+        events = (item for item in api.events(name) if item.get("reason", "").startswith("Failed"))
+        messages = [item["message"] for item in events if item["reason"] != "FailedScheduling"]
         return f"pod {name} has not started: {shorten(messages[-1])}" if messages else ""
     return ""
 

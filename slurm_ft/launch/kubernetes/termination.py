@@ -9,6 +9,7 @@ import contextlib
 import os
 import sys
 import time
+from collections.abc import Callable
 
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
@@ -19,32 +20,50 @@ from slurm_ft.launch.kubernetes.status import final_condition, is_disrupted, is_
 POLL_INTERVAL = 1.0
 EXIT_MARGIN = 15.0
 """Seconds of the pod's grace period that are reserved for stopping its ranks."""
+HEAD_LINGER = 5.0
+"""Seconds that an evicted head stays without a pod that needs it. A scheduler deletes a run's pods one by one."""
 
 
 def prepare(api: Api, name: str) -> int:
     """Returns 0 once the pod may exit, or KEEP_RUNNING for the head of a suspended Job, which has to stop the run.
 
-    An evicted agent waits for the controller, which may need a checkpoint from its ranks first.
+    An evicted agent waits for the controller, which may need a checkpoint from its ranks first. An evicted head waits
+    for such agents, because only a controller records their checkpoint, and the next head may have to queue.
     """
     pod = api.get("Pod", name)
     if pod is None:
         return 0
     labels = pod["metadata"]["labels"]
-    if labels[STEP] == HEAD:
-        return KEEP_RUNNING if is_suspended(api.get("Job", labels[RUN])) else 0
     grace = pod["metadata"].get("deletionGracePeriodSeconds", 0)
     deadline = time.monotonic() + grace - min(EXIT_MARGIN, grace / 2)
-    while time.monotonic() < deadline:
-        with contextlib.suppress(Busy):
-            if not _awaits_controller(api, name):
-                break
-        time.sleep(POLL_INTERVAL)
+    if labels[STEP] != HEAD:
+        _wait_while(lambda: _awaits_controller(api, api.get("Pod", name)), deadline)
+    elif is_suspended(api.get("Job", labels[RUN])):
+        return KEEP_RUNNING
+    elif is_evicted(pod) and run_outlasts(api, pod):
+        _wait_while(lambda: _is_head_needed(api, labels[RUN]), deadline, HEAD_LINGER)
     return 0
 
 
-def _awaits_controller(api: Api, name: str) -> bool:
+def _wait_while(is_needed: Callable[[], bool], deadline: float, linger: float = 0.0) -> None:
+    """Returns at the deadline, or once the pod has not been needed for `linger` seconds."""
+    needed_at = time.monotonic()
+    while time.monotonic() < deadline:
+        with contextlib.suppress(Busy):
+            if is_needed():
+                needed_at = time.monotonic()
+            elif time.monotonic() >= needed_at + linger:
+                return
+        time.sleep(POLL_INTERVAL)
+
+
+def _is_head_needed(api: Api, run: str) -> bool:
+    pods, _ = api.pods(f"{RUN}={run}")
+    return any(_awaits_controller(api, pod) for pod in pods if pod["metadata"]["labels"][STEP] != HEAD)
+
+
+def _awaits_controller(api: Api, pod: Manifest | None) -> bool:
     """Returns whether the pod is evicted, and a controller has yet to release it."""
-    pod = api.get("Pod", name)
     if pod is None or not is_evicted(pod) or MAY_EXIT in pod["metadata"]["labels"]:
         return False
     return run_outlasts(api, pod)

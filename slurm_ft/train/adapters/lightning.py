@@ -111,6 +111,10 @@ def _describe(trainer: Any, module: Any, loader: Any) -> Given:
     )
 
 
+def _checkpoint_directory(trainer: Any) -> str:
+    return str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir)
+
+
 def _writes_full_checkpoints(callback: Any) -> bool:
     saves = getattr(callback, "save_top_k", 0) != 0 or getattr(callback, "save_last", False)
     return bool(saves) and not getattr(callback, "save_weights_only", False)
@@ -277,7 +281,8 @@ class LightningAdapter:
         self.step = self._trainer.global_step
         self._rewritten = self.protector.checkpoints.begun_since(self.step)
         are_written = any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks))
-        self.protector.describe_checkpoints(are_written and not self.replay.changes.callbacks(PRUNING))
+        can_resume = are_written and not self.replay.changes.callbacks(PRUNING)
+        self.protector.describe_checkpoints(can_resume, _checkpoint_directory(self._trainer))
         self._restore_sigterm()
 
     def _lacking(self) -> Iterator[str]:
@@ -414,7 +419,7 @@ class LightningAdapter:
 
     def _save(self) -> None:
         trainer = self._trainer
-        directory = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
+        directory = _checkpoint_directory(trainer)
         path = collectives.replica().broadcast(
             lambda: os.path.join(directory, f"slurm-ft-step={trainer.global_step}.ckpt")
         )

@@ -274,9 +274,9 @@ class Protector:
         self._protection.update(fields)
         protection.update(OWNER, **self._protection)
 
-    def describe_checkpoints(self, are_written: bool, interval: str = "") -> None:
-        """Notes whether the framework writes checkpoints by itself from which it can resume, and how often."""
-        self._describe(own_checkpoints=are_written, own_interval=interval if are_written else "")
+    def describe_checkpoints(self, are_written: bool, folder: str, interval: str = "") -> None:
+        """Notes whether the framework writes checkpoints by itself from which it can resume, where, and how often."""
+        self._describe(own_checkpoints=are_written, folder=folder, own_interval=interval if are_written else "")
 
     # Resuming
 

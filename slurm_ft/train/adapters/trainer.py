@@ -222,7 +222,8 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             interval = f"{state.save_steps} steps"
         elif args.save_strategy == "epoch":
             interval = "epoch"
-        self.protector.describe_checkpoints(args.save_strategy != "no" and not self._only_model, interval)
+        are_written = args.save_strategy != "no" and not self._only_model
+        self.protector.describe_checkpoints(are_written, str(args.output_dir), interval)
 
     def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
         self.protector.change_phase("train")

@@ -6,6 +6,7 @@ a training is being set up never shows. Like hooks.py, this module needs only th
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import sys
@@ -14,6 +15,7 @@ import traceback
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from slurm_ft import env
 from slurm_ft.train.patches import observer
 from slurm_ft.train.runtime import own_saves, progress
 
@@ -52,6 +54,7 @@ class Protection(NamedTuple):
         pattern: A value for `--checkpoints` that matches what the script saves.
         reason: Why a better protection is off.
         remedy: What the user can do about that.
+        folder: In a pod, the framework's output directory, or else the working directory.
     """
 
     jit: bool = False
@@ -72,6 +75,7 @@ class Protection(NamedTuple):
     pattern: str = ""
     reason: str = ""
     remedy: str = ""
+    folder: str = ""
 
 
 class Reporter:
@@ -145,7 +149,7 @@ class Reporter:
         if not is_due or channel is None:
             return
         common = self._common if self.has_front_end or not self._save else {"pattern": self._save.pattern}
-        states = [Protection(**{**common, **own})._asdict() for own in self._states.values() or [{}]]
+        states = [_located(Protection(**{**common, **own}))._asdict() for own in self._states.values() or [{}]]
         fields: rank_packets.Protection = {"states": states, "world": world_size(), "settled": self._settled}
         if fields != self._sent:
             self._sent = fields
@@ -156,6 +160,14 @@ class Reporter:
         now = time.monotonic()
         self._warm_up_ends = min(self._warm_up_ends, now + WARM_UP_SECONDS)
         return steps > WARM_UP_STEPS or now > self._warm_up_ends
+
+
+def _located(state: Protection) -> Protection:
+    """Makes the folder absolute. It is left out where it cannot end with a pod, so that descriptions stay equal."""
+    with contextlib.suppress(OSError):  # the working directory has been deleted
+        if env.IN_POD in os.environ and "://" not in state.folder:
+            return state._replace(folder=os.path.abspath(state.folder))
+    return state._replace(folder="")
 
 
 def is_called_by(modules: tuple[str, ...]) -> bool:

@@ -100,6 +100,7 @@ class Storage:
         self._writers.barrier()  # groups must connect in the same order in all ranks
         self._final_began = 0.0
         self.failed_writes = 0
+        protection.update(folder=trainer.config.dump_folder)
         if self._enabled:
             protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
 

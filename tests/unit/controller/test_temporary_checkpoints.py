@@ -26,9 +26,9 @@ def pod(monkeypatch):
 
 
 class Run:
-    """Two ranks of Trainer with --require-protection, which start in the image's working directory."""
+    """Two ranks of Trainer with --require-protection, and the output directory `folder`."""
 
-    def __init__(self, cluster="kubernetes", jit_dir=""):
+    def __init__(self, cluster="kubernetes", jit_dir="", folder="/runs"):
         program = ReplicaSpec(("x",), jit_dir=jit_dir)
         spec = RunSpec("a", program, policy=Policy(require_protection=True), cluster=cluster)
         self.events = []
@@ -37,7 +37,7 @@ class Run:
         self.index = Index()
         checkpoints = SimpleNamespace(program_defaults={}, catalog=self)
         self.tracker = ProtectionTracker(spec, supervisor, Mock(), checkpoints, copies=1)
-        description = {"jit": True, "resumes": True, "own_checkpoints": True, "settled": True}
+        description = {"jit": True, "resumes": True, "own_checkpoints": True, "settled": True, "folder": folder}
         self.tracker.on_heartbeat(SimpleNamespace(replica=0, index=0), [description])
 
     def save(self, t=2 * STARTED, **data):
@@ -54,7 +54,8 @@ class Run:
 
 
 def test_checkpoint_in_the_pod_ends_a_run_that_requires_protection():
-    run = Run()
+    run = Run(folder="/workspace/out")
+    assert run.warnings, "a script may write nothing but its final model"
     for step in (1, 2):
         run.save(path=f"out/{step}", absolute_path=f"/workspace/out/{step}")
     assert run.values(Kind.PROTECTION, "protected") == [False, False]
@@ -67,10 +68,10 @@ def test_checkpoint_in_the_pod_ends_a_run_that_requires_protection():
 @pytest.mark.parametrize("location", ["/runs/out/1", "s3://bucket/1", "{link}/1"])
 def test_lasting_checkpoint_verifies_the_protection(location, tmp_path):
     (tmp_path / "link").symlink_to("/runs/out")
-    run = Run()
+    run = Run(folder="/workspace")
     run.save(path="1", absolute_path=location.format(link=tmp_path / "link"))
     assert run.values(Kind.PROTECTION, "protected") == [False, True]
-    assert not run.warnings
+    assert len(run.warnings) == 1
 
 
 def test_final_model_in_the_pod_gets_a_warning_and_may_be_uploaded():

@@ -457,7 +457,10 @@ def test_follow_reports_why_the_head_pod_is_not_created(cluster: KubernetesApi, 
 def test_follow_reports_why_the_head_pod_does_not_start(cluster):
     api = Api()
     api.create(_manifest("p") | {"metadata": {"name": "p", "labels": {RUN: "train-1", STEP: HEAD}}})
-    api.create({"kind": "Event", "metadata": {"name": "p.1"}, "type": "Warning", "message": "mount.nfs: timed out"})
+    api.create(
+        {"kind": "Event", "metadata": {"name": "p.1"}, "reason": "FailedMount", "message": "mount.nfs: timed out"}
+    )
+    api.create({"kind": "Event", "metadata": {"name": "p.2"}, "reason": "MissingClusterDNS", "message": "harmless"})
     warned = []
     with pytest.raises(SlurmFTError, match="was deleted"):
         follow(api, "train-1", print, warned.append)

@@ -94,7 +94,7 @@ def test_copy_has_the_help_of_every_command(python):
     [
         ("plan --hosts=4 --state=1GB --step=4s --time=1h", "goodput"),
         ("templates list", "torchtitan_diloco"),
-        ("docs kubernetes", "Draining a node"),
+        ("docs kubernetes", "Drains and preemptions"),
         ("submit --cluster=kubernetes --image=i --volume=runs:/runs --dry-run -- true", "-code-0"),
         pytest.param("check --training --only=ddp", "passed", marks=pytest.mark.long),
     ],

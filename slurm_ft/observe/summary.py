@@ -45,8 +45,8 @@ def data_lines(ledger: Ledger) -> list[str]:
 
 
 def recovery_lines(ledger: Ledger) -> list[str]:
-    """Concludes a successful run of torchft replicas that has had failures."""
-    incidents = ledger.incidents.all
+    """Concludes a successful run of torchft replicas whose last job has had failures."""
+    incidents = ledger.incidents.of_job
     if not incidents or not ledger.work.planned_batches:
         return []
     first = incidents[0]

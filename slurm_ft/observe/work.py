@@ -142,7 +142,9 @@ class WorkCounter:
         With `is_exact`, the members of a quorum train the batches of all the job's `replicas`.
         """
         commits = vote.commits
-        if vote in self.undone or left_out == len(vote.replicas) * len(commits):
+        has_only_healed = left_out == len(vote.replicas) * len(commits)
+        # The donor's report of this step may come after the healed replica's next step, too late to be counted.
+        if vote in self.undone or (has_only_healed and not is_exact):
             return
         known = max(self._counted_through, self.newest.last if self.newest else -1)
         self._enter(vote, "planned", known, replicas)

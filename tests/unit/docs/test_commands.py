@@ -63,6 +63,7 @@ def test_what_the_docs_say_to_type_is_understood(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    (tmp_path / "kubernetes_amd.yaml").touch()  # its page copies it first
     try:
         parses(words(line))
     except click.ClickException as error:

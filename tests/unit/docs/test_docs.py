@@ -255,7 +255,14 @@ def test_every_kind_of_event_is_explained() -> None:
     assert set(Kind) <= set(code)
 
 
-FOREIGN = ("srun: error: ", "Node failure on", "Unable to reset NCCL", "terminate called", "Requested node")
+FOREIGN = (
+    "srun: error: ",
+    "Node failure on",
+    "Unable to reset NCCL",
+    "terminate called",
+    "Requested node",
+    "Bypassing sacct",
+)
 
 
 def test_the_messages_that_are_explained_are_those_of_the_code() -> None:

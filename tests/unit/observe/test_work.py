@@ -62,6 +62,13 @@ def test_skipped_batches(options, expected):
     assert any(line.startswith("skipped data") for line in report.lines(result)) == bool(expected.failed)
 
 
+def test_step_of_a_heal_counts_if_the_donor_reports_it_late():
+    events = history(exact=True).sorted()
+    late = [each for each in events if each.kind is Kind.COMMIT and each.replica == 0 and each.data["step"] >= 7]
+    work = Ledger([each for each in events if each not in late] + late).work
+    assert (work.batches, work.planned_batches) == (20, 20)
+
+
 def test_step_that_is_reported_after_its_commit_counts():
     assert run(exact=True).steps == report.StepTotals(10, 10, "training")
 

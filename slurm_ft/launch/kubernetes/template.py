@@ -24,7 +24,7 @@ SCHEMA: dict[str, Any] = {
         "containers": [{"workingDir": "", "env": [{}], "volumeMounts": [{"mountPath": ""}], "resources": RESOURCES}],
     },
 }
-TYPE_NAMES = {list: "list", dict: "mapping", str: "string"}
+TYPE_NAMES: dict[type, str] = {list: "list", dict: "mapping", str: "string"}
 REQUIRED_KEYS = {"volumes": ("name",), "volumeMounts": ("name", "mountPath")}
 """The keys that every item of these lists must have."""
 

@@ -4,7 +4,8 @@ The decision waits for the ranks' first steps (train/runtime/protection.py). A t
 it has a process group or runs a backward pass on a GPU. A program that shows no sign of training gets no statement and
 is not ended, because it may be preparing data.
 
-Unless it has a preset, a run is checked once. If its protection degrades later, the log says so and training continues.
+A run is checked once. If its protection degrades later, the log says so and training continues. The exceptions are a
+preset that no longer matches, and a checkpoint that would be deleted with its pod.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.sigterm import SigtermHold
-from slurm_ft.agent.startup import StartupWatch
+from slurm_ft.agent.slow_start import StartupWatch
 from slurm_ft.agent.unattached import NO_HOOKS, WARNING_KEY, AttachmentWatch
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec

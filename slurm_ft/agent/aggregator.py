@@ -298,8 +298,8 @@ class ReportAggregator:
     def _weight_period(self) -> int:
         """Sync steps between reports of weight checksums.
 
-        This is a power of two, as in train/runtime/weights.py, so that nodes with different periods still have steps in
-        common.
+        This is a power of two, as in train/runtime/monitors/weights.py, so that nodes with different periods still have
+        steps in common.
         """
         if not self.batching:
             return 1

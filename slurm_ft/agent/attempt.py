@@ -18,7 +18,7 @@ from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
-from slurm_ft.agent.startup import StartupWatch
+from slurm_ft.agent.slow_start import StartupWatch
 from slurm_ft.agent.worker_loop import WorkerLoopWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.core.spec import RunSpec

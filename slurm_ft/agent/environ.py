@@ -130,7 +130,7 @@ def _defaults(context: RankContext) -> dict[str, str]:
 def _trackers(context: RankContext) -> dict[str, str]:
     """Returns the variables that make W&B and TensorBoard show all attempts of a rank as one run.
 
-    Each rank gets its own ID, because concurrent writers corrupt a run. train/runtime/wandb_runs.py derives those of
+    Each rank gets its own ID, because concurrent writers corrupt a run. train/world/wandb_runs.py derives those of
     its further runs.
     """
     replica = f" replica {context.replica}" if context.replicas > 1 else ""

@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import Callable
 from functools import partial
 
-from slurm_ft.agent import startup
+from slurm_ft.agent import slow_start
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Ranks
 from slurm_ft.util.io_thread import IOThread
@@ -34,13 +34,13 @@ class FinishWatch:
         self.sends_heartbeats = sends_heartbeats
 
     async def run(self, timeout: float, is_current: Callable[[], bool]) -> None:
-        previous: startup.Sample | None = None
+        previous: slow_start.Sample | None = None
         with contextlib.closing(IOThread("finishing")) as proc:
             while is_current() and (roots := list(self._ranks().command_pids.values())):
-                current = await proc.do(partial(startup.sample, roots, dict(self._socket.activity)))
-                idle_write_rate = startup.HEARTBEAT_BYTES_PER_SECOND if self.sends_heartbeats else 0
-                self.works = previous is not None and startup.has_worked(previous, current, idle_write_rate)
+                current = await proc.do(partial(slow_start.sample, roots, dict(self._socket.activity)))
+                idle_write_rate = slow_start.HEARTBEAT_BYTES_PER_SECOND if self.sends_heartbeats else 0
+                self.works = previous is not None and slow_start.has_worked(previous, current, idle_write_rate)
                 previous = current
                 self._socket.broadcast({"type": "check_activity"})
-                await asyncio.sleep(startup.sampling_interval(timeout))
+                await asyncio.sleep(slow_start.sampling_interval(timeout))
         self.works = False

@@ -1,4 +1,4 @@
-"""Passes on what a node's ranks have seen their program do with replicas (train/runtime/replica_use.py).
+"""Passes on what a node's ranks have seen their program do with replicas (train/runtime/guards/replica_use.py).
 
 The report is part of every heartbeat until the controller has settled the layout, so it survives a controller's crash.
 """

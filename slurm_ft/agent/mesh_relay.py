@@ -1,4 +1,4 @@
-"""Starts the process that connects a node's ranks to the client of their mesh (mesh/relay.py).
+"""Starts the process that connects a node's ranks to the client of their mesh (mesh/training/relay.py).
 
 It is a process of its own, so that a large call cannot hold up the agent's heartbeats.
 """
@@ -20,7 +20,14 @@ from slurm_ft.util.processes import die_with_parent
 
 async def run_relay(paths: RunPaths, slot: int, rank_socket: str) -> None:
     """Runs until it is canceled. Raises RunFailed if the relay exits, since no call could reach the ranks."""
-    argv = [*own_python(), "-m", "slurm_ft.mesh.relay", str(paths.mesh_files(os.environ).root), str(slot), rank_socket]
+    argv = [
+        *own_python(),
+        "-m",
+        "slurm_ft.mesh.training.relay",
+        str(paths.mesh_files(os.environ).root),
+        str(slot),
+        rank_socket,
+    ]
     with socket.socket(socket.AF_UNIX) as listener:  # ranks may connect before the relay has started
         listener.bind("\0" + rank_socket[1:] + RELAY_SUFFIX)
         listener.listen(socket.SOMAXCONN)

@@ -1,4 +1,7 @@
-"""Makes a node's ranks pause for a move or a stop, and says so in the heartbeats. See train/runtime/pause.py."""
+"""Makes a node's ranks pause for a move or a stop, and says so in the heartbeats.
+
+The ranks' side is train/runtime/stopping/pause.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Passes on what a node's ranks say of their protection (train/runtime/protection.py).
+"""Passes on what a node's ranks say of their protection (train/runtime/monitors/protection.py).
 
 The descriptions are part of every heartbeat, so a controller that takes over learns them without a record of its own.
 """

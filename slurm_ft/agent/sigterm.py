@@ -3,8 +3,8 @@
 The signal may begin the grace time of a preemption, in which the ranks have to save (controller/preemption.py).
 
 With cgroups, Slurm signals only the agent. With proctrack/linuxproc or SignalChildrenProcesses it signals the ranks
-and their wrappers too. There, a rank that can save asks the agent before it dies (train/runtime/sigterm.py), and
-the death of a wrapper does not end the program behind it at once (ranks.py).
+and their wrappers too. There, a rank that can save asks the agent before it dies (train/runtime/stopping/sigterm.py),
+and the death of a wrapper does not end the program behind it at once (ranks.py).
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ def main() -> NoReturn:
     """Runs the CLI. Exits with 130 on Ctrl-C, and silently with 141 on a broken pipe (`slurm-ft logs | head`)."""
     garbage.collect_rarely()
     if any(argument.startswith("--env") for argument in sys.argv):
-        from slurm_ft.cli.secrets import hide_secrets
+        from slurm_ft.cli.hidden_env import hide_secrets
 
         hide_secrets()
     for stream in (sys.stdout, sys.stderr):

@@ -12,9 +12,9 @@ from slurm_ft.cli import common
 from slurm_ft.errors import EXIT_DONE, RunFailed
 from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs, status, story, text, training
+from slurm_ft.observe.following import follow
 from slurm_ft.observe.jobs import JobWatch, array_id_of, array_warning, describe_job, whole_run
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.observe.live import follow
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import cluster_of
 

@@ -1,8 +1,8 @@
 """Records the statement of protection whenever it changes (core/protection.py), and enforces --require-protection.
 
-The decision waits for the ranks' first steps (train/runtime/protection.py). A training without the hooks is ended once
-it has a process group or runs a backward pass on a GPU. A program that shows no sign of training gets no statement and
-is not ended, because it may be preparing data.
+The decision waits for the ranks' first steps (train/runtime/monitors/protection.py). A training without the hooks is
+ended once it has a process group or runs a backward pass on a GPU. A program that shows no sign of training gets no
+statement and is not ended, because it may be preparing data.
 
 A run is checked once. If its protection degrades later, the log says so and training continues. The exceptions are a
 preset that no longer matches, and a checkpoint that would be deleted with its pod.

@@ -1,9 +1,9 @@
 """Detects replicas whose weights have diverged, and applies `--on-divergence`.
 
-Ranks send fingerprints of their weights (train/runtime/weights.py). These are compared at the same sync step of the
-same quorum, where all ranks have applied the same gradients. In a sharded model, each rank is compared with the same
-rank of the other replicas; otherwise all ranks are compared. If a majority agrees, the others are outliers. Without a
-majority, all ranks are reported.
+Ranks send fingerprints of their weights (train/runtime/monitors/weights.py). These are compared at the same sync step
+of the same quorum, where all ranks have applied the same gradients. In a sharded model, each rank is compared with the
+same rank of the other replicas; otherwise all ranks are compared. If a majority agrees, the others are outliers.
+Without a majority, all ranks are reported.
 """
 
 from __future__ import annotations

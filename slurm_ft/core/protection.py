@@ -2,8 +2,8 @@
 
     statement = assess(descriptions, setup)
 
-The ranks describe their program (train/runtime/protection.py), and the controller adds what it knows of the run.
-Wherever the two leave a doubt, the statement names the higher cost.
+The ranks describe their program (train/runtime/monitors/protection.py), and the controller adds what it knows of the
+run. Wherever the two leave a doubt, the statement names the higher cost.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from slurm_ft.core.interval import Interval, parse_interval
+from slurm_ft.core.save_interval import Interval, parse_interval
 
 
 @dataclass(frozen=True, order=True)

@@ -1,7 +1,7 @@
 """Why a run has its number and size of replicas, and how a wrong guess is corrected.
 
 Without options, the layout is a guess (submit/layout.py). The ranks report what their program does with replicas
-(train/runtime/replica_use.py), and the controller confirms the guess or relaunches the run once
+(train/runtime/guards/replica_use.py), and the controller confirms the guess or relaunches the run once
 (controller/layout_check.py).
 """
 

@@ -39,7 +39,7 @@ TRAINING_HAS_ENDED = "the training has ended"
 MAX_REPEATS = 2
 """A script may leave every checkpoint to a replica that is gone."""
 STOP = "stop"
-"""The method of the pause before a stop (train/runtime/pause.py)."""
+"""The method of the pause before a stop (train/runtime/stopping/pause.py)."""
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, get_type_hints
 
-from slurm_ft.core import interval
+from slurm_ft.core import save_interval
 from slurm_ft.core.preset import Preset
 from slurm_ft.env import KEEPER_MODES, STATE_TRANSPORT, STATE_TRANSPORT_HINT, STATE_TRANSPORTS
 from slurm_ft.errors import SpecError
@@ -340,7 +340,8 @@ class Policy:
              "remove --slow-after 0, which disables straggler detection"),
             (self.on_divergence not in ON_DIVERGENCE, f"--on-divergence is `{self.on_divergence}`",
              f"one of {', '.join(ON_DIVERGENCE)}"),
-            (interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`", interval.HINT),
+            (save_interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`",
+             save_interval.HINT),
             (self.keep_saves < -1, f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"),
             (self.max_requeues < -1, f"--max-requeues is {self.max_requeues}", "at least 0"),
             (self.same_failures < 0, f"same_failures is {self.same_failures}",
@@ -524,7 +525,7 @@ class RunSpec:
             SpecError: Some fields are invalid. The error lists all of them.
         """
         minimum = self.policy.min_replicas
-        every = interval.parse_interval(self.policy.save_every) or interval.Interval()
+        every = save_interval.parse_interval(self.policy.save_every) or save_interval.Interval()
         cannot_ask = every.steps or (every.seconds and not self.replica.periodic_signal)
         problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
             (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",

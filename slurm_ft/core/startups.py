@@ -1,4 +1,4 @@
-"""Decides when a replica's start is stuck, from what its agents measure (agent/startup.py).
+"""Decides when a replica's start is stuck, from what its agents measure (agent/slow_start.py).
 
 A start may take any time while some rank works, because the others may be waiting for it. That includes the ranks of
 other replicas that are starting, which may hold a build lock.

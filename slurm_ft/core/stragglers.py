@@ -1,7 +1,7 @@
 """Detects stragglers: nodes that are persistently slower than their peers.
 
 In synchronous training every rank has the same step time, so ranks report the share of time that they work rather than
-wait (train/runtime/utilization.py). Three shares are compared:
+wait (train/runtime/monitors/utilization.py). Three shares are compared:
 
 - between replicas, the time until the first all-reduce with other replicas;
 - between the nodes of a replica, the time in which the training thread is running or runnable;

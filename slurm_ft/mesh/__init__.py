@@ -9,6 +9,15 @@ A mesh arranges its processes along named dimensions, such as replica, host and 
     worker process    unpickles the call, runs it and sends the result
 
 Only workers and the client thread that requests a result unpickle data. Both receive it over an authenticated channel.
+
+The modules in this folder are the public API, the worker, and the start of a job. Queued jobs and stored results name
+them in pickles and command lines, so they must not move. The subfolders are private:
+
+    calls/        the client's event loop, which routes the calls of both kinds of mesh
+    training/     the training mesh, whose replicas the controller restarts
+    actors/       the default mesh, whose processes the client restarts
+    transport/    the sockets between the client, the nodes and the workers
+    lifetime/     ends a job whose client is gone
 """
 
 from __future__ import annotations

@@ -6,12 +6,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self, Unpack
 
-from slurm_ft.mesh.call import to_value_mesh
 from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options
+from slurm_ft.mesh.calls.call import to_value_mesh
+from slurm_ft.mesh.calls.router import ActorRecord
+from slurm_ft.mesh.calls.runtime import Runtime
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.router import ActorRecord
-from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.values import ValueMesh
 
 

@@ -24,19 +24,19 @@ from slurm_ft.launch.local.launcher import hosts as local_hosts
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.launch.slurm.srun import SrunLauncher
 from slurm_ft.launch.slurm.srun_command import array_task, site_allocation
-from slurm_ft.mesh.actor_runtime import ActorRuntime
-from slurm_ft.mesh.call import Call
+from slurm_ft.mesh.actors.actor_runtime import ActorRuntime
+from slurm_ft.mesh.actors.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
+from slurm_ft.mesh.actors.run_files import RunFiles
 from slurm_ft.mesh.caller import next_id
+from slurm_ft.mesh.calls.call import Call
+from slurm_ft.mesh.calls.runtime import Runtime, get_loop, outcome_of
+from slurm_ft.mesh.calls.state import Handler, MeshState, run_name
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.ignored import USED_FIELDS, used_policy, valid_settings, warn_of_ignored
-from slurm_ft.mesh.own_job import QUERY_TIMEOUT, OwnJob
+from slurm_ft.mesh.lifetime.own_job import QUERY_TIMEOUT, OwnJob
 from slurm_ft.mesh.process_mesh import ProcessMesh
-from slurm_ft.mesh.run_files import RunFiles
-from slurm_ft.mesh.runtime import Runtime, get_loop, outcome_of
-from slurm_ft.mesh.state import Handler, MeshState, run_name
-from slurm_ft.mesh.training_run import TrainingRun
-from slurm_ft.mesh.training_runtime import TrainingRuntime
+from slurm_ft.mesh.training.training_run import TrainingRun
+from slurm_ft.mesh.training.training_runtime import TrainingRuntime
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths
@@ -419,7 +419,7 @@ class Allocation:
             raise UsageError(f"another mesh is running in {paths.root}", "give each its own run_dir")
         environ = dict(self.environ or os.environ)
         if self.environ and not self.runs:  # the job of a Cluster handles its own signal
-            from slurm_ft.mesh.script_signal import signal_for_run  # slow, and other meshes skip it
+            from slurm_ft.mesh.training.script_signal import signal_for_run  # slow, and other meshes skip it
 
             environ[env.SIGNAL] = signal_for_run(environ)
         run = TrainingRun(paths, spec, hosts, environ)
@@ -492,7 +492,7 @@ def _validate_options(restart: str, has_run_options: bool) -> None:
 
 
 def _rank_settings(policy: Policy) -> dict[str, object]:
-    """Returns the fields of a `RankContext` that come from the policy (stand_in.py)."""
+    """Returns the fields of a `RankContext` that come from the policy (agentless_rank.py)."""
     return {
         "min_replicas": policy.min_replicas,
         "timeouts": timeouts.encode(timeouts.rank_timeouts(policy)),

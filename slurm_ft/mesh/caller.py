@@ -14,13 +14,13 @@ from functools import partial
 from typing import Any, Self, TypedDict
 
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.call import Call, Response, Responses, to_single_value, to_value_mesh
+from slurm_ft.mesh.calls.call import Call, Response, Responses, to_single_value, to_value_mesh
+from slurm_ft.mesh.calls.gate import HookRun, Restorable, this_thread
+from slurm_ft.mesh.calls.runtime import Runtime
+from slurm_ft.mesh.calls.serialization import DEFAULT_SIZE_LIMIT, dump
+from slurm_ft.mesh.calls.state import ProcessState
 from slurm_ft.mesh.extent import Extent, Point, Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.gate import HookRun, Restorable, this_thread
-from slurm_ft.mesh.runtime import Runtime
-from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
-from slurm_ft.mesh.state import ProcessState
 from slurm_ft.mesh.values import ValueMesh
 
 _ids = itertools.count(1)

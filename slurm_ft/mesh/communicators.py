@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 from slurm_ft import native
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.link import link
+from slurm_ft.mesh.transport.framing import Header
+from slurm_ft.mesh.transport.worker_link import link
 
 _members: weakref.WeakKeyDictionary[native.Communicator, frozenset[int]] = weakref.WeakKeyDictionary()
 _lock = threading.Lock()

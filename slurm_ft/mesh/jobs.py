@@ -22,13 +22,13 @@ from slurm_ft import env
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN, LaunchError, RunFailed
 from slurm_ft.launch.slurm.srun_command import NO_FABRIC, PROBE_OPTIONS, helper_argv, site_allocation, step_environment
-from slurm_ft.mesh import holder
 from slurm_ft.mesh.allocation import Allocation
-from slurm_ft.mesh.own_job import OwnJob
+from slurm_ft.mesh.calls.runtime import Stopped
+from slurm_ft.mesh.lifetime import holder
+from slurm_ft.mesh.lifetime.own_job import OwnJob
+from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
+from slurm_ft.mesh.lifetime.tether import Tether
 from slurm_ft.mesh.repeating import repeating
-from slurm_ft.mesh.runtime import Stopped
-from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
-from slurm_ft.mesh.tether import Tether
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.text import plural
 from slurm_ft.run_folder.paths import RunPaths

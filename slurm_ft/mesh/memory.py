@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from slurm_ft.agent.rank_socket import peer_credentials
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.link import link
+from slurm_ft.mesh.transport.worker_link import link
 from slurm_ft.util import secrets
 
 if TYPE_CHECKING:

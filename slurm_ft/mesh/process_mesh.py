@@ -14,16 +14,16 @@ from typing import Any, Self, Unpack
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh.actor import Actor, find_endpoints
 from slurm_ft.mesh.actor_mesh import ActorMesh
-from slurm_ft.mesh.call import Call, to_value_mesh
 from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options, Stream, next_id
+from slurm_ft.mesh.calls.call import Call, to_value_mesh
+from slurm_ft.mesh.calls.gate import Restorable
+from slurm_ft.mesh.calls.router import ActorRecord
+from slurm_ft.mesh.calls.runtime import STOP_GRACE, Runtime, outcome_of
+from slurm_ft.mesh.calls.serialization import dump
+from slurm_ft.mesh.calls.state import Handler, ProcessState
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.gate import Restorable
 from slurm_ft.mesh.restore import RestoreHook, run_hook
-from slurm_ft.mesh.router import ActorRecord
-from slurm_ft.mesh.runtime import STOP_GRACE, Runtime, outcome_of
-from slurm_ft.mesh.serialization import dump
-from slurm_ft.mesh.state import Handler, ProcessState
 from slurm_ft.mesh.values import MAX_TABLE_ROWS, ValueMesh, html_table
 from slurm_ft.mesh.worker_context import MeshView
 

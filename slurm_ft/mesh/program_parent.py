@@ -16,8 +16,8 @@ from submitit.core.utils import JobPaths
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.launch.process import describe_exit
-from slurm_ft.mesh.own_job import OwnJob
-from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
+from slurm_ft.mesh.lifetime.own_job import OwnJob
+from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, stop_meshes_of_job
 from slurm_ft.run_folder.job_record import incarnation
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.slurm_job import JOB_ENTRY

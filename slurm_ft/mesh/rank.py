@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 
 from slurm_ft.errors import EXIT_FAILED, UsageError
-from slurm_ft.mesh.link import link
+from slurm_ft.mesh.transport.worker_link import link
 from slurm_ft.mesh.worker_context import Context, context
 from slurm_ft.train.recovery.last_save import await_listing
 from slurm_ft.train.recovery.saver import local_saver
@@ -60,7 +60,7 @@ def as_rank(lighthouse: str = "", timeout: float = 600.0) -> Iterator[None]:
     if link().config.get("is_rank"):
         block = _watched(lighthouse)
     else:
-        from slurm_ft.mesh.stand_in import imitated_rank  # it needs ZeroMQ, which a container may lack
+        from slurm_ft.mesh.actors.agentless_rank import imitated_rank  # it needs ZeroMQ, which a container may lack
 
         block = imitated_rank(members, lighthouse, timeout)
     with block:

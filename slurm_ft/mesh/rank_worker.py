@@ -13,7 +13,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.framing import WorkerConnection
+from slurm_ft.mesh.transport.framing import WorkerConnection
 from slurm_ft.node.rank_command import RELAY_SUFFIX
 from slurm_ft.train.runtime import progress
 

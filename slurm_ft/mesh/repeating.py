@@ -24,13 +24,13 @@ from slurm_ft.head.requeue import requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.detached import start_detached
 from slurm_ft.launch.slurm import srun_command
-from slurm_ft.mesh import holder
 from slurm_ft.mesh.allocation import Allocation
 from slurm_ft.mesh.client_port import Client
-from slurm_ft.mesh.own_job import OwnJob, with_job_variables
+from slurm_ft.mesh.lifetime import holder
+from slurm_ft.mesh.lifetime.own_job import OwnJob, with_job_variables
+from slurm_ft.mesh.lifetime.stop_requests import CLIENT_IS_GONE, await_ends, request_stop, stop_meshes_of_job
+from slurm_ft.mesh.lifetime.tether import PULSE_INTERVAL, Tether
 from slurm_ft.mesh.program_parent import claim, claim_file, run_program
-from slurm_ft.mesh.stop_requests import CLIENT_IS_GONE, await_ends, request_stop, stop_meshes_of_job
-from slurm_ft.mesh.tether import PULSE_INTERVAL, Tether
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.takeover import end_job, release_dependents
 from slurm_ft.util.own_python import own_python

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from slurm_ft.mesh.actor import await_calls
 from slurm_ft.mesh.actor_mesh import ActorMesh
-from slurm_ft.mesh.call import to_value_mesh
 from slurm_ft.mesh.caller import Caller, Options
+from slurm_ft.mesh.calls.call import to_value_mesh
+from slurm_ft.mesh.calls.gate import HookRun
 from slurm_ft.mesh.extent import Point, Region
-from slurm_ft.mesh.gate import HookRun
 
 
 @dataclass(frozen=True)

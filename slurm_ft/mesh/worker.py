@@ -24,11 +24,11 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import EXIT_FAILED, UsageError
+from slurm_ft.mesh.calls.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
-from slurm_ft.mesh.framing import FramedConnection, Header, WorkerConnection
-from slurm_ft.mesh.link import Link, set_link
-from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
+from slurm_ft.mesh.transport.framing import FramedConnection, Header, WorkerConnection
+from slurm_ft.mesh.transport.worker_link import Link, set_link
 from slurm_ft.mesh.worker_context import Context, MeshView, set_context
 from slurm_ft.util import call_inputs
 

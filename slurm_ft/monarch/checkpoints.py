@@ -9,7 +9,7 @@ import math
 import os
 import time
 
-from slurm_ft.core.interval import Interval, parse_interval
+from slurm_ft.core.save_interval import Interval, parse_interval
 from slurm_ft.core.saves import Save
 from slurm_ft.errors import RunFailed, SlurmFTError, UsageError
 from slurm_ft.monarch import rank_reports

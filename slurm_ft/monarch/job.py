@@ -15,8 +15,8 @@ from slurm_ft.core.roles import ACTOR_FAILED
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Allocation
-from slurm_ft.mesh.runtime import STOP_GRACE, outcome_of
-from slurm_ft.mesh.wire import PEER_TIMEOUT_MS
+from slurm_ft.mesh.calls.runtime import STOP_GRACE, outcome_of
+from slurm_ft.mesh.transport.sockets import PEER_TIMEOUT_MS
 from slurm_ft.monarch import rank, rank_reports
 from slurm_ft.monarch.checkpoints import Checkpoints
 from slurm_ft.monarch.run import default_folder, start_ranks

@@ -21,7 +21,8 @@ from slurm_ft import env
 from slurm_ft.mesh.worker_context import context
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.run_folder.postmortem import ecc_error
-from slurm_ft.train.runtime import progress, sigterm
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.util import aio, procfs
 from slurm_ft.util.processes import die_with_parent
 

@@ -9,10 +9,11 @@ import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from slurm_ft.mesh import holder
 from slurm_ft.mesh.client_port import Client
+from slurm_ft.mesh.lifetime import holder
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
-from slurm_ft.train.runtime import pause, progress
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.stopping import pause
 
 
 class Checkpoint(NamedTuple):

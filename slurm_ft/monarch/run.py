@@ -14,9 +14,9 @@ from slurm_ft.core.spec import Policy, ReplicaSpec
 from slurm_ft.head.requeue import is_requeued
 from slurm_ft.launch.node_assignment import assign
 from slurm_ft.mesh.allocation import Allocation
+from slurm_ft.mesh.calls.state import MeshState
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.mesh.process_mesh import ProcessMesh
-from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
 from slurm_ft.node.rank_command import MESH_WORKER
 from slurm_ft.run_folder.paths import RunPaths

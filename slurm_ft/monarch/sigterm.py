@@ -7,7 +7,7 @@ import signal
 import threading
 
 from slurm_ft.mesh.jobs import raise_stopped
-from slurm_ft.mesh.training_runtime import TrainingRuntime
+from slurm_ft.mesh.training.training_runtime import TrainingRuntime
 from slurm_ft.mesh.values import log
 from slurm_ft.submit.time_limit import warning_would_kill
 

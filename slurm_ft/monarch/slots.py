@@ -19,7 +19,7 @@ from slurm_ft.errors import LaunchError, RunFailed, SlurmFTError, UsageError, wi
 from slurm_ft.mesh.errors import SupervisionError
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.process_mesh import ProcessMesh
-from slurm_ft.mesh.training_runtime import TrainingRuntime
+from slurm_ft.mesh.training.training_runtime import TrainingRuntime
 from slurm_ft.monarch import rank
 from slurm_ft.monarch.tls import ANY_CERTIFIED_PEER
 

@@ -1,6 +1,6 @@
 """Records what the processes of a rank hold that outlives SIGKILL: lock files and shared memory.
 
-Each rank of each attempt appends JSON lines to its own file. train/runtime/holdings.py writes them, and
+Each rank of each attempt appends JSON lines to its own file. train/runtime/stopping/holdings.py writes them, and
 agent/leftovers.py cleans up after them. They are in the run folder, because a lock must go even if its node is lost.
 """
 

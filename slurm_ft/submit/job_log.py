@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Literal, cast
 
 from slurm_ft.core.state import State
 from slurm_ft.errors import RunFolderError
-from slurm_ft.observe import live, status
+from slurm_ft.observe import following, status
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
@@ -180,7 +180,7 @@ class _JobLog:
     def _copy_events(self) -> None:
         since = log_size(self._paths.events) if self._events_offset is None else self._events_offset
         self._events_offset = None  # a retry must not repeat lines
-        live.follow(
+        following.follow(
             self._paths,
             self._events,
             False,

@@ -27,7 +27,7 @@ from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python,
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.scripts import wrappers
-from slurm_ft.train.runtime.replica_use import REPLICA_VARIABLES
+from slurm_ft.train.runtime.guards.replica_use import REPLICA_VARIABLES
 
 _TORCHFT_NAME = re.compile(
     r"torchft\b|torchtitan\.experiments\.(torch)?ft\b|slurm_ft\.train\.(ReplicatedOptimizer|replicated|ft|local_sgd)\b"

@@ -28,7 +28,7 @@ from slurm_ft.run_folder import job_record, lease
 from slurm_ft.run_folder.jit_dir import stored_checkpoints
 from slurm_ft.run_folder.job_record import Stage
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.runtime import volatile
+from slurm_ft.train.world import volatile
 
 STABLE_FOLDER = "use a --run-dir on a shared file system that stays the same in every job"
 OWN_FOLDERS = "give each training its own fixed --run-dir"

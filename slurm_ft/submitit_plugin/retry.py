@@ -34,7 +34,10 @@ from slurm_ft.core import known_errors
 from slurm_ft.submitit_plugin import replaced_files
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.jit import trigger
-from slurm_ft.train.runtime import checkpoint_guard, nccl_errors, progress, protection
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.guards import checkpoint_guard
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.util import private
 
 INTERRUPT = signal.SIGRTMIN + 7

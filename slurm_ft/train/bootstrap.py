@@ -197,7 +197,7 @@ def main(draws: int = 0) -> None:
     flags = getattr(sys, "orig_argv", [])[: -len(sys.argv) - wrapped]
     preload = preload_for([*flags, *sys.argv[1:]], "wrapped" if wrapped else "rank")
     progress = importlib.import_module("slurm_ft.train.runtime.progress")
-    ending = importlib.import_module("slurm_ft.train.runtime.ending")
+    ending = importlib.import_module("slurm_ft.train.runtime.stopping.ending")
     channel = progress.channel()
     command = sys.argv[1:]
     if channel is not None:

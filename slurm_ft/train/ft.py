@@ -2,6 +2,6 @@
 
 from slurm_ft.train.replicas.healing.transport import PeerTransport
 from slurm_ft.train.replicas.manager import DistributedDataParallel, Manager
-from slurm_ft.train.runtime.address import own_address
+from slurm_ft.train.runtime.communication.address import own_address
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]

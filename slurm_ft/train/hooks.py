@@ -22,26 +22,14 @@ from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.replicas.watching import watch_torchft
-from slurm_ft.train.runtime import (
-    attachment,
-    automatic,
-    checkpoint_guard,
-    connections,
-    ending,
-    frames,
-    holdings,
-    mpi,
-    nccl_errors,
-    progress,
-    protection,
-    rendezvous,
-    replica_use,
-    utilization,
-    wandb_runs,
-    weights,
-)
-from slurm_ft.train.runtime.address import state_address, url_host
-from slurm_ft.train.runtime.load_tracker import LoadTracker
+from slurm_ft.train.runtime import attachment, automatic, frames, progress
+from slurm_ft.train.runtime.communication import connections, rendezvous
+from slurm_ft.train.runtime.communication.address import state_address, url_host
+from slurm_ft.train.runtime.guards import checkpoint_guard, mpi, replica_use
+from slurm_ft.train.runtime.monitors import protection, utilization, weights
+from slurm_ft.train.runtime.monitors.load_tracker import LoadTracker
+from slurm_ft.train.runtime.stopping import ending, holdings, nccl_errors
+from slurm_ft.train.world import wandb_runs
 
 
 def install(channel: progress.Channel) -> None:

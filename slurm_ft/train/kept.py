@@ -36,12 +36,14 @@ from slurm_ft.train.recovery.keeping import Kept, Restored, require_unused
 from slurm_ft.train.recovery.loop_recovery import optimizer_settings
 from slurm_ft.train.recovery.memory.snapshot_store import Policy
 from slurm_ft.train.recovery.opening import Given, open_training
-from slurm_ft.train.runtime import automatic, collectives, managers, protection
+from slurm_ft.train.runtime import automatic, managers
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.keeper_request import request_keeper
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state import parallelism
+from slurm_ft.train.state.plain_values import Values
 from slurm_ft.train.state.rng import as_stateful
 from slurm_ft.train.state.training_state import ManagerPart, SyncPart, TrainingState, in_flight, sync_tensors
-from slurm_ft.train.state.values import Values
 from slurm_ft.train.world import seeds
 from slurm_ft.util.debug_log import debug
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 
 MPI_WARNING = "mpi"
-"""The key of the warning of runtime/mpi.py, which the views repeat after a failure."""
+"""The key of the warning of runtime/guards/mpi.py, which the views repeat after a failure."""
 
 _warnings: dict[str, str] = {}
 """This process's warnings by key, including those from before a fork."""

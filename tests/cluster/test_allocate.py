@@ -242,7 +242,7 @@ pathlib.Path("lead").write_text(str(warn_in.args[-1]))
 
 SIGNAL_OF_A_MESH = """
 import os, pathlib
-from slurm_ft.mesh.script_signal import signal_for_run
+from slurm_ft.mesh.training.script_signal import signal_for_run
 pathlib.Path("signal").write_text(signal_for_run(os.environ))
 """
 

@@ -15,7 +15,7 @@ import pytest
 import submitit
 
 from slurm_ft.core.events import Kind
-from slurm_ft.mesh.holder import EXIT_GRACE
+from slurm_ft.mesh.lifetime.holder import EXIT_GRACE
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.batch_run import BatchRun

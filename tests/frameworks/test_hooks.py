@@ -20,11 +20,8 @@ from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
 from slurm_ft.train.adapters.trainer_replay import TrainerReplay  # noqa: E402
 from slurm_ft.train.recovery import saver  # noqa: E402
 from slurm_ft.train.recovery.jit import trigger  # noqa: E402
-from slurm_ft.train.runtime import (  # noqa: E402
-    automatic,
-    progress,
-    protection,
-)
+from slurm_ft.train.runtime import automatic, progress  # noqa: E402
+from slurm_ft.train.runtime.monitors import protection  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # both frameworks warn about any training this small
 

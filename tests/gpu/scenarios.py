@@ -33,7 +33,7 @@ from slurm_ft.train.replicas import nccl, survivors
 from slurm_ft.train.replicas.fragment_sync import FragmentSync
 from slurm_ft.train.replicas.healing.catch_up import provider
 from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import rng
 from slurm_ft.train.state.shards import wait_for_gpu
 from slurm_ft.train.state.training_state import TrainingState

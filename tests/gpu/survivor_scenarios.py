@@ -25,8 +25,9 @@ from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit import buffers, store
 from slurm_ft.train.replicas import launch_order, nccl, survivors
 from slurm_ft.train.replicas.optimizer import sync_step
-from slurm_ft.train.runtime import nccl_errors, progress
-from slurm_ft.train.runtime.exchange import ByteExchange
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.communication.exchange import ByteExchange
+from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.state.parallelism import find_sources
 from slurm_ft.train.state.rank_state import RankState
 from tests.waiting import wait_until

@@ -55,7 +55,7 @@ FAULTS = {
         MEETING,
         f"        torch.distributed.all_reduce(torch.zeros(1, device=self._sources.device()))\n{MEETING}",
     ),
-    "fsdp2": ("slots.py", "self.duration = spent + ", "self._must_copy_at_once = True; _ = "),
+    "fsdp2": ("snapshot_slots.py", "self.duration = spent + ", "self._must_copy_at_once = True; _ = "),
 }
 """The parameters move during a snapshot; the ranks meet on the device of offloaded weights; each snapshot blocks the
 training, and does not count that time."""

@@ -235,7 +235,7 @@ def test_killed_node_restarts_while_others_respond(make_mesh: MakeMesh, tmp_path
 
 
 def test_spare_replaces_a_node_after_an_ecc_error_but_not_after_a_page_fault(make_mesh: MakeMesh, monkeypatch) -> None:
-    monkeypatch.setattr("slurm_ft.mesh.history.LOG_READ_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("slurm_ft.mesh.actors.recorder.LOG_READ_TIMEOUT", TIMEOUT)
     mesh = make_mesh(2, 1, spares=1)
     for line, host in ((PAGE_FAULT, "local0"), (POISON, "local1")):
         with pytest.raises(SupervisionError, match="SIGABRT"):

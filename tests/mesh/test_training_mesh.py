@@ -16,7 +16,7 @@ from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import SupervisionError, TrainingFinished, as_rank, context
 from slurm_ft.run_folder import lease
 from slurm_ft.train import keep, last_save, on_save, report
-from slurm_ft.train.runtime import connections
+from slurm_ft.train.runtime.communication import connections
 from tests.processes import lives
 from tests.waiting import STARTUP, wait_until
 

@@ -18,9 +18,10 @@ from slurm_ft.train.events import Event
 from slurm_ft.train.recovery import pending_checkpoint, room
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.recovery.memory import slices, slots, snapshot_store
+from slurm_ft.train.recovery.memory import slices, snapshot_slots, snapshot_store
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
-from slurm_ft.train.runtime import collectives, protection
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.training_state import TrainingState
 
 SECONDS = 60.0
@@ -126,16 +127,16 @@ class Job:
             keeper = self._servers[name] = server.KeeperServer(sockets / name, host.store, cluster.paths.state, SECONDS)
             keeper.close()
             keeper.replicator = host.copies
-        copy = slots.Slots._copy_to_neighbor
+        copy = snapshot_slots.Slots._copy_to_neighbor
 
         def timed_copy(own, slot, reserve=False):
             if own is self.stores[0]._slots and not reserve:
                 self.spend(self.copy_seconds)
             copy(own, slot, reserve)
 
-        monkeypatch.setattr(slots.Slots, "_copy_to_neighbor", timed_copy)
-        monkeypatch.setattr(slots, "COPY_POLL_INTERVAL", 0.01)
-        for module in (slots, snapshot_store):
+        monkeypatch.setattr(snapshot_slots.Slots, "_copy_to_neighbor", timed_copy)
+        monkeypatch.setattr(snapshot_slots, "COPY_POLL_INTERVAL", 0.01)
+        for module in (snapshot_slots, snapshot_store):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=self._time))
         for module in (server, store):
             monkeypatch.setattr(module, "available_memory", lambda: self.free_memory)

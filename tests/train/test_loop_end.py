@@ -15,7 +15,9 @@ import torch
 from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.train import keep, notices
 from slurm_ft.train.recovery import last_save
-from slurm_ft.train.runtime import automatic, managers, progress, protection, refusal, sigterm
+from slurm_ft.train.runtime import automatic, managers, progress, refusal
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.state.data_position import DataPosition
 from slurm_ft.train.state.epochs import Epochs
 from tests.waiting import wait_until

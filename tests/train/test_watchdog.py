@@ -5,7 +5,7 @@ import socket
 import pytest
 import train_workers as workers
 
-from slurm_ft.train.runtime.connections import bytes_moved, open_connections
+from slurm_ft.train.runtime.communication.connections import bytes_moved, open_connections
 
 watchdog = pytest.importorskip("slurm_ft.train.replicas.watchdog")
 

@@ -156,7 +156,7 @@ def titan_killed_while_exporting(*arguments):
 
 
 def assert_model_is_exported_without_room_for_the_state(folder):
-    from slurm_ft.train.runtime import collectives
+    from slurm_ft.train.runtime.communication import collectives
     from slurm_ft.train.titan import saves
     from slurm_ft.train.titan.storage import Storage
 

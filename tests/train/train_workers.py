@@ -19,11 +19,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from slurm_ft.train.runtime.collectives import new_group
-from slurm_ft.train.runtime.connections import open_connections, shut_down
+from slurm_ft.train.runtime.communication.collectives import new_group
+from slurm_ft.train.runtime.communication.connections import open_connections, shut_down
 from slurm_ft.train.runtime.progress import channel
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.titan import completion
+from slurm_ft.train.titan import finish_marker
 from slurm_ft.train.titan.save_agreement import Agreement
 from tests.waiting import STARTUP, wait_until
 
@@ -611,16 +611,16 @@ def run_ends(folder: str) -> None:
     from pathlib import Path
 
     info = RankInfo(fault_tolerant=True, run=Path(folder))
-    assert not completion.is_finished(info, 10)
+    assert not finish_marker.is_finished(info, 10)
     session = Path(folder) / "session.json"
-    completion.mark_finished(info, 10)
-    assert completion.is_finished(info, 10)  # a folder without a session, of a rank that was started by hand
+    finish_marker.mark_finished(info, 10)
+    assert finish_marker.is_finished(info, 10)  # a folder without a session, of a rank that was started by hand
     session.write_text('{"id": "first"}')
-    completion.mark_finished(info, 10)
-    assert completion.is_finished(info, 10) and not completion.is_finished(info, 11)
+    finish_marker.mark_finished(info, 10)
+    assert finish_marker.is_finished(info, 10) and not finish_marker.is_finished(info, 11)
     session.write_text('{"id": "second"}')
-    assert not completion.is_finished(info, 10)
-    completion.mark_finished(RankInfo(), 10)  # no run folder: nothing happens
+    assert not finish_marker.is_finished(info, 10)
+    finish_marker.mark_finished(RankInfo(), 10)  # no run folder: nothing happens
 
 
 def end_without_a_disk(folder: str) -> None:
@@ -630,11 +630,11 @@ def end_without_a_disk(folder: str) -> None:
     info = RankInfo(fault_tolerant=True, run=Path(folder))
     (Path(folder) / "titan").touch()
     records: list[logging.LogRecord] = []
-    completion.logger.addFilter(lambda record: records.append(record) or False)
-    completion.mark_finished(info, 10)
+    finish_marker.logger.addFilter(lambda record: records.append(record) or False)
+    finish_marker.mark_finished(info, 10)
     [warning] = records
     assert warning.levelname == "WARNING" and "finished.json: File exists" in warning.getMessage()
-    assert not completion.is_finished(info, 10)
+    assert not finish_marker.is_finished(info, 10)
 
 
 def steps_are_counted() -> None:

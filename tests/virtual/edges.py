@@ -29,7 +29,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent import leftovers, network, rank_logs, rank_socket, stacks, startup, unattached
+from slurm_ft.agent import leftovers, network, rank_logs, rank_socket, slow_start, stacks, unattached
 from slurm_ft.controller import event_writer
 from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.health.isolation import Measurement, Pair
@@ -180,7 +180,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> Objects:
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
         (leftovers.release, lambda *arguments: []),
         (leftovers.release_for_other_nodes, lambda *arguments: []),
-        (startup.sample, lambda roots, answers: startup.Sample(net.kernel.now, {}, {})),
+        (slow_start.sample, lambda roots, answers: slow_start.Sample(net.kernel.now, {}, {})),
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=nothing, describe_kill=str, has_hit_job=bool)),
         (rank_logs.RankLog, DirectLog),

@@ -27,7 +27,9 @@ from slurm_ft.train.kept import keep
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.on_save import on_save
-from slurm_ft.train.runtime import ending, progress, protection, weights
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors import protection, weights
+from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.util.files import write_atomic
 from tests.virtual import stdlib
 from tests.virtual.cluster import Cluster, simulating

@@ -28,7 +28,9 @@ from slurm_ft.train.events import Event
 from slurm_ft.train.patches import import_hooks, observer, torch_internals
 from slurm_ft.train.recovery.jit import hand_over
 from slurm_ft.train.recovery.memory.snapshots import SnapshotBuffer
-from slurm_ft.train.runtime import collectives, sigterm, timeouts
+from slurm_ft.train.runtime import timeouts
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.state import rng
 from slurm_ft.util import capacity, procfs, syscalls
 from tests.virtual import distributed, stdlib

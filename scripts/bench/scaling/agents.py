@@ -20,7 +20,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.outbox import Outbox
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.runtime.weights import SUMS
+from slurm_ft.train.runtime.monitors.weights import SUMS
 from slurm_ft.util.processes import raise_open_file_limit
 from slurm_ft.wire.channel import Keys, agent_socket
 from slurm_ft.wire.protocol import VERSION

@@ -22,7 +22,7 @@ from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.checkpointing.pg_transport import PGTransport
 
 from slurm_ft.train.ft import Manager, PeerTransport
-from slurm_ft.train.runtime.address import state_address
+from slurm_ft.train.runtime.communication.address import state_address
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 KIND = sys.argv[1]

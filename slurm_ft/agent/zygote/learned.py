@@ -18,9 +18,9 @@ import time
 from collections.abc import Mapping
 
 from slurm_ft import env
+from slurm_ft.agent.zygote.behind_wrapper import ROOM, SHOWN_VARIABLES
 from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.agent.zygote.preloader import RANK_VARIABLES
-from slurm_ft.agent.zygote.takeover import ROOM, SHOWN_VARIABLES
 from slurm_ft.train.preload import traces
 from slurm_ft.train.preload.packages import LATE_VARIABLES, is_read_natively
 from slurm_ft.util import secrets

@@ -184,11 +184,11 @@ def _exec_program(command: list[str]) -> None:
 
 
 def _serve_stand_ins(agent: socket.socket, bootstrap: ModuleType, preloader: ModuleType, mode: str) -> None:
-    """Runs the zygote of a process behind a wrapper (takeover.py), and that process's program in each child."""
+    """Runs the zygote of a process behind a wrapper (behind_wrapper.py), and that process's program in each child."""
     environment = dict(os.environ)
     program_path = sys.path[0]
     _preload(agent, preloader, mode)
-    takeover = importlib.import_module("slurm_ft.agent.zygote.takeover").Takeover
+    takeover = importlib.import_module("slurm_ft.agent.zygote.behind_wrapper").Takeover
     library_path = [entry for entry in sys.path if entry != program_path]
     request = takeover(agent, environment, preloader.variables_read).serve(environment["SLURM_FT_ZYGOTE"], library_path)
     if request is not None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.core.checkpoints import SHARED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.interval import Interval, parse_interval
+from slurm_ft.core.save_interval import Interval, parse_interval
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
 from slurm_ft.util import secrets

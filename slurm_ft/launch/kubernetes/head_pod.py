@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch.kubernetes.affinity import exclude_nodes, prefer_node
 from slurm_ft.launch.kubernetes.api import Api, Busy
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import (
@@ -29,6 +28,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     container,
     step_pod,
 )
+from slurm_ft.launch.kubernetes.node_affinity import exclude_nodes, prefer_node
 from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code, is_terminating
 from slurm_ft.run_folder import lease as leases
 from slurm_ft.run_folder.paths import RunPaths

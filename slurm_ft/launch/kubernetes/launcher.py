@@ -18,10 +18,10 @@ from slurm_ft.launch.base import (
     Stopper,
     Supervisor,
 )
-from slurm_ft.launch.kubernetes.affinity import avoid_nodes, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, step_pod
+from slurm_ft.launch.kubernetes.node_affinity import avoid_nodes, exclude_nodes
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.step import KubernetesStep
 from slurm_ft.launch.kubernetes.watch import KubernetesWatch

@@ -30,7 +30,7 @@ from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Entry
 from slurm_ft.train.recovery.opening import Given, choices, hyperparameters
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import data_position, datasets
 from slurm_ft.train.state.rng import random_states
 from slurm_ft.train.state.shards import State

@@ -9,7 +9,7 @@ from typing import Any
 
 from slurm_ft.train.patches import csv_logs
 from slurm_ft.train.recovery import directories, journal
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 
 FILE_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 

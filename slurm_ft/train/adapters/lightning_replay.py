@@ -17,7 +17,7 @@ from slurm_ft.train.adapters.script_attributes import Counters
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import data_position, parallelism
 from slurm_ft.train.state.rank_state import LARGE, RankState
 from slurm_ft.train.state.rng import load_random_states, random_states

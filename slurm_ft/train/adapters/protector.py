@@ -50,8 +50,11 @@ from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.saver import Saver, local_saver
 from slurm_ft.train.recovery.step_state import StepState
 from slurm_ft.train.recovery.stored_states import StoredStates
-from slurm_ft.train.runtime import automatic, collectives, managers, progress, protection, refusal, sigterm
-from slurm_ft.train.runtime.rendezvous import replica_store
+from slurm_ft.train.runtime import automatic, managers, progress, refusal
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.communication.rendezvous import replica_store
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.shards import local
 from slurm_ft.train.state.training_state import TrainingState

@@ -30,7 +30,7 @@ import torch
 
 from slurm_ft.train.adapters.hook_entries import Checksums, checksums
 from slurm_ft.train.patches.torch_internals import trained_parameters
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.rank_state import RankState
 from slurm_ft.train.state.training_state import BUFFER, TrainingState

@@ -20,7 +20,9 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.pending_checkpoint import describe
 from slurm_ft.train.recovery.resume import Store, newest
-from slurm_ft.train.runtime import collectives, refusal, weights
+from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.monitors import weights
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.shards import parameters_of

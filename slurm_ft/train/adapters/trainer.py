@@ -29,7 +29,7 @@ from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.recovery import directories
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.opening import Given, hyperparameters
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 
 LENGTH = ("max_steps", "num_train_epochs")
 SETTINGS = (

@@ -12,9 +12,9 @@ import torch
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
+from slurm_ft.train.replicas.batch_division import MAX_REJECTIONS, Ability, Member, assign
 from slurm_ft.train.replicas.collectives import broadcast_across, gather_rows
 from slurm_ft.train.replicas.optimizer.sync_step import NonFinite
-from slurm_ft.train.replicas.takeover import MAX_REJECTIONS, Ability, Member, assign
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import datasets

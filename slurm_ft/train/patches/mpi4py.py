@@ -1,4 +1,4 @@
-"""Observes the use of mpi4py's world, for runtime/mpi.py. Importable without mpi4py."""
+"""Observes the use of mpi4py's world, for runtime/guards/mpi.py. Importable without mpi4py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Has a zygote run this process's program (agent/zygote/takeover.py).
+"""Has a zygote run this process's program (agent/zygote/behind_wrapper.py).
 
 This process stays as a stand-in, because its parent waits for it. It passes signals on, and exits as the program does.
 """

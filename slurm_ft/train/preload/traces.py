@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field
 
 from slurm_ft import env
 from slurm_ft.node.rank_command import detect_launcher, program_index
-from slurm_ft.train.runtime import volatile
+from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import digest
 from slurm_ft.train.world.pins import create_file, read_file
 

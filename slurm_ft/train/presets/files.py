@@ -31,7 +31,7 @@ from pathlib import Path
 from slurm_ft.core.preset import NUMBERS, RANK, Preset, fill
 from slurm_ft.train.presets.journal import COMPLETE, SYNCED, Checkpoint, Journal
 from slurm_ft.train.recovery.file_formats import has_valid_checksums, is_truncated, is_zip
-from slurm_ft.train.runtime.own_saves import is_checkpoint_name
+from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.util import kept_files, private
 from slurm_ft.util.coherence import current_stat, open_shared, read_shared
 from slurm_ft.util.debug_log import debug

@@ -17,7 +17,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.presets import unproven
 from slurm_ft.train.presets.files import CheckpointFiles, release
 from slurm_ft.train.presets.journal import BEGUN, DISCARDED, FINISHED, MAX_OPEN_WRITES, Checkpoint, Journal, Start
-from slurm_ft.train.runtime.own_saves import is_checkpoint_name
+from slurm_ft.train.runtime.monitors.own_saves import is_checkpoint_name
 from slurm_ft.train.world.identity import Identity, Known, recognize
 from slurm_ft.util.debug_log import debug
 

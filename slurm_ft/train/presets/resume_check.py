@@ -20,7 +20,9 @@ from slurm_ft.train.patches import observer
 from slurm_ft.train.presets import resume
 from slurm_ft.train.presets.files import CheckpointFiles
 from slurm_ft.train.presets.journal import LOAD_STEPS, Checkpoint, Journal, Start
-from slurm_ft.train.runtime import progress, protection, refusal, volatile
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.world import volatile
 from slurm_ft.util.debug_log import suppress_logged
 
 if TYPE_CHECKING:

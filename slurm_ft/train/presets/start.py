@@ -24,8 +24,10 @@ from slurm_ft.train.presets.activity import Activity
 from slurm_ft.train.presets.journal import Journal, Start
 from slurm_ft.train.presets.resume_check import Options
 from slurm_ft.train.presets.watcher import Watcher, describe_protection
-from slurm_ft.train.runtime import own_saves, progress, protection, refusal, volatile
-from slurm_ft.train.runtime.ending import succeeded
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import own_saves, protection
+from slurm_ft.train.runtime.stopping.ending import succeeded
+from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import digest
 from slurm_ft.util.coherence import refresh_names
 from slurm_ft.util.kept_files import unshare

@@ -28,8 +28,9 @@ from slurm_ft.train.presets.files import SET_ASIDE, CheckpointFiles
 from slurm_ft.train.presets.journal import DISCARDED, LOAD_STEPS, MAX_OPEN_WRITES, Checkpoint, Journal, Start
 from slurm_ft.train.presets.resume_check import Options, ResumeCheck
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint
-from slurm_ft.train.runtime import progress, protection, refusal
-from slurm_ft.train.runtime.own_saves import Save
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.monitors.own_saves import Save
 from slurm_ft.util import kept_files
 
 BARE_SECONDS = 60.0

@@ -24,7 +24,7 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import JIT, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.util.debug_log import debug
 from slurm_ft.util.kept_files import SET_ASIDE, set_aside
 

@@ -20,7 +20,9 @@ from slurm_ft.train.notices import warn
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import journal, released
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import ending, refusal, volatile
+from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import Identity, Known, Match, changes, digest, recognize
 from slurm_ft.util.debug_log import debug
 

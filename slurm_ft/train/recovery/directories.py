@@ -10,8 +10,8 @@ import sys
 from collections.abc import Mapping
 
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import collectives
-from slurm_ft.train.runtime.volatile import mask
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.world.volatile import mask
 
 
 def keep_first(training: Training, directories: Mapping[str, str]) -> dict[str, str]:

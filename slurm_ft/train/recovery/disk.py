@@ -27,8 +27,8 @@ from typing import Any, NamedTuple
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Begun, Saved, Training
-from slurm_ft.train.runtime import collectives
-from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.fingerprint import Fingerprint, differences
 from slurm_ft.util import private
 from slurm_ft.util.debug_log import debug

@@ -29,7 +29,9 @@ from slurm_ft.train.recovery.opening import require_own_draws
 from slurm_ft.train.recovery.resume import Recovery, Store, describe, newest
 from slurm_ft.train.recovery.script_checkpoints import warn_of_no_record
 from slurm_ft.train.recovery.stored_states import StoredStates
-from slurm_ft.train.runtime import automatic, ending, managers, protection
+from slurm_ft.train.runtime import automatic, managers
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import ending
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import parallelism
 from slurm_ft.train.state.codec import UnsupportedValue

@@ -18,7 +18,8 @@ from slurm_ft.run_folder import saved
 from slurm_ft.train.notices import warn
 from slurm_ft.train.patches.torch_internals import default_store
 from slurm_ft.train.recovery.file_formats import is_truncated
-from slurm_ft.train.runtime import progress, protection
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.util.coherence import read_shared, refreshed
 from slurm_ft.util.debug_log import debug, suppress_logged
 from slurm_ft.util.files import absolute

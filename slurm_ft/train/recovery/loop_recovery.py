@@ -26,12 +26,13 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.recovery.script_checkpoints import ScriptCheckpoints, warn_of_no_record
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import refusal, sigterm
+from slurm_ft.train.runtime import refusal
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.stopping import sigterm
 from slurm_ft.train.state import datasets, parallelism
 from slurm_ft.train.state.epochs import Epochs
+from slurm_ft.train.state.plain_values import Values
 from slurm_ft.train.state.training_state import TrainingState
-from slurm_ft.train.state.values import Values
 from slurm_ft.util import kept_files
 from slurm_ft.util.debug_log import debug
 

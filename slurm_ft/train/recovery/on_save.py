@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import os
 
-from slurm_ft.core import interval
+from slurm_ft.core import save_interval
 from slurm_ft.errors import UsageError
 from slurm_ft.train.recovery.saver import Callback, local_saver
-from slurm_ft.train.runtime import progress, protection
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors import protection
 
 
 def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
@@ -40,8 +41,8 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
 
 
 def check_save_options(every: str | int, keep: int) -> None:
-    if interval.parse_interval(str(every)) is None:
-        raise UsageError(f"on_save: every is {every!r}", interval.HINT)
+    if save_interval.parse_interval(str(every)) is None:
+        raise UsageError(f"on_save: every is {every!r}", save_interval.HINT)
     if not isinstance(keep, int) or keep < 0:
         raise UsageError(f"on_save: keep is {keep!r}", "give a number of checkpoints, or 0 to keep all")
 

@@ -17,10 +17,10 @@ from slurm_ft import env
 from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import collectives, volatile
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import datasets, tensor_bytes
 from slurm_ft.train.state.shards import local
-from slurm_ft.train.world import processes, seeds
+from slurm_ft.train.world import processes, seeds, volatile
 from slurm_ft.train.world.identity import Identity, digest
 from slurm_ft.util import call_inputs
 

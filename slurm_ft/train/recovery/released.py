@@ -18,7 +18,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from slurm_ft.train.runtime.volatile import mask
+from slurm_ft.train.world.volatile import mask
 
 PACKAGE = str(Path(__file__).parents[2]) + os.sep
 LAUNCHER_VARIABLE = re.compile(r"(SLURM|TORCHELASTIC|MASTER|LOCAL|GROUP|NCCL|CUDA|ROCR|HIP)_.*|RANK|HOSTNAME|TMPDIR")

@@ -23,7 +23,8 @@ from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.candidate import DISK, JIT, LIVE, NEIGHBOR, SETTLED, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.conditions import Conditions
 from slurm_ft.train.recovery.journal import Training
-from slurm_ft.train.runtime import progress, protection, refusal
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable
 from slurm_ft.train.world import phase, results
 from slurm_ft.train.world.identity import LENGTHS, changes

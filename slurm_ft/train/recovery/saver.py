@@ -1,7 +1,7 @@
 """Decides when a rank writes a checkpoint, and reports the result to the agent.
 
 All ranks of a replica must save at the same training step, but a request reaches them at different times. So only rank
-0 acts on it, and proposes a step to the others (runtime/step_agreement.py).
+0 acts on it, and proposes a step to the others (runtime/communication/step_agreement.py).
 
 This module uses torch only if the program has imported it.
 
@@ -22,12 +22,14 @@ from concurrent.futures import Future
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.core import interval
+from slurm_ft.core import save_interval
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, describe
-from slurm_ft.train.runtime import managers, pause, progress, protection, sigterm
-from slurm_ft.train.runtime.rendezvous import replica_store
-from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
+from slurm_ft.train.runtime import managers, progress
+from slurm_ft.train.runtime.communication.rendezvous import replica_store
+from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD, AgreedStep, agree_on_step, has_key
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import pause, sigterm
 from slurm_ft.util.files import absolute
 
 DEFAULT_INTERVAL = "30m"
@@ -315,7 +317,7 @@ def _option(name: str) -> Any:
 
 def interval_steps(default: str = "") -> int | None:
     """Returns `--save-every` if it is a number of steps. The controller handles durations."""
-    return (interval.parse_interval(_option("every") or default) or interval.Interval()).steps or None
+    return (save_interval.parse_interval(_option("every") or default) or save_interval.Interval()).steps or None
 
 
 def _has_keep_saves_option() -> bool:

@@ -25,7 +25,8 @@ from slurm_ft.train.recovery.jit.store import Commit, JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.opening import describe_weights
 from slurm_ft.train.recovery.step_state import Packed, StepState
-from slurm_ft.train.runtime import collectives, own_saves
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.monitors import own_saves
 from slurm_ft.train.state import fingerprint, rank_state, tensor_bytes
 from slurm_ft.train.state.epochs import Epochs
 from slurm_ft.train.state.errors import InvalidState

@@ -28,7 +28,7 @@ from slurm_ft import env
 from slurm_ft.train.notices import warn
 from slurm_ft.train.recovery import conditions
 from slurm_ft.train.recovery.conditions import Conditions
-from slurm_ft.train.runtime.collectives import ReplicaGroup
+from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state import fingerprint
 from slurm_ft.train.state.dtensor import DTensor

@@ -7,7 +7,7 @@ from slurm_ft.train.recovery.catalog import Catalog
 from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.resume import Store
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state.errors import InvalidState, Misfit
 
 

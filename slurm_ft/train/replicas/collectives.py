@@ -1,4 +1,4 @@
-"""Collectives between the same rank of all replicas in a quorum. runtime/collectives.py has those within a replica.
+"""Collectives between the same rank of all replicas in a quorum. runtime/communication/collectives.py has those within a replica.
 
 A collective across replicas never raises. Its failure makes the next commit vote fail, and its result is garbage.
 torchft guards only the all-reduce in that way, so gathers and broadcasts are sums to which the others add zeros.
@@ -14,7 +14,7 @@ import torch.distributed as dist
 from slurm_ft.train import signing
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas.manager import Manager
-from slurm_ft.train.runtime.collectives import ReplicaGroup
+from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
 
 BUCKET_BYTES = 32 << 20
 """Small tensors share one collective up to this size, because each collective costs a round trip."""

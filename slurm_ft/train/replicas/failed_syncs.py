@@ -24,7 +24,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, connect_pair, 
 from slurm_ft.train.replicas import setup_limit, survivors
 from slurm_ft.train.replicas.abort_relay import AbortRelay
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.collectives import LONG_WAIT, ReplicaGroup
+from slurm_ft.train.runtime.communication.collectives import LONG_WAIT, ReplicaGroup
 from slurm_ft.util.threads import in_thread
 
 if TYPE_CHECKING:

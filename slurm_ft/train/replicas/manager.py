@@ -48,11 +48,14 @@ from slurm_ft.train.replicas.reductions import Reductions
 from slurm_ft.train.replicas.sync_state import Event, Phase, SyncState
 from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
 from slurm_ft.train.replicas.watching import watch_own_manager
-from slurm_ft.train.runtime import automatic, pause, protection, rendezvous, utilization
-from slurm_ft.train.runtime.address import own_address, state_address, url_host
+from slurm_ft.train.runtime import automatic
+from slurm_ft.train.runtime.communication import rendezvous
+from slurm_ft.train.runtime.communication.address import own_address, state_address, url_host
+from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
+from slurm_ft.train.runtime.monitors import protection, utilization
 from slurm_ft.train.runtime.progress import has_controller, report_phase, report_vote_error
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
+from slurm_ft.train.runtime.stopping import pause
 from slurm_ft.train.state.codec import deserialize
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]

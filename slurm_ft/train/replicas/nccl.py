@@ -25,7 +25,7 @@ from typing import Any
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.replicas.abort_relay import AbortRelay
 from slurm_ft.train.replicas.setup_limit import SetupLimit, limit_of
-from slurm_ft.train.runtime import nccl_errors
+from slurm_ft.train.runtime.stopping import nccl_errors
 
 GROUP_ENVIRONMENT = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -34,7 +34,7 @@ GROUP_ENVIRONMENT = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
 }
-"""torch reads these when it creates a group. For the groups within a replica, see runtime/nccl_errors.py."""
+"""torch reads these when it creates a group. For the groups within a replica, see runtime/stopping/nccl_errors.py."""
 
 SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 DEFAULT_SETUP_SECONDS = 300

@@ -28,7 +28,8 @@ from slurm_ft import env
 from slurm_ft.train.patches.torch import on_loss_scaling
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.replicas.healing.catch_up.interval import Interval
-from slurm_ft.train.runtime import collectives, progress
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.buffers import StepBuffers
 from slurm_ft.train.state.finite import all_finite, extremes

@@ -28,8 +28,9 @@ from slurm_ft import env
 from slurm_ft.faults import link
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
-from slurm_ft.train.runtime import managers, progress, protection
-from slurm_ft.train.runtime.connections import bytes_moved, open_connections, shut_down
+from slurm_ft.train.runtime import managers, progress
+from slurm_ft.train.runtime.communication.connections import bytes_moved, open_connections, shut_down
+from slurm_ft.train.runtime.monitors import protection
 
 if TYPE_CHECKING:
     from slurm_ft.wire.rank_packets import Send

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch.utils.data import ConcatDataset, IterableDataset, Subset, TensorDataset
 
-from slurm_ft.train.runtime.volatile import mask
 from slurm_ft.train.state.tensor_bytes import as_bytes, is_plain
+from slurm_ft.train.world.volatile import mask
 from slurm_ft.util.debug_log import debug
 
 SAMPLED_ROWS = 32

@@ -10,7 +10,8 @@ import torch
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches.ddp import synchronized_parameters
 from slurm_ft.train.patches.torch_internals import ScalerState, fsdp1_replica_groups, trained_parameters
-from slurm_ft.train.runtime import collectives, weights
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.monitors import weights
 from slurm_ft.train.state.dtensor import DTensor
 from slurm_ft.train.state.shards import Stateful, local, parameters_of
 from slurm_ft.train.state.tensor_bytes import is_plain

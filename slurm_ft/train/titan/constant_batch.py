@@ -1,7 +1,7 @@
 """`titan --constant-batch`: a training step whose result does not depend on which replicas compute it.
 
-The members of a quorum divide the micro-batches of the global batch (replicas/takeover.py), and repeat the roll call
-until each is in exactly one finite gradient.
+The members of a quorum divide the micro-batches of the global batch (replicas/batch_division.py), and repeat the roll
+call until each is in exactly one finite gradient.
 
 Unless the config sets its size, the global batch is one micro-batch per data-parallel rank of the first job. Replicas
 beyond the number of micro-batches have no work. A failed step is repeated on the same data. Randomness is seeded by
@@ -19,7 +19,7 @@ import torch
 
 from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.replicas import takeover
+from slurm_ft.train.replicas import batch_division
 from slurm_ft.train.replicas.collectives import gather_rows
 from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import MicroBatchLoader
@@ -48,8 +48,11 @@ class ConstantBatchStep(PerStep):
     def _compute(self, batches: Iterator[Any]) -> Totals | None:
         data = self._data
         workers = self._workers()
-        usual = [takeover.Member(takeover.Ability.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
-        shares = dict(zip(workers, takeover.assign(usual, data.micro_batches) or (), strict=True))
+        usual = [
+            batch_division.Member(batch_division.Ability.ABLE, frozenset(data.usual_share(replica)))
+            for replica in workers
+        ]
+        shares = dict(zip(workers, batch_division.assign(usual, data.micro_batches) or (), strict=True))
         all_run_one_pass = {len(share) for share in shares.values()} == {1}
         self._overlapping = self._may_overlap and all_run_one_pass
         share: set[int] | None = shares.get(self._trainer.info.replica, set())
@@ -67,7 +70,7 @@ class ConstantBatchStep(PerStep):
             if totals is None or is_complete:
                 return totals
             rejections += bool(totals.nonfinite)
-            if rejections >= takeover.MAX_REJECTIONS:
+            if rejections >= batch_division.MAX_REJECTIONS:
                 self._drop()
                 return totals._replace(weight=0.0)
             share = self._reassign()
@@ -101,13 +104,13 @@ class ConstantBatchStep(PerStep):
         """Returns this replica's share once the missing micro-batches are divided, or None if the step has failed."""
         count = self._data.micro_batches
         is_suspect = self._nonfinite_step == self._trainer.step
-        own = takeover.Member(
-            takeover.Ability.LAST_RESORT if is_suspect else takeover.Ability.ABLE, frozenset(self._held)
+        own = batch_division.Member(
+            batch_division.Ability.LAST_RESORT if is_suspect else batch_division.Ability.ABLE, frozenset(self._held)
         )
         rows = gather_rows(self._manager, own.row(count), self._trainer.device)
         if self._failed():
             return None
-        shares = takeover.assign([takeover.Member.from_row(row) for row in rows], count)
+        shares = batch_division.assign([batch_division.Member.from_row(row) for row in rows], count)
         return shares[int(self._manager.last_quorum.replica_rank)] if shares else None
 
     def _conclude(self, totals: Totals) -> None:

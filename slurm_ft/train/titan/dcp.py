@@ -23,7 +23,7 @@ from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
 from slurm_ft.train.recovery import stamp
-from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan import initial_load
 from slurm_ft.train.titan.replica import Replica

@@ -16,7 +16,7 @@ from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchtitan_bases import FTManagerBase
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.runtime.address import state_address
+from slurm_ft.train.runtime.communication.address import state_address
 from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.sync import SyncManager
 

@@ -24,7 +24,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import SyncView
-from slurm_ft.train.runtime.collectives import ReplicaGroup, new_group
+from slurm_ft.train.runtime.communication.collectives import ReplicaGroup, new_group
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts

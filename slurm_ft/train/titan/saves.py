@@ -26,7 +26,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors, shard_offsets
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.recovery.write_progress import WatchedFile, watched
-from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.train.titan.verification import parameter_names

@@ -37,15 +37,17 @@ from slurm_ft.train.recovery.saver import saver as request_saver
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.recovery.write_progress import watched, watched_folder
 from slurm_ft.train.replicas import final_save
-from slurm_ft.train.runtime import collectives, pause, protection
-from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.guards.pickles import require_private
+from slurm_ft.train.runtime.monitors import protection
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.stopping import pause
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan import description, saves, verification
-from slurm_ft.train.titan.completion import is_finished, mark_finished
 from slurm_ft.train.titan.dcp import INITIAL_HINT, Checkpointer
+from slurm_ft.train.titan.finish_marker import is_finished, mark_finished
 from slurm_ft.train.titan.replica import Replica
 from slurm_ft.util import private
 from slurm_ft.util.debug_log import debug

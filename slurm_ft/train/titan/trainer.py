@@ -30,9 +30,9 @@ from slurm_ft.train.recovery.resume import Recovery
 from slurm_ft.train.replicas import donors, lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry, send
-from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
 from slurm_ft.train.titan.data import MicroBatchLoader
+from slurm_ft.train.titan.finish_marker import is_finished
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.local_step import LocalStep

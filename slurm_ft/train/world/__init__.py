@@ -10,4 +10,6 @@ recording.py    pins the files that a process reads, and notes those that it wri
 replaying.py    serves the copies to a restarted process
 results.py      what a run that has succeeded was made from
 locations.py    tells the user's own files from all others
+volatile.py     hides the parts of a name that are new in every attempt
+wandb_runs.py   lets a restart continue its W&B runs
 """

@@ -46,7 +46,7 @@ class Identity:
     """What a training is given. The field names are stored.
 
     Attributes:
-        name: A digest of its directory or name, without dates and random IDs (runtime/volatile.py).
+        name: A digest of its directory or name, without dates and random IDs (volatile.py).
         settings: Its model and hyperparameters, by a name for messages. A value that starts with `#` is a digest.
         data: The same for its data, as far as that is known at its start.
         inputs: A digest of each argument, and of each environment variable that the script names, without dates.

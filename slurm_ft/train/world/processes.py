@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.train.runtime import volatile
+from slurm_ft.train.world import volatile
 from slurm_ft.train.world.identity import Identity, Known, digest, recognize
 from slurm_ft.util.coherence import read_shared
 from slurm_ft.util.storage import retry

@@ -22,9 +22,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import slurm_ft.train.ft
-import slurm_ft.train.runtime.weights
+import slurm_ft.train.runtime.monitors.weights
 
-slurm_ft.train.runtime.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
+slurm_ft.train.runtime.monitors.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
 CONTROL_DIR = Path(os.environ["RUN_TEST"])
 REPLICA = int(os.environ["REPLICA_GROUP_ID"])
 RANK = int(os.environ["RANK"])

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from slurm_ft.agent.startup import Sample, has_worked, sample
+from slurm_ft.agent.slow_start import Sample, has_worked, sample
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import RunProgress

@@ -17,7 +17,7 @@ from slurm_ft.controller.checkpoints.retention import CheckpointIndex, delete, e
 from slurm_ft.controller.checkpoints.schedule import Schedule
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.interval import parse_interval
+from slurm_ft.core.save_interval import parse_interval
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import observe

@@ -18,7 +18,7 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.train.events import Event
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime import utilization
+from slurm_ft.train.runtime.monitors import utilization
 from tests.histories import History
 
 

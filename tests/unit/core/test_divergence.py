@@ -24,7 +24,7 @@ from slurm_ft.observe.event_lines import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.run_folder.event_log import read
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.runtime.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
+from slurm_ft.train.runtime.monitors.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.histories import History, write_run
 
 A, B, C = (Fingerprint(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))

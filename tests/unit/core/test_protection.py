@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from slurm_ft.core.protection import Description, Setup, assess
-from slurm_ft.train.runtime.protection import Protection
+from slurm_ft.train.runtime.monitors.protection import Protection
 
 TRAINER = Description(jit=True, resumes=True, own_checkpoints=True, own_interval="500 steps")
 NO_SAVES = replace(TRAINER, own_checkpoints=False, own_interval="")

@@ -26,7 +26,7 @@ from slurm_ft.core.stragglers import NETWORK, WORK, Links, SampleWindow, Slowdow
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.observe import report, status
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.train.runtime import utilization
+from slurm_ft.train.runtime.monitors import utilization
 from tests.histories import T0, History
 
 SPAN = 60.0

@@ -24,7 +24,6 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError, UsageError
 from slurm_ft.launch.base import Ended, StepRequest
 from slurm_ft.launch.kubernetes import pods
-from slurm_ft.launch.kubernetes.affinity import REQUIRED, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
 from slurm_ft.launch.kubernetes.head_pod import replacement_pod
 from slurm_ft.launch.kubernetes.job import follow, prepare, read_template, submit
@@ -46,6 +45,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     rbac_manifests,
     step_pod,
 )
+from slurm_ft.launch.kubernetes.node_affinity import REQUIRED, exclude_nodes
 from slurm_ft.launch.kubernetes.pods import PodCache, pod_names
 from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, is_evicted, pending_reason
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result

@@ -3,7 +3,7 @@ from collections import deque
 
 import pytest
 
-from slurm_ft.mesh.delivery import Delivery
+from slurm_ft.mesh.transport.delivery import Delivery
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.mesh import holder
+from slurm_ft.mesh.lifetime import holder
 from slurm_ft.slurm.client import Unreachable
 
 HOUR = 3600.0

@@ -4,7 +4,7 @@ import asyncio
 import os
 from types import SimpleNamespace
 
-from slurm_ft.mesh import host
+from slurm_ft.mesh.actors import host
 
 
 def test_workers_get_the_cores_near_their_gpus(tmp_path, monkeypatch):

@@ -2,10 +2,10 @@
 
 import pytest
 
-from slurm_ft.mesh.call import Call, to_single_value, to_value_mesh
+from slurm_ft.mesh.calls.call import Call, to_single_value, to_value_mesh
+from slurm_ft.mesh.calls.router import PICKLED_NONE
+from slurm_ft.mesh.calls.state import ProcessState
 from slurm_ft.mesh.errors import MeshError, MeshFailure
-from slurm_ft.mesh.router import PICKLED_NONE
-from slurm_ft.mesh.state import ProcessState
 from tests.unit.mesh.test_router import World
 
 

@@ -13,13 +13,13 @@ import pytest
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.launch.node_assignment import assign
-from slurm_ft.mesh.call import Call, to_value_mesh
+from slurm_ft.mesh.actors.supervisor import Supervisor
+from slurm_ft.mesh.calls.call import Call, to_value_mesh
+from slurm_ft.mesh.calls.router import ActorRecord, CallRouter
+from slurm_ft.mesh.calls.state import TERMINAL_STATES, MeshProcess, MeshState, ProcessState
 from slurm_ft.mesh.decisions import Action, Loss
 from slurm_ft.mesh.errors import MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.router import ActorRecord, CallRouter
-from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshState, ProcessState
-from slurm_ft.mesh.supervisor import Supervisor
 from slurm_ft.run_folder.paths import RunPaths
 
 HOSTS = 2

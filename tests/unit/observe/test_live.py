@@ -11,7 +11,7 @@ from slurm_ft.cli import submit, submit_follow
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
 from slurm_ft.observe.event_lines import EventFormatter
-from slurm_ft.observe.live import choose, follow
+from slurm_ft.observe.following import choose, follow
 from slurm_ft.observe.status import ReplicaRow, RunStatus, with_measured
 from slurm_ft.observe.text import width
 from slurm_ft.run_folder import event_log

@@ -11,7 +11,7 @@ from slurm_ft.api.run import Run
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import Permanent
 from slurm_ft.head.skipping import skip_reason
-from slurm_ft.observe import live, liveness, runs
+from slurm_ft.observe import following, liveness, runs
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.run_folder import lease, outcome
 from slurm_ft.run_folder.event_log import log_size, read
@@ -37,7 +37,7 @@ def full(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_finished_run_succeeds_with_one_warning(tmp_path: Path, full: None) -> None:
     paths = unlogged_run(tmp_path, 0)
-    assert live.follow(paths, io.StringIO(), False, lambda: True) == 0
+    assert following.follow(paths, io.StringIO(), False, lambda: True) == 0
     (warning,) = [line for line in exit_summary(paths, 0) if line.startswith("warning: ")]
     assert "has finished" in warning and "is full" in warning
     with pytest.warns(RuntimeWarning, match="is full"):

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from slurm_ft import env
-from slurm_ft.cli.secrets import secret_spans
+from slurm_ft.cli.hidden_env import secret_spans
 from slurm_ft.control import commands as control
 from slurm_ft.control.commands import Deadline
 from slurm_ft.controller.services.spares import probe_argv
@@ -288,7 +288,7 @@ def test_env_values_are_hidden_from_the_process_list() -> None:
     line = b"\0".join(argv)
     assert [line[a:b] for a, b in secret_spans(argv)] == [b"one", b"two=3"]
     code = (
-        "import sys; from slurm_ft.cli.secrets import hide_secrets; hide_secrets(); "
+        "import sys; from slurm_ft.cli.hidden_env import hide_secrets; hide_secrets(); "
         "print(open('/proc/self/cmdline').read(), sys.argv)"
     )
     out = subprocess.run([sys.executable, "-c", code, "--env", "KEY=secret"], capture_output=True, text=True).stdout

@@ -17,8 +17,10 @@ from slurm_ft.train.recovery import claiming
 from slurm_ft.train.recovery.candidate import DISK, Candidate
 from slurm_ft.train.recovery.journal import Saved
 from slurm_ft.train.recovery.resume import Recovery, Store
-from slurm_ft.train.runtime import ending, progress, protection, refusal, volatile
-from slurm_ft.train.world import phase, processes
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.world import phase, processes, volatile
 from slurm_ft.train.world.identity import Identity, digest
 
 

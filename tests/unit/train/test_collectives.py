@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from slurm_ft import env
 from slurm_ft.core import known_errors
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 
 SIZE = 3
 LONG = timedelta(minutes=1)

@@ -3,7 +3,8 @@
 import os
 import socket
 
-from slurm_ft.train.runtime import connections, utilization
+from slurm_ft.train.runtime.communication import connections
+from slurm_ft.train.runtime.monitors import utilization
 
 
 def test_blocking_socket_stays_blocking_under_a_default_timeout():

@@ -8,7 +8,7 @@ from slurm_ft import env
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.train.recovery.candidate import DISK, JIT, Candidate
 from slurm_ft.train.recovery.last_save import last_save
-from slurm_ft.train.runtime.rendezvous import replica_store
+from slurm_ft.train.runtime.communication.rendezvous import replica_store
 from slurm_ft.train.state.datasets import describe
 from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.world.identity import Identity, Known, recognize

@@ -12,8 +12,8 @@ import pytest
 from slurm_ft.train.adapters import resume_marker
 from slurm_ft.train.patches import observer
 from slurm_ft.train.recovery import claiming, journal
-from slurm_ft.train.runtime import ending
-from slurm_ft.train.runtime.volatile import mask
+from slurm_ft.train.runtime.stopping import ending
+from slurm_ft.train.world.volatile import mask
 from tests.unit.train.fake_run import Refused
 
 # Recognition

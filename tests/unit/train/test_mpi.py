@@ -11,8 +11,10 @@ import pytest
 from slurm_ft import env
 from slurm_ft.train.events import Event
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime import automatic, ending, mpi, progress, refusal
-from slurm_ft.train.runtime.protection import WARM_UP_STEPS
+from slurm_ft.train.runtime import automatic, progress, refusal
+from slurm_ft.train.runtime.guards import mpi
+from slurm_ft.train.runtime.monitors.protection import WARM_UP_STEPS
+from slurm_ft.train.runtime.stopping import ending
 
 
 class RefusedError(Exception):

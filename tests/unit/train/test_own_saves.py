@@ -7,7 +7,7 @@ import pytest
 from slurm_ft.core.preset import Preset, find_checkpoint
 from slurm_ft.core.protection import Description, Setup, assess
 from slurm_ft.train.patches import observer
-from slurm_ft.train.runtime.own_saves import Content, Save, SaveWatcher
+from slurm_ft.train.runtime.monitors.own_saves import Content, Save, SaveWatcher
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.runtime import automatic, pause, sigterm
+from slurm_ft.train.runtime import automatic
+from slurm_ft.train.runtime.stopping import pause, sigterm
 
 moving = pytest.importorskip("slurm_ft.train.recovery.memory.moving")
 

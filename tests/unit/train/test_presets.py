@@ -17,8 +17,9 @@ from slurm_ft.train.presets import activity, arguments, ending, files, resume, w
 from slurm_ft.train.presets.journal import COMPLETE, FINISHED, Checkpoint, Journal, Start
 from slurm_ft.train.presets.resume_check import Options
 from slurm_ft.train.presets.watcher import Watcher
-from slurm_ft.train.runtime import progress, protection, refusal
-from slurm_ft.train.runtime.own_saves import Content, Save
+from slurm_ft.train.runtime import progress, refusal
+from slurm_ft.train.runtime.monitors import protection
+from slurm_ft.train.runtime.monitors.own_saves import Content, Save
 from slurm_ft.util.kept_files import unshare
 
 PRESETS = bundled()

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.runtime import progress, protection
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.monitors import protection
 
 
 @pytest.fixture

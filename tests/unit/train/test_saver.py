@@ -19,7 +19,7 @@ from slurm_ft.train.recovery.saver import Saver
 from slurm_ft.train.replicas.lighthouse import Status
 from slurm_ft.train.replicas.optimizer.failed_writes import FailedWrites
 from slurm_ft.train.runtime import managers, progress
-from slurm_ft.train.runtime.step_agreement import STEPS_AHEAD
+from slurm_ft.train.runtime.communication.step_agreement import STEPS_AHEAD
 
 
 class Store:

@@ -20,7 +20,7 @@ from slurm_ft.train.recovery import last_save
 from slurm_ft.train.recovery.checkpoint_writer import DeferredWriter
 from slurm_ft.train.recovery.jit import requests
 from slurm_ft.train.replicas import collectives
-from slurm_ft.train.runtime import exchange
+from slurm_ft.train.runtime.communication import exchange
 
 CPU = torch.device("cpu")
 PACKAGE = Path(slurm_ft.__file__).parent
@@ -41,7 +41,7 @@ POSITION = "from this rank, a checkpoint, an authenticated donor, or gather_byte
 UTILITY = "from an authenticated donor, or a caller in this list"
 NO_PICKLE = "tensors or text"
 REVIEWED = {
-    "mesh/call.py": (2, AUTHENTICATED),
+    "mesh/calls/call.py": (2, AUTHENTICATED),
     "mesh/worker.py": (3, AUTHENTICATED),
     "run_folder/event_log.py": (1, FILE),
     "submit/job_entry.py": (1, FILE),
@@ -64,9 +64,9 @@ REVIEWED = {
     "train/replicas/optimizer/checkpoints.py": (4, SIGNED),
     "train/replicas/optimizer/ddp.py": (2, NO_PICKLE),
     "train/replicas/quorum_client.py": (1, NO_PICKLE),
-    "train/runtime/collectives.py": (3, SIGNED),
-    "train/runtime/exchange.py": (1, SIGNED),
-    "train/runtime/step_agreement.py": (2, NO_PICKLE),
+    "train/runtime/communication/collectives.py": (3, SIGNED),
+    "train/runtime/communication/exchange.py": (1, SIGNED),
+    "train/runtime/communication/step_agreement.py": (2, NO_PICKLE),
     "train/state/codec.py": (1, UTILITY),
     "train/state/data_position.py": (1, KEPT),
     "train/state/module_state.py": (3, KEPT),

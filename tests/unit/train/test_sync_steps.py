@@ -20,7 +20,7 @@ from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.replicas.watchdog import StallLimit
-from slurm_ft.train.runtime import pause
+from slurm_ft.train.runtime.stopping import pause
 
 
 @pytest.fixture

@@ -105,4 +105,4 @@ print(json.dumps([str(extension_path().parents[1]), find_version("torchft")]))
 def test_only_the_users_code_starts_without_own_python() -> None:
     start = re.compile(r'sys\.executable,\s+("-\w",\s+)*"-[mc]",\s+(?!"pip"|"wandb")')
     files = {str(file.relative_to(PACKAGE)) for file in PACKAGE.rglob("*.py") if start.search(file.read_text())}
-    assert files == {"mesh/host.py", "mesh/program_parent.py", "monarch/rank.py"}
+    assert files == {"mesh/actors/host.py", "mesh/program_parent.py", "monarch/rank.py"}

@@ -115,7 +115,8 @@ def test_a_file_system_without_modes_is_usable(file, monkeypatch):
 def test_a_rank_stops_at_a_checkpoint_that_others_can_write(file):
     file.chmod(0o666)
     code = (
-        "import sys, pathlib; from slurm_ft.train.runtime.pickles import *; require_private(pathlib.Path(sys.argv[1]))"
+        "import sys, pathlib; from slurm_ft.train.runtime.guards.pickles import *; "
+        "require_private(pathlib.Path(sys.argv[1]))"
     )
     rank = subprocess.run([sys.executable, "-c", code, file.parent], capture_output=True, text=True, check=False)
     assert rank.returncode != 0

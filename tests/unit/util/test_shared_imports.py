@@ -9,7 +9,7 @@ from pathlib import Path
 SHARED_MODULES = (
     "agent.zygote.preloader",
     "agent.zygote.server",
-    "agent.zygote.takeover",
+    "agent.zygote.behind_wrapper",
     "api",
     "mesh.allocation",
     "mesh.jobs",

@@ -27,8 +27,9 @@ from slurm_ft.train.replicas.healing import barrier
 from slurm_ft.train.replicas.healing.transport import donor, routes
 from slurm_ft.train.replicas.lighthouse import fetch_status
 from slurm_ft.train.replicas.optimizer import replicated
-from slurm_ft.train.runtime import connections, progress
-from slurm_ft.train.runtime.address import own_address
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.communication import connections
+from slurm_ft.train.runtime.communication.address import own_address
 from slurm_ft.train.runtime.rank_info import RankInfo
 from tests.virtual import programs, stdlib
 from tests.virtual.distributed import TIMEOUT, Store

@@ -13,7 +13,8 @@ from slurm_ft.train.replicas.local_sgd import DiLoCo
 from slurm_ft.train.replicas.manager import Manager, PeerTransport
 from slurm_ft.train.replicas.nonfinite import NonFiniteStreak
 from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
-from slurm_ft.train.runtime import collectives, progress, timeouts
+from slurm_ft.train.runtime import progress, timeouts
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.titan.backlog import Outlook
 from slurm_ft.train.titan.per_step import PerStep

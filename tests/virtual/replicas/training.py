@@ -23,7 +23,8 @@ from slurm_ft.train.recovery.drafts import Draft
 from slurm_ft.train.recovery.last_save import last_save
 from slurm_ft.train.recovery.write_progress import watched
 from slurm_ft.train.replicas.watching import watch_torchft
-from slurm_ft.train.runtime import ending, progress
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.stopping import ending
 from tests.virtual import programs
 from tests.virtual.cluster import simulating
 from tests.virtual.invariants import replica_of

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train.runtime import nccl_errors
+from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.state.errors import InvalidState
 
 STREAMS = 8

@@ -15,9 +15,9 @@ from typing import Any
 import torch.distributed as dist
 
 from slurm_ft.train import signing
-from slurm_ft.train.runtime import collectives
-from slurm_ft.train.runtime.exchange import PARTNERS, ByteExchange, Payloads
-from slurm_ft.train.runtime.rendezvous import replica_store
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.communication.exchange import PARTNERS, ByteExchange, Payloads
+from slurm_ft.train.runtime.communication.rendezvous import replica_store
 
 ANSWER_TIMEOUT = timedelta(seconds=10)
 IDLE_TIMEOUT = timedelta(days=24)

@@ -17,8 +17,8 @@ from slurm_ft import env
 from slurm_ft.keeper.network import FAILURES
 from slurm_ft.keeper.remote import RemoteKeepers
 from slurm_ft.train.recovery.catalog import Locations
-from slurm_ft.train.runtime import collectives
-from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.checksums import verify_checksum
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState, Unavailable

@@ -4,7 +4,7 @@
     commit()    after it: marks them as consistent
 
 Only buffers are copied while training. A rank that has made an update knows that the own state of each rank from just
-before it is with that rank's partners (runtime/exchange.py), even if the rank dies during the update.
+before it is with that rank's partners (runtime/communication/exchange.py), even if the rank dies during the update.
 
 Survivors write one checkpoint together, so its name covers all that their manifests and shares depend on. Whatever may
 still differ between them is in the record. That is a single piece, so a restore gets all of it from the same survivor.
@@ -32,8 +32,10 @@ from slurm_ft.train.recovery.jit.buffers import LargeBuffers
 from slurm_ft.train.recovery.jit.device_reads import DeviceReads
 from slurm_ft.train.recovery.jit.hand_over import COPIES, HandOver, Ring
 from slurm_ft.train.recovery.jit.requests import PayloadRequests
-from slurm_ft.train.runtime import collectives, keeper_request, nccl_errors
-from slurm_ft.train.runtime.exchange import ByteExchange
+from slurm_ft.train.runtime import keeper_request
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.communication.exchange import ByteExchange
+from slurm_ft.train.runtime.stopping import nccl_errors
 from slurm_ft.train.state import rank_state, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable

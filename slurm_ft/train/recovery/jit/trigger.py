@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.recovery.pending_checkpoint import describe
-from slurm_ft.train.runtime import automatic, ending, keeper_request, nccl_errors, progress, sigterm
+from slurm_ft.train.runtime import automatic, keeper_request, progress
+from slurm_ft.train.runtime.stopping import ending, nccl_errors, sigterm
 
 if TYPE_CHECKING:
     from slurm_ft.wire.protocol import JitResult

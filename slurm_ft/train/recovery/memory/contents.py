@@ -11,7 +11,7 @@ from slurm_ft.train.recovery import step_state
 from slurm_ft.train.recovery.memory.schedule import Fingerprints, are_equal
 from slurm_ft.train.recovery.memory.slices import Replicated, Slices
 from slurm_ft.train.recovery.memory.snapshots import Snapshot, copy
-from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.state import parallelism, tensor_bytes
 from slurm_ft.train.state.codec import dtype_of
 from slurm_ft.train.state.errors import InvalidState, Misfit

@@ -7,11 +7,12 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from slurm_ft.train.runtime import automatic, pause, sigterm
+from slurm_ft.train.runtime import automatic
+from slurm_ft.train.runtime.communication.rendezvous import replica_store
+from slurm_ft.train.runtime.communication.step_agreement import agree_on_step
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
-from slurm_ft.train.runtime.rendezvous import replica_store
-from slurm_ft.train.runtime.step_agreement import agree_on_step
+from slurm_ft.train.runtime.stopping import pause, sigterm
 
 _open: weakref.WeakSet[MovingState] = weakref.WeakSet()
 """One for each state of this process that has snapshots. The rank pauses when all of them are safe."""

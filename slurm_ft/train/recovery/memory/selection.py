@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from slurm_ft.keeper.client import REPLY_TIMEOUT
 from slurm_ft.train.recovery.candidate import Candidate
-from slurm_ft.train.runtime.collectives import ReplicaGroup
+from slurm_ft.train.runtime.communication.collectives import ReplicaGroup
 from slurm_ft.train.runtime.timeouts import default_timeouts
 
 Identity = tuple[int, str, str]

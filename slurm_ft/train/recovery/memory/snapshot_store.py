@@ -35,13 +35,14 @@ from slurm_ft.train.recovery.journal import Training, current_attempt
 from slurm_ft.train.recovery.memory import budget, contents
 from slurm_ft.train.recovery.memory.contents import Contents, Loading
 from slurm_ft.train.recovery.memory.schedule import SUPERSEDING_CHECKPOINTS, Schedule, Status
-from slurm_ft.train.recovery.memory.slots import Slots, record_capacity
+from slurm_ft.train.recovery.memory.snapshot_slots import Slots, record_capacity
 from slurm_ft.train.recovery.memory.snapshots import Snapshot
 from slurm_ft.train.recovery.memory.statement import SnapshotStatement
 from slurm_ft.train.recovery.memory.store import candidate_of
 from slurm_ft.train.recovery.memory.stored import StoredSnapshots
 from slurm_ft.train.recovery.step_state import StepState
-from slurm_ft.train.runtime import collectives, keeper_request
+from slurm_ft.train.runtime import keeper_request
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.gpu import device as rank_gpu
 from slurm_ft.train.state.codec import UnsupportedValue, encode
 from slurm_ft.train.state.errors import InvalidState

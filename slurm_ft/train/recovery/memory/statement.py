@@ -1,4 +1,4 @@
-"""Keeps the rank's description of its protection (runtime/protection.py) true to its snapshots."""
+"""Keeps the rank's description of its protection (runtime/monitors/protection.py) true to its snapshots."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from slurm_ft.train.notices import warn
-from slurm_ft.train.runtime import protection
+from slurm_ft.train.runtime.monitors import protection
 
 MIN_SECONDS = 10
 """Shorter intervals vary too much to be worth a line in the job log."""

@@ -31,7 +31,7 @@ from slurm_ft.train.recovery.journal import Training
 from slurm_ft.train.recovery.memory.contents import Listed
 from slurm_ft.train.recovery.memory.mapping import KeptMemory
 from slurm_ft.train.recovery.memory.snapshots import CHECKSUM_BYTES, Snapshot, merged
-from slurm_ft.train.runtime.pickles import open_private
+from slurm_ft.train.runtime.guards.pickles import open_private
 from slurm_ft.train.state.checksums import RunningChecksum
 from slurm_ft.train.state.codec import encode
 from slurm_ft.train.state.errors import InvalidState, Misfit, Unavailable

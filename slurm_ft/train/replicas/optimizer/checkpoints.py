@@ -31,8 +31,9 @@ from slurm_ft.train.recovery.saver import NOT_FINITE
 from slurm_ft.train.recovery.stamp import Stamp
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
-from slurm_ft.train.runtime import collectives, refusal
-from slurm_ft.train.runtime.pickles import require_private
+from slurm_ft.train.runtime import refusal
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.guards.pickles import require_private
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State, parameters_of

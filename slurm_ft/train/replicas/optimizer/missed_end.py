@@ -19,7 +19,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train.notices import warn
-from slurm_ft.train.runtime import collectives, progress
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.communication import collectives
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 if TYPE_CHECKING:

@@ -44,8 +44,9 @@ from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.replicas.optimizer.sync_step import Phase, SyncStep
-from slurm_ft.train.runtime import collectives, managers
-from slurm_ft.train.runtime.address import own_address, state_address
+from slurm_ft.train.runtime import managers
+from slurm_ft.train.runtime.communication import collectives
+from slurm_ft.train.runtime.communication.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
 from slurm_ft.train.runtime.rank_info import RankInfo
 from slurm_ft.train.runtime.timeouts import default_timeouts

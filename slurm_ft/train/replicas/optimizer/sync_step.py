@@ -37,7 +37,7 @@ from slurm_ft.train.replicas.optimizer.missed_end import MissedEnd
 from slurm_ft.train.replicas.optimizer.preview import Preview
 from slurm_ft.train.replicas.optimizer.state import ReplicatedState
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.collectives import replica
+from slurm_ft.train.runtime.communication.collectives import replica
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.shards import State
 

@@ -21,7 +21,7 @@ from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Pre
 from slurm_ft.train.replicas.healing.catch_up.provider import CatchUpManager, copy_name
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
 from slurm_ft.train.runtime import progress
-from slurm_ft.train.runtime.collectives import LONG_WAIT, ReplicaGroup
+from slurm_ft.train.runtime.communication.collectives import LONG_WAIT, ReplicaGroup
 from slurm_ft.train.runtime.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from slurm_ft import env
 from slurm_ft.node.interfaces import FABRIC_SPEED, GLOO, SOCKET, Interface, allowed_interfaces
 from slurm_ft.node.topology import count_ports, nearest_interfaces
 from slurm_ft.train.replicas.healing.transport.wire import TransportError
-from slurm_ft.train.runtime.address import own_address, url_host
+from slurm_ft.train.runtime.communication.address import own_address, url_host
 
 SCHEME = "slurm-ft"
 ASSUMED_SPEED = 10_000.0

@@ -1,0 +1,1 @@
+"""The default mesh, `restart="process"`. The client supervises it, and restarts single processes."""

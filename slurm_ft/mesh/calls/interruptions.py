@@ -1,0 +1,139 @@
+"""Finds a training that a failure has cut short without its program noticing.
+
+`call(...).get()` returns its errors, so a program can reach its end as if the training had finished. It has handled
+a failure once it has looked at the errors of an interrupted call, or has called the training function again.
+
+After an unhandled failure, closing the mesh or its allocation raises `UsageError`. A script that closes neither prints
+that error at its end, and exits with the run's code instead of its own. In a training mesh, a last call that fails on
+its way to `as_rank` counts too. The unchecked errors of other calls are only logged.
+
+It is no error to use `cancel()` or `restart()`, to close a mesh that is still training, or to lose a replica whose
+torchft peers finish.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from slurm_ft.mesh.calls.call import Call
+from slurm_ft.mesh.calls.state import MeshProcess
+from slurm_ft.mesh.values import Receipt
+
+
+class _Block(NamedTuple):
+    """An `as_rank` block. `function` is None in a broadcast, which the client does not track."""
+
+    call: int
+    function: str | None
+
+
+@dataclass
+class _Interruption:
+    cause: str
+    function: str | None
+    receipts: list[Receipt]
+    was_in_block: bool
+    has_trained_since: bool = False
+
+    @property
+    def is_checked(self) -> bool:
+        return any(receipt.is_checked for receipt in self.receipts)
+
+
+class Interruptions:
+    """Follows each process, by its index, on the mesh's event loop. Any thread may call `clear` and `unhandled`.
+
+    Attributes:
+        expects_training: Whether a call that fails before it has reached `as_rank` can count too.
+    """
+
+    def __init__(self) -> None:
+        self.expects_training = False
+        self._last_blocks: dict[int, _Block] = {}
+        self._inside: set[int] = set()
+        self._functions: set[str | None] = set()  # those that have trained
+        self._cancelled: dict[int, int] = {}  # the last such call, whose entry may still be on its way
+        self._open: dict[int, _Interruption] = {}
+
+    @property
+    def is_training(self) -> bool:
+        return bool(self._inside)
+
+    def on_entered(self, process: MeshProcess, number: int) -> None:
+        index = process.index
+        if self._cancelled.get(index) == number:
+            return
+        function = process.sent[number].description if number in process.sent else None
+        self._last_blocks[index] = _Block(number, function)
+        self._inside.add(index)
+        self._functions.add(function)
+        if earlier := self._open.get(index):
+            earlier.has_trained_since = True
+            may_be_repeated = function is None or earlier.function in (function, None)
+            if may_be_repeated or earlier.is_checked or not earlier.was_in_block:
+                self._open.pop(index, None)
+
+    def on_left(self, index: int) -> None:
+        self._inside.discard(index)
+
+    def on_cancelled(self, index: int, call: Call) -> None:
+        """The failure that follows a cancellation in a block is no news to the program."""
+        self._cancelled[index] = call.number
+        if self._has_entered(index, call):
+            self.on_left(index)
+
+    def on_success(self, index: int) -> None:
+        """A call that has failed outside of a block may have been no training, and the program has gone on."""
+        earlier = self._open.get(index)
+        if earlier and not earlier.was_in_block:
+            self._open.pop(index, None)
+
+    def on_error(self, index: int, call: Call, cause: str) -> None:
+        earlier = self._open.get(index)
+        may_train = self.expects_training and (not self._functions or call.description in self._functions)
+        if self._has_entered(index, call):
+            self._interrupt_block(index, [call], cause)
+        elif earlier and earlier.was_in_block:
+            if earlier.function == call.description:  # the last try decides
+                earlier.receipts = [call.receipt]
+        elif may_train:
+            self._open[index] = _Interruption(cause, call.description, [call.receipt], was_in_block=False)
+
+    def on_lost(self, process: MeshProcess, cause: str) -> None:
+        if process.index in self._inside:
+            self._interrupt_block(process.index, process.sent.values(), cause)
+        elif process.sent:
+            oldest = next(iter(process.sent.values()))
+            self.on_error(process.index, oldest, cause)
+
+    def dismiss(self, processes: Iterable[MeshProcess]) -> None:
+        """Follows a loss that the program has requested or accepted."""
+        for process in processes:
+            self._open.pop(process.index, None)
+
+    def clear(self) -> None:
+        """Follows an exception, by which the program knows that something has failed."""
+        self._open.clear()
+
+    def unhandled(self, has_handlers: bool) -> str:
+        """Returns the cause of an unhandled interruption, or ''.
+
+        Another function that has entered `as_rank` since may only evaluate the unfinished model. It counts as a resume
+        if a failure handler can have told the program.
+        """
+        found = [each for each in self._open.copy().values() if not (has_handlers and each.has_trained_since)]
+        # A program that gives up at the first error need not look at those of the other replicas.
+        if not found or any(each.is_checked for each in found):
+            return ""
+        return found[0].cause
+
+    def _has_entered(self, index: int, call: Call) -> bool:
+        return index in self._last_blocks and self._last_blocks[index].call == call.number
+
+    def _interrupt_block(self, index: int, calls: Iterable[Call], cause: str) -> None:
+        if index in self._inside:
+            self._inside.remove(index)
+            receipts = [call.receipt for call in calls]
+            self._open[index] = _Interruption(cause, self._last_blocks[index].function, receipts, was_in_block=True)

@@ -1,0 +1,280 @@
+"""The client-side runtime of a training mesh. It follows the mesh's run, and ends it when the mesh is closed.
+
+The run's restart policy decides about failures. Served calls are no progress, so equal failures of a role that reports
+no steps are a crash loop (`Policy.same_failures`). A SIGKILL outside of `as_rank` counts only against the budgets,
+unless memory ran out.
+
+Outside of `as_rank`, a process may wait for any time unless a signal has stopped it. An exception there goes to the
+caller, but also restarts the replica if the rank's peers have gone on into the block. A hang is reported at the
+replica's first process.
+
+Calls to a replica that was given up raise `MeshFailure`. A replica that has finished its torchft training answers calls
+until it fails, and is not restarted. `Context.incarnation` keeps counting in a resumed run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import signal
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.state import RunState
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
+from slurm_ft.mesh.actors.supervisor import run_handler
+from slurm_ft.mesh.calls.call import Call
+from slurm_ft.mesh.calls.runtime import Runtime
+from slurm_ft.mesh.calls.state import Handler, MeshProcess, MeshState, ProcessState
+from slurm_ft.mesh.decisions import Action
+from slurm_ft.mesh.errors import MeshFailure
+from slurm_ft.mesh.extent import Region
+from slurm_ft.mesh.lifetime.stop_requests import request_stop
+from slurm_ft.mesh.lifetime.tether import Tether
+from slurm_ft.mesh.training.replica_tracker import HAS_WORKERS, ReplicaTracker
+from slurm_ft.mesh.training.training_run import TrainingRun
+from slurm_ft.mesh.values import log
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.submit.job_log import stream_to_job_log
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 1.0
+"""The run folder is read often after news from a relay, and then less and less."""
+STALE_LEASE = 15.0
+"""Seconds without a renewal after which Slurm is asked about the job, and between two such queries."""
+CLOSED = "the program has closed the mesh"
+CLOSED_EARLY = "the program has closed the mesh before its work was done"
+
+
+class TrainingRuntime(Runtime):
+    """`why_job_ends` blocks, and returns '' unless the mesh's job is ending.
+
+    Attributes:
+        run: The mesh's run.
+        before_stop: Called first when the mesh is closed, also by its allocation or at the program's exit.
+    """
+
+    def __init__(
+        self,
+        mesh_state: MeshState,
+        run: TrainingRun,
+        owner: object,
+        fault_hook: Handler,
+        why_job_ends: Callable[[], str],
+    ) -> None:
+        super().__init__(mesh_state)
+        self._resources = contextlib.ExitStack()
+        self.run = run
+        self.router.interruptions.expects_training = not run.spec.roles
+        self._fault_hook = fault_hook
+        self._why_job_ends = why_job_ends
+        self._news = asyncio.Event()
+        self._end_reason = ""
+        self.before_stop: Callable[[], None] = lambda: None
+        if hook := getattr(owner, "__supervise__", None):
+            self.handlers.append(hook)
+
+    def start(self, address: str, started: Call, config: Mapping[str, Any], writes_job_log: bool) -> None:
+        """Returns once the run's controller is up. Raises SlurmFTError."""
+
+        async def listen() -> None:
+            self._tracker = ReplicaTracker(self.mesh_state, self.router, self.run.files, address, self._news.set)
+            self._tracker.on_failure = lambda failure: self._tasks.spawn(self._notify(failure))
+            self._tracker.on_given_up = lambda failure: self._tasks.spawn(run_handler(self._fault_hook, failure))
+            self.mesh_state.socket = self._tracker
+            self.router.wait_up(started)
+
+        try:
+            self._resources.callback(shutil.rmtree, self.run.files.root, ignore_errors=True)
+            self.run.prepare()
+            self.tether = self._resources.enter_context(contextlib.closing(Tether(address, self.run.files.root)))
+            self.loop.run(listen())
+            self._resources.callback(self.loop.schedule, self._tracker.close)
+            if writes_job_log:
+                self._resources.enter_context(stream_to_job_log(self.run.paths))
+            offset = self.run.start(self.tether.client, config)
+        except BaseException as error:
+            self._release(getattr(error, "exit_code", EXIT_FAILED))
+            raise
+        self._files = IOThread("slurm-ft-mesh-files")
+        self.loop.schedule(self._tasks.spawn, self._follow(Follower(self.run.paths.events, offset)))
+        self._stop_at_exit(True)
+
+    @property
+    def run_state(self) -> RunState:
+        """The state of the run, up to a second ago. Any thread may read it."""
+        return self._tracker.run
+
+    def log_of(self, process: MeshProcess) -> Path:
+        replica, rank = self.mesh_state.rank_of(process)
+        return self.run.paths.rank_log(replica, process.incarnation + 1, rank)
+
+    def restart(self, region: Region, call: Call) -> None:
+        mesh = self.mesh_state
+        for replica in () if mesh.stopping else {mesh.rank_of(mesh.processes[index])[0] for index in region}:
+            self._tracker.restart(replica)
+        self.router.wait_up(call)
+
+    async def _notify(self, failure: MeshFailure) -> None:
+        if not self.run.spec.roles:  # a Monarch job names the slot instead
+            log.warning("%s", failure.report())
+        for handler in reversed(self.handlers):
+            result = await run_handler(handler, failure)
+            if isinstance(result, Action):
+                log.warning("mesh %s: its controller decides, so `%s` is ignored", self.mesh_state.name, result)
+
+    # Following the run.
+
+    async def _follow(self, events: Follower) -> None:
+        outcome = EXIT_FAILED, "of an internal slurm-ft error"
+        try:
+            outcome = await self._await_end(events)
+        finally:
+            code, why = outcome
+            was_intended = self.stopped and (code == EXIT_DONE or why in (CLOSED_EARLY, self.outcome[1]))
+            if not was_intended:
+                self.outcome = code, why
+                self._has_unreported_end = code != EXIT_DONE
+            self.stopped = True
+            self.mesh_state.stopping = True
+            self.router.fail_all()
+            await self._files.do(partial(self._release, code))
+            self._files.close()
+
+    def _release(self, code: int) -> None:
+        try:
+            self._resources.close()
+        finally:
+            self._stop_at_exit(False)
+            self.mesh_state.return_spares()
+            self.run.end(code)
+
+    async def _await_end(self, events: Follower) -> tuple[int, str]:
+        """Returns the exit code and its reason, once the head has released the run folder or is gone."""
+        watch = lease.LeaseWatch()
+        interval = MIN_POLL_INTERVAL
+        queried_at = 0.0
+        while True:
+            claim = await self._files.do(partial(lease.newest_if_readable, self.run.paths.lease))
+            with contextlib.suppress(OSError):
+                if self._apply(await self._files.do(events.poll)):
+                    return self._result(EXIT_TRY_AGAIN, "another program has taken its run over")
+            if claim is not None and claim.ended is not None and self._tracker.run.ended is not None:
+                return self._result(claim.ended, "")
+            now = time.monotonic()
+            silence = watch.unchanged(now, claim)
+            if min(silence, now - queried_at) > STALE_LEASE:
+                queried_at = now
+                why = await self._files.do(self._why_job_ends)
+                if claim is not None and claim.ended is not None:  # a full folder has lost the last events
+                    return self._result(claim.ended, why or "its run has ended")
+                has_ended = self._tracker.run.ended is not None
+                if why or has_ended or silence > self.run.spec.policy.orphan_timeout:
+                    return self._result(EXIT_TRY_AGAIN, why or "its run has lost its head")
+            interval = min(1.5 * interval, MAX_POLL_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self._news.wait(), interval)
+                interval = MIN_POLL_INTERVAL
+            self._news.clear()
+
+    def _apply(self, events: list[Event]) -> bool:
+        """Returns True at the start of a later session, which a client may find after a long pause."""
+        tracker = self._tracker
+        for event in events:
+            if event.kind is Kind.RUN_STARTED and tracker.run.replicas:
+                return True
+            if event.kind is Kind.RUN_ENDED:
+                self._end_reason = str(event.data.get("why", ""))
+            tracker.observe(event)
+        tracker.update()
+        # Not before the stop is recorded: workers that exit earlier count as finished.
+        if tracker.run.stop and (self.stopped or tracker.run.save is None):
+            self._close_workers()
+        return False
+
+    def _result(self, code: int, why: str) -> tuple[int, str]:
+        """The arguments apply if the run has not recorded its end."""
+        run = self._tracker.run
+        if run.ended is None:
+            return code, why
+        if run.ended == EXIT_DONE and run.stop and not self.stopped:  # the training is over, but not the program
+            return run.stop_code, run.stop
+        return run.ended, self._end_reason
+
+    # Closing.
+
+    def stop(self, grace: float, code: int = EXIT_DONE, why: str = "") -> None:
+        """Waits until an unfinished training has saved. The run also ends if that wait is interrupted."""
+        self._check_process()
+        self.before_stop()
+        self._stop_at_exit(False)
+        with self._stop_lock:
+            if not self.stopped:
+                self.outcome = code, why
+                self.stopped = True
+                self.loop.schedule(self._tasks.spawn, self._close(grace, code, why))
+        self.run.ended.wait()
+
+    async def _close(self, grace: float, code: int, why: str) -> None:
+        mesh = self.mesh_state
+        tracker = self._tracker
+        if code == EXIT_DONE and not self.run.spec.roles:  # the calls of a Monarch job are not its work
+            await self._until(lambda: not any(process.sent for process in mesh.processes), grace)
+            has_work_left = bool(tracker.unfinished) and not tracker.run.training_is_finished
+            if has_work_left and mesh.failed:
+                code = EXIT_FAILED
+                why = f"a replica was given up: {next(iter(mesh.failed.values())).cause}"
+            elif not (mesh.stopping or tracker.run.training_is_finished) and self._fail_if_cut_short():
+                code, why = self.outcome
+            elif has_work_left or any(process.sent for process in mesh.processes):
+                code = 128 + signal.SIGTERM
+                why = CLOSED_EARLY
+        lacks_nodes = bool(tracker.run.parked) and not tracker.run.training_is_finished
+        if lacks_nodes and (code == EXIT_FAILED or why == CLOSED_EARLY):
+            code = EXIT_TRY_AGAIN
+            why = "a replica has lost a node, and no spare node is left"
+        if code == EXIT_DONE and not mesh.stopping:
+            await self._let_workers_exit(max(grace, mesh.policy.stop_grace))
+        await self._request_stop(code, why or CLOSED)
+
+    def stop_soon(self, code: int, why: str) -> None:
+        """Asks the run to save and stop, and leaves the mesh open until then."""
+        self.loop.schedule(self._tasks.spawn, self._request_stop(code, why))
+
+    async def _request_stop(self, code: int, why: str) -> None:
+        """A file needs no running replica, and a message no space in the run folder."""
+        write = partial(request_stop, self.run.files, code, why)
+        while not self.run.ended.is_set() and not await self._files.do(write):
+            self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "stop_run", "why": why, "code": code})
+            await asyncio.sleep(MAX_POLL_INTERVAL)
+        self._news.set()
+
+    async def _let_workers_exit(self, timeout: float) -> None:
+        """Idle workers finalize their actors, and exit with code 0."""
+        mesh = self.mesh_state
+        replicas = {mesh.rank_of(process)[0] for process in mesh.processes if process.state is ProcessState.UP}
+
+        def have_exited() -> bool:
+            return all(self._tracker.run.replicas[number].state not in HAS_WORKERS for number in replicas)
+
+        self._close_workers()
+        mesh.stopping = True
+        await self._until(have_exited, timeout)
+        if not have_exited():
+            log.warning("mesh %s: terminating the processes that have not exited within %g s", mesh.name, timeout)
+
+    def _close_workers(self) -> None:
+        self.mesh_state.send(range(self.mesh_state.extent.size), {"k": "close"})
+
+    async def _until(self, condition: Callable[[], bool], timeout: float) -> None:
+        deadline = time.monotonic() + timeout
+        while not condition() and time.monotonic() < deadline and not self.run.ended.is_set():
+            await asyncio.sleep(MIN_POLL_INTERVAL)

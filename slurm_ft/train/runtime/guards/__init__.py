@@ -1,0 +1,1 @@
+"""Keeps a program from destroying checkpoints, training in the wrong layout or loading another user's pickle."""

@@ -1,0 +1,1 @@
+"""How a rank pauses, exits or fails, and what it leaves behind."""
